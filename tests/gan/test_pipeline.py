@@ -28,6 +28,7 @@ class Case:
     main_has_data: bool = False
     critic_steps: int = 1
     device: str = "cpu"
+    recompute: bool = False
 
 
 def make_networks(device="cpu"):
@@ -61,6 +62,8 @@ def train_plainly(case):
     shares = [(site + 1) / sum(range(1, case.sites + 1)) for site in range(case.sites)]
     velocity = torch.zeros_like(flatten(g))
 
+    updates = [-1]
+
     def mix(sent):
         """On a ring of up to three, everybody is a neighbour."""
         for site_d, own in zip(ds, sent, strict=True):
@@ -74,7 +77,10 @@ def train_plainly(case):
             step = epoch * STEPS + index
             for later in batches[index + len(flights) : index + case.lag + 1]:
                 ahead = deepcopy(g)
-                vector_to_parameters(flatten(g) + len(flights) * velocity, ahead.parameters())
+                period = updates[-1] - updates[-2] if step else 1
+                expected = range(updates[-1] + period, step + len(flights), period)
+                outstanding = len(expected) if expected.start >= step else 0
+                vector_to_parameters(flatten(g) + outstanding * velocity, ahead.parameters())
                 flights.append((ahead, ahead(torch.cat([noise for _, noise in later]))))
                 g.load_state_dict(dict(ahead.named_buffers()), strict=False)
             if step in gossip:
@@ -92,7 +98,8 @@ def train_plainly(case):
                     parameter.grad = grad
                 g_sgd.param_groups[0]["lr"] = 0.1 * 0.9 ** (step // case.critic_steps)
                 g_sgd.step()
-            velocity = flatten(g) - before
+                velocity = flatten(g) - before
+                updates.append(step)
             if step % EVERY == EVERY - 1 and not gossip:
                 gossip[step + case.lag + 2] = torch.stack([flatten(site_d) for site_d in ds])
         for sent in gossip.values():
@@ -108,6 +115,7 @@ def train_attached(rank, case):
     scheduler = torch.optim.lr_scheduler.ExponentialLR(g_sgd, 0.9)
     site = rank - (not case.main_has_data)
     options = {"main_has_data": case.main_has_data, "every": EVERY, "weight": max(1, site + 1)}
+    options["recompute"] = case.recompute
     gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=case.lag, codec="none", **options)
     for epoch in range(EPOCHS):
         loader = make_batches(site, epoch) if site >= 0 else None
@@ -132,6 +140,8 @@ def train_attached(rank, case):
         Case(lag=1, main_has_data=True),
         Case(lag=3, main_has_data=True, critic_steps=2),
         Case(lag=16),
+        Case(lag=3, main_has_data=True, recompute=True),
+        pytest.param(Case(lag=2, device="cuda:1", recompute=True), marks=pytest.mark.slow),
         pytest.param(Case(lag=2, main_has_data=True, device="cuda:1"), marks=pytest.mark.slow),
     ],
     ids=str,

@@ -1,19 +1,22 @@
 """Sites of a pipeline are killed, and return, while samples, feedback and gossip are on their way."""
 
+import logging
 import os
 import signal
 from functools import partial
+from unittest import mock
 
 import faults
 import pytest
 import torch
 import torch.distributed as dist
 from own_gans import BATCH, adams, d_loss, descend, mlp
-from processes import wait_for
+from processes import run_ranks, wait_for
 
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan import attach
+from dance.gan.attached.methods.pipelined_ac_gan import watches
 
 pytestmark = pytest.mark.processes
 STEPS, EPOCHS, LAG = 12, 4, 2
@@ -87,3 +90,101 @@ def test_sites_say_that_the_g_node_is_lost():
         running.tell("go on", 1)
         for message in running.next(1, 2, 3):
             assert "G-Node (rank 0) was lost" in message
+
+
+def script_with_checkpoints(main_has_data, folder, port, node, say, hear):
+    """Rank 0 learns at which update it dies. Each update adds 1 to the generator's bias."""
+    last_update = hear() if node == 0 else None
+    members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=faults.SILENCE_S)
+    g, d = torch.nn.Linear(1, 1), mlp(1, 8, 1)
+    g.bias.data.zero_()
+    g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 1.0) for network in (g, d))
+
+    def die_if_due(*_):
+        if round(g.bias.item()) == last_update:
+            say("dies")
+            hear()
+
+    g_sgd.register_step_post_hook(die_if_due)
+    options = {"members": members, "main_has_data": main_has_data, "checkpoints": folder, "every": 2}
+    gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=LAG, **options)
+    for _ in range(gan.epoch, EPOCHS):
+        for _, fake in gan.samples(
+            range(STEPS) if node or main_has_data else None, lambda _: torch.zeros(1, 1)
+        ):
+            descend(g_sgd, -fake.sum())
+    gan.close()
+    say((gan.epoch, gan.step, node or round(g.bias.item())))
+
+
+@pytest.mark.parametrize("main_has_data", [False, True])
+@pytest.mark.parametrize("lost_updates", [3, STEPS])
+def test_the_sites_outlive_rank_0(main_has_data, lost_updates, tmp_path):
+    with faults.nodes(partial(script_with_checkpoints, main_has_data, tmp_path), 0, 1, 2) as running:
+        running.tell(STEPS + lost_updates, 0)
+        running.next(0)
+        running.signal(signal.SIGKILL, 0)
+        running.start(0)
+        running.tell(-1, 0)
+        results = running.next(0, 1, 2)
+    assert [result[:2] for result in results] == [(EPOCHS, EPOCHS * STEPS)] * 3
+    assert 0 <= EPOCHS * STEPS - lost_updates - results[0][2] <= LAG + 1
+
+
+def train_with_a_late_site(rank, main_has_data, lag, stop_step, return_step, folder):
+    """Site 2 stops until site 1 has reached ``return_step``. The run ends eight epochs after its return."""
+    g, d = torch.nn.Linear(1, 1), mlp(1, 8, 1)
+    g.load_state_dict({"weight": torch.ones(1, 1), "bias": torch.zeros(1)})
+    g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
+    options = {"main_has_data": main_has_data, "every": 1, "codec": "none", "patience_s": 0.5}
+    gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=lag, **options)
+    d[0].bias.data.fill_(rank)
+    has_paused = False
+    while not (folder / f"end {gan.epoch}").exists():
+        loader = torch.arange(1.0 * STEPS).view(-1, 1, 1) if rank or main_has_data else None
+        for number, fake in gan.samples(loader, torch.neg):
+            assert fake == -number
+            descend(g_sgd, fake.sum())
+            if rank == 1 and gan.step >= return_step:
+                (folder / "return").touch()
+            if rank == 2 and gan.step >= return_step and not any(folder.glob("end*")):
+                (folder / f"end {gan.epoch + 8}").touch()
+            if rank == 2 and gan.step >= stop_step and not has_paused:
+                has_paused = True
+                wait_for((folder / "return").exists)
+    gan.close()
+    return gan.step, gan.stats()["step_shares"], d[0].bias[0].item()
+
+
+@pytest.mark.parametrize(
+    ("main_has_data", "lag", "stop_step", "return_step"),
+    [(False, 2, 1, 6), (True, 0, 3, 40), (True, 3, STEPS - 1, 15), (False, "auto", STEPS - 2, 30)],
+)
+def test_the_others_go_on_without_a_late_site_until_it_has_caught_up(
+    main_has_data, lag, stop_step, return_step, tmp_path
+):
+    (steps, shares, _), *sites = run_ranks(
+        train_with_a_late_site, 4, main_has_data, lag, stop_step, return_step, tmp_path
+    )
+    assert steps % STEPS == 0
+    assert 0 < shares[2] <= 1 - (return_step - stop_step - 1) / steps
+    for site_steps, _, bias in sites:
+        assert site_steps == steps
+        assert bias == pytest.approx(1.5 if main_has_data else 2, abs=0.01)  # the gossip has kept the mean
+
+
+def wait_to_be_named(rank, stuck_site, folder):
+    mock.patch.object(watches, "STALL_S", 0.1).start()
+    logging.getLogger("dance.gan").addHandler(logging.FileHandler(folder / "log"))
+    g, d = mlp(4, 8, 3), mlp(3, 8, 1)
+    gan = attach(g, d, *adams(g, d), method="ac-gan", pipeline=LAG, main_has_data=True, every=1)
+    for batch, _ in gan.samples(range(STEPS), lambda _: torch.zeros(2, 4)):
+        if (rank, batch) == (stuck_site, 4):
+            wait_for(lambda: f"for site {rank};" in (folder / "log").read_text())
+    gan.close()
+
+
+@pytest.mark.parametrize("stuck_site", [0, 2])
+def test_a_stuck_site_is_named(stuck_site, tmp_path):
+    run_ranks(wait_to_be_named, 3, stuck_site, tmp_path)
+    assert "patience_s" in (tmp_path / "log").read_text()

@@ -102,3 +102,8 @@ def test_a_slow_near_link_gets_a_lag_only_if_it_idles_without_one(wait_ms, lag):
         num_weights=1000,
     )
     assert tuning.lag == lag
+
+
+def test_one_pause_does_not_change_the_lag():
+    times_s = iter([0.03] * 100 + [3.0] + [0.03] * 49)
+    assert next(tune([([10_000] * 3, 0.0)], time_g_node=lambda _: next(times_s)))[0].lag == 1

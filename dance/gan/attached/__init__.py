@@ -78,6 +78,8 @@ def attach(
     without: Rule | Collection[Rule] = (),
     min_nodes: int | None = None,
     min_sites: int = 1,
+    recompute: bool = False,
+    patience_s: float | None = None,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -122,11 +124,16 @@ def attach(
         batch_norm: Whose batches a BatchNorm at a site sees. "all-nodes", or its alias "all-sites": those of
             all sites, by offsets that cost no round trip. "exact": the same without delay, for "synchronous"
             only. "local": the layer stays as it is. "auto" is "all-nodes", but "local" in discriminators
-            unless they are synchronous.
+            unless they are synchronous. With a pipeline it concerns the generator at rank 0 instead.
         without: The rules to turn off: "moments", "blending", "label_groups", "drift", "scaled_rates" and
             "untrained"; and "probe", the check whether a synchronous discriminator compares samples.
         min_nodes: The run saves and raises an error once fewer nodes with data than this are left.
         min_sites: An alias of ``min_nodes``.
+        recompute: With a pipeline, rank 0 keeps no activations, and runs the generator again when the
+            feedback
+            arrives. Its memory then hardly grows with the sites and the lag, and the gradients are the same.
+        patience_s: With a pipeline, the others go on without a site that is so many seconds later than half
+            of them, and it catches up by itself. Choose more than a step takes. Results depend on timing.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -177,7 +184,11 @@ def attach(
         extra_steps=extra_steps,
         min_sites=min_sites,
         sectors=sectors,
+        recompute=bool(recompute),
+        patience_s=patience_s,
+        has_checkpoints=checkpoints is not None,
     )
+    arguments.check_pipeline_options(options)
     arguments.check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
     spec.check(options)
     if layout == "model-parallel":
@@ -215,6 +226,7 @@ def attach(
         weight,
         spec=spec,
         generator=generators.modules[0],
+        g_optimizer=generators.optimizers[0] if options.is_model_parallel else None,
         watch=builder.make_watch(role),
         lengths=lengths,
         checkpoints=builder.checkpoints,

@@ -9,11 +9,9 @@ from __future__ import annotations
 import atexit
 import math
 import sys
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
-from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -32,15 +30,17 @@ from dance.gan.attached.diagnostics.habits import (
     warn_about_idle_loop,
     warn_about_repeated_epochs,
     warn_main_skips_loop,
-    warn_trains_alone,
 )
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.diagnostics.watch import ScriptWatch
+from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
+from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.methods import make_spec
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.attached.state import GanState, capture_state, check_state, restore_state
+from dance.gan.attached.step_watch import StepWatch
 
 if TYPE_CHECKING:
     from dance.gan.attached.saving.checkpoints import Checkpoints
@@ -67,6 +67,7 @@ class AttachedGan:
         *,
         spec: MethodSpec | None = None,
         generator: nn.Module | None = None,
+        g_optimizer: Optimizer | None = None,
         watch: ScriptWatch | None = None,
         lengths: LoaderLengths | None = None,
         checkpoints: Checkpoints | None = None,
@@ -83,29 +84,26 @@ class AttachedGan:
         self._spec = spec or make_spec(role.choice.name)
         self._progress = role.progress
         self._layout = layout
-        self._weight = weight
         if watch is None:
             watch = ScriptWatch(role, None, owns_default_group=False)
         self._watch = watch
         # `resumed_batches` of the first epoch were done before the checkpoint was saved.
         self._loop = Loop(role, self._watch, checkpoints, resumed_batches)
-        self._lengths = lengths
-        self._epoch_lengths: dict[tuple[int, int | None], int] = {}  # by the epoch and the loader's length
+        self._sizes = LoaderSizes(role, self._loop, watch, lengths, weight)
         self._checkpoints = checkpoints
         self._must_read_epoch = role.progress.epoch > 0  # or a resumed script would repeat its epochs
         self._is_main = rank == MAIN_RANK
         self._is_alone = type(role) is Role  # the base class is the role of a single process
-        self._report: Report | None = None
         self._attendance = attendance or Attendance()
         self._is_closed = False
-        self._has_stepped = False  # in this epoch
         self._has_warned_about_main = False
-        self._unknown_optimizers = WeakSet[Optimizer]()  # that the role has dealt with
-        # An optimizer step before the first epoch suggests that the script does not use `batches` at all.
-        self._warns_on_early_step = layout == "data-parallel" and not self._is_alone
+        self._steps = StepWatch(
+            role, self._loop, warns_on_early_step=layout == "data-parallel" and not self._is_alone
+        )
+        self._losses = GeneratorLosses(role, g_optimizer)
         self._patches = patches or PatchSet()
         # The hook is global, since it also looks for optimizers that the script has not passed.
-        self._patches.on_undo(register_optimizer_step_pre_hook(self._before_optimizer_step).remove)
+        self._patches.on_undo(register_optimizer_step_pre_hook(self._steps.before_step).remove)
         atexit.register(self._close_at_exit)
 
     @property
@@ -188,8 +186,8 @@ class AttachedGan:
             RunEndedError: The others have ended the run while this rank was away.
             ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
         """
-        length = 0 if loader is None else _get_length(loader)
-        return Batches(self._run_epoch(loader, length, None), self._publish_length(loader, length))
+        length = 0 if loader is None else get_length(loader)
+        return Batches(self._run_epoch(loader, length, None), self._sizes.publish_length(loader, length))
 
     def samples(
         self,
@@ -200,8 +198,8 @@ class AttachedGan:
     ) -> Batches[tuple[_T, Any]]:
         """Yields the batches of one epoch as `batches` does, each with the generator's output for it.
 
-        With a ``pipeline``, it reads the loader and calls ``inputs`` some steps ahead, so neither may reuse
-        the memory of its earlier results. Otherwise it just calls the generator, or the first one of a list.
+        With a ``pipeline``, it reads the loader and calls ``inputs`` some steps ahead, and copies the
+        tensors that they reuse. Otherwise it just calls the generator, or the first one of a list.
 
         Args:
             loader: This site's batches, with or without a length; None at a rank without data.
@@ -219,9 +217,9 @@ class AttachedGan:
                 ...  # the usual step, without its call of the generator
         """
         sampler = Sampler(self._generator, inputs, autocast)
-        length = 0 if loader is None else _get_length(loader)
+        length = 0 if loader is None else get_length(loader)
         batches = self._run_epoch(loader, length, sampler)
-        return Batches(self._add_samples(batches, sampler), self._publish_length(loader, length))
+        return Batches(self._add_samples(batches, sampler), self._sizes.publish_length(loader, length))
 
     def match(self, real: _T, *, max_error: float | None = None) -> _T:
         """Gives real images the rounding that this step's samples had on their way, which allows coarse ones.
@@ -294,28 +292,6 @@ class AttachedGan:
                 self._inputs, fake = self._role.draw(sampler, batch)
                 yield batch, fake
 
-    def _publish_length(self, loader: Iterable[object] | None, length: int | None) -> Callable[[], int]:
-        """Tells the other ranks the length of ``loader``, and returns the function that finds the epoch's."""
-        num_batches = self._loop.batch_counts.find(loader, length).length
-        if self._lengths is not None and not self._is_closed:
-            self._lengths.publish(self._loop.epoch, num_batches if self._role.takes_data else 0)
-        return partial(self._count_batches, num_batches)
-
-    def _count_batches(self, length: int | None) -> int:
-        """Returns the length of the longest loader of any rank, given the ``length`` of this rank's.
-
-        The result is cached for the current epoch.
-        """
-        self._watch.knows_epoch_length = True  # no warning that a schedule may assume a shorter epoch
-        if length is None:
-            raise TypeError("attach: the epoch has no length, because the loader has none")
-        if self._lengths is None:
-            return length
-        key = (self._loop.epoch, length)
-        if key not in self._epoch_lengths:
-            self._epoch_lengths = {key: self._lengths.find_longest(self._role.stats()["nodes"])}
-        return self._epoch_lengths[key]
-
     def _run_epoch(
         self, loader: Iterable[_T] | None, length: int | None, sampler: Sampler | None
     ) -> Generator[_T, None, None]:
@@ -325,66 +301,41 @@ class AttachedGan:
                 "attach: this GAN is closed; call gan.close(), or attach its generator again, only after the "
                 "last epoch"
             )
-        self._warns_on_early_step = False
+        self._steps.begin_epoch()
         if loader is None and self._is_alone:
             raise ValueError(
                 "attach: the loader is None, and no other rank has data, since this process runs alone; "
                 "give it a loader, or start sites with torchrun --nproc-per-node 3"
             )
-        if self.rank == MAIN_RANK and not self._is_alone and self._report is None:
-            self._report = Report(self._role)
+        if self.rank == MAIN_RANK and not self._is_alone and self._steps.report is None:
+            self._steps.report = Report(self._role)
         self._attendance.begin(self._progress.step)
         if loader is None:
             loader = ()
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
-        self._has_stepped = False
         self._role.use_sampler(sampler)
-        yield from self._loop.run(loader, length, self._compute_weight(loader, length))
-        if self._checkpoints is not None and self.has_data and not self._has_stepped:
+        yield from self._loop.run(loader, length, self._sizes.compute_weight(loader, length))
+        if self._checkpoints is not None and self.has_data and not self._steps.has_stepped:
             warn_about_idle_loop()
 
-    def _compute_weight(self, loader: Iterable[object], length: int | None) -> float:
-        """Returns this rank's share in the result: 0 without data, and otherwise the ``weight`` of `attach`.
+    def add_generator_loss(self, function: LossFunction) -> None:
+        """Adds a loss that needs the generator itself, such as StyleGAN2's path length penalty.
 
-        For "data" that is the size of the loader's dataset, or failing that the ``length`` of the loader.
+        Call it at all ranks, before the loop. Rank 0 runs ``function`` before each update of the generator,
+        and adds its gradients to those of the sites, before the optimizer's hooks. It needs no loss scale.
+
+        Args:
+            function: Takes the step, calls the generator or its layers, and returns a scalar or None.
+
+        Raises:
+            ValueError: The layout is data parallel, where the training step can compute any loss.
+
+        Example::
+
+            gan.add_generator_loss(lambda step: 8 * path_penalty(generator) if step % 4 == 0 else None)
         """
-        if length == 0:
-            return 0.0
-        if not isinstance(self._weight, str):
-            return self._weight
-        dataset_size = _get_length(getattr(loader, "dataset", None))
-        if dataset_size:
-            return dataset_size
-        if length is None:
-            raise ValueError('attach: weight="data" needs a loader with a length; pass its number of samples')
-        return length
-
-    def _before_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
-        """Logs, saves and warns when that is due. Torch calls this hook before any optimizer steps."""
-        if optimizer not in self._role.models.optimizers:
-            is_new = self._loop.in_body and optimizer not in self._unknown_optimizers
-            if is_new and self._has_unshared_parameters(optimizer):
-                self._role.handle_unknown_optimizer(optimizer)
-                self._unknown_optimizers.add(optimizer)
-            return
-        self._has_stepped = True
-        # Rank 0 steps its optimizer even if it has no data, and so never runs the body of the loop.
-        if self._report is not None:
-            self._report.log_if_due()
-        if not self._role.takes_data:
-            self._loop.save_if_due()
-        if self._warns_on_early_step:
-            self._warns_on_early_step = False
-            warn_trains_alone()
-
-    def _has_unshared_parameters(self, optimizer: Optimizer) -> bool:
-        """Returns whether ``optimizer`` trains a parameter that this rank does not exchange with others."""
-        shared_ids = {id(parameter) for parameter in self._role.models.trained_parameters()}
-        for group in optimizer.param_groups:
-            if any(id(parameter) not in shared_ids for parameter in group["params"]):
-                return True
-        return False
+        self._losses.add(function)
 
     def average_gradients(self, optimizer: Optimizer) -> None:
         """Replaces the gradients of ``optimizer`` by their mean over the sites, under "synchronous".
@@ -495,7 +446,9 @@ class AttachedGan:
 
     def _compute_step_shares(self) -> dict[int, float]:
         role = self._role
-        return self._attendance.compute_shares(self._progress.step, role.sectors.weights, role.site_steps)
+        return self._attendance.compute_shares(
+            self._progress.step, role.sectors.weights, role.site_steps, role.missed_steps
+        )
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""
@@ -526,6 +479,7 @@ class AttachedGan:
         if self._is_closed:
             return
         self._is_closed = True
+        self._sizes.close()
         atexit.unregister(self._close_at_exit)
         self._patches.undo()
         try:
@@ -533,15 +487,6 @@ class AttachedGan:
         finally:
             self._watch.close()
             self._role.close(failed=failed or self._loop.in_epoch)
-        if self._report is not None:
-            self._report.log_total(self._compute_step_shares(), self._attendance.first_step)
-
-
-def _get_length(loader: object) -> int | None:
-    """Returns the length of a loader or a dataset, or None if it has none."""
-    if not isinstance(loader, Sized):
-        return None
-    try:
-        return len(loader)
-    except TypeError:  # from a DataLoader of a stream
-        return None
+            self._losses.close()  # after the last updates of a pipeline
+        if self._steps.report is not None:
+            self._steps.report.log_total(self._compute_step_shares(), self._attendance.first_step)

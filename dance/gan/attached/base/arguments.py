@@ -33,7 +33,7 @@ _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_
 _COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
 _T = TypeVar("_T")
 # Checkpoints of earlier versions lack these settings.
-LATER_SETTINGS = {"method": "auto", "batch_norm": "auto", "without": "", "pipeline": None}
+LATER_SETTINGS = {"method": "auto", "batch_norm": "auto", "without": "", "pipeline": None, "patience_s": None}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +49,14 @@ class Options:
     extra_steps: int
     min_sites: int = 1
     sectors: SectorKind | None = None
+    recompute: bool = False
+    patience_s: float | None = None
+    has_checkpoints: bool = False
+
+    @property
+    def outlives_hub(self) -> bool:
+        """Whether the sites wait for a restarted rank 0."""
+        return self.has_checkpoints and self.choice.pipeline is not None
 
     @cached_property
     def method(self) -> Method:
@@ -91,6 +99,7 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
     settings: dict[str, object] = {
         "method": choice.name,
         "pipeline": choice.pipeline,
+        "patience_s": options.patience_s,
         "layout": choice.layout,
         "batch_norm": choice.batch_norm,
         "without": " ".join(sorted(choice.without)),
@@ -311,6 +320,18 @@ def check_extra_steps(extra_steps: int) -> None:
     """Raises ValueError unless ``extra_steps`` is a count."""
     if isinstance(extra_steps, bool) or not isinstance(extra_steps, int) or extra_steps < 0:
         raise ValueError(f"attach: expected extra_steps to be a number of batches, got {extra_steps!r}")
+
+
+def check_pipeline_options(options: Options) -> None:
+    """Raises ValueError unless ``recompute`` and ``patience_s`` are valid, and come with a pipeline."""
+    patience_s = options.patience_s
+    if patience_s is not None and not (type(patience_s) in (int, float) and 0 < patience_s < math.inf):
+        raise ValueError(f"attach: expected patience_s to be a number of seconds above 0, got {patience_s!r}")
+    for name, value in (("recompute", options.recompute), ("patience_s", patience_s)):
+        if value and options.choice.pipeline is None:
+            raise ValueError(
+                f'attach: {name}={value} needs a pipeline; pass method="ac-gan", pipeline="auto"'
+            )
 
 
 def check_one_generator(generators: ModelSet, discriminators: ModelSet) -> None:

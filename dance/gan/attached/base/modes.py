@@ -103,8 +103,8 @@ class Modes:
             parameter.requires_grad_(requires_grad)
 
     @contextmanager
-    def apply(self, modes: CallModes) -> Iterator[None]:
-        """Gives the generator a site's training mode, attributes, autocast and grad mode, within a block."""
+    def apply_to_layers(self, modes: CallModes) -> Iterator[None]:
+        """Gives the generator a site's training mode and attributes, within a block."""
         with ExitStack() as stack:
             for module, training in zip(self._modules, modes.training, strict=True):
                 if module.training is not training:
@@ -112,6 +112,12 @@ class Modes:
             for index, name, value in modes.attributes:
                 if _is_setting(name):
                     _override_attribute(self._modules[index], name, value, stack)
+            yield
+
+    @contextmanager
+    def apply(self, modes: CallModes) -> Iterator[None]:
+        """Also gives it the site's autocast and grad mode."""
+        with self.apply_to_layers(modes), ExitStack() as stack:
             if modes.autocast_dtype is not None:
                 stack.enter_context(torch.autocast(self._device_type, DTYPES[modes.autocast_dtype]))
             stack.enter_context(torch.set_grad_enabled(modes.is_grad_enabled))

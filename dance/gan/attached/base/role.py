@@ -29,6 +29,18 @@ USE_DATA_PARALLEL = (
 GIVE_MAIN_DATA = "pass main_has_data=True to attach, and give rank 0 a loader"
 
 
+class Notices:
+    """Lines of the log that would otherwise repeat in every step."""
+
+    def __init__(self) -> None:
+        self._topics: set[str] = set()
+
+    def log_once(self, topic: str, text: str) -> None:
+        if topic not in self._topics:
+            self._topics.add(topic)
+            LOG.warning("dance.gan: %s", text)
+
+
 @dataclass
 class Progress:
     """The number of epochs that have ended at this rank, and the number of steps since the run began."""
@@ -77,6 +89,8 @@ class Role:
     """Whether the current batch is an extra step, taken while this rank waits for slower ones."""
     skips_steps = False
     """Whether slow ranks get fewer batches than the others."""
+    may_be_excused = False
+    """Whether the others go on while a site is late."""
     trains_on_leaving = False
     """Whether `leave_epoch` applies outstanding updates to the networks."""
     must_follow = False
@@ -97,6 +111,8 @@ class Role:
         """With extra steps, the batches that each site has lately trained on per step."""
         self.site_steps = Counter[int]()
         """The steps in which each site has trained, if this role counts them."""
+        self.missed_steps = Counter[int]()
+        """Otherwise those in which a site was in the group, but its feedback was missing or not finite."""
         self.run_epoch = 0
         """The epoch of the other ranks when this one last joined them; it skips the earlier ones."""
         self.has_joined = False
@@ -108,6 +124,11 @@ class Role:
     def is_behind_run(self) -> bool:
         """Whether the other ranks have already ended this rank's epoch, so that it has to skip it."""
         return self.progress.epoch < self.run_epoch
+
+    @property
+    def generator_step(self) -> int:
+        """The step whose feedback the generator takes next, which may be before the script's."""
+        return self.progress.step
 
     @property
     def is_main_a_site(self) -> bool:

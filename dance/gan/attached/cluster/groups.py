@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TypedDict, TypeVar
+from typing import TypedDict, TypeVar, cast
 
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
@@ -45,6 +45,22 @@ class MainStatus(SiteStatus):
     """The progress that rank 0 reports; sites that join take their epoch from it."""
 
     epoch: int
+
+
+class PipelineStatus(MainStatus):
+    """In a pipeline the sites report as much, so that a restarted rank 0 can take it from them."""
+
+    until_step: int | None  # None between epochs
+
+
+def find_run_status(roster: Roster) -> PipelineStatus:
+    """Returns the status of rank 0, or if that was restarted, of the most advanced site."""
+    statuses = cast(Mapping[int, PipelineStatus], roster.statuses)
+    if MAIN_RANK in statuses:
+        return statuses[MAIN_RANK]
+    return max(
+        statuses.values(), key=lambda status: (status["epoch"], status["round"], status["until_step"] or 0)
+    )
 
 
 class Cluster:
@@ -187,11 +203,11 @@ def destroy_group(group: dist.ProcessGroup) -> None:
         free_in_background(group)
 
 
-def check_main_is_present(roster: Roster) -> None:
+def check_main_is_present(roster: Roster, *, may_restart: bool = False) -> None:
     """Raises AbortError if the G-Node is lost, or was restarted without the generator of a running run."""
     has_begun = any(status["round"] for status in roster.statuses.values())
     was_restarted = has_begun and MAIN_RANK not in roster.statuses  # a new process has no status yet
-    if MAIN_RANK not in roster.nodes or was_restarted:
+    if MAIN_RANK not in roster.nodes or (was_restarted and not may_restart):
         raise AbortError(
             "attach: the G-Node (rank 0) was lost, and the generator with it; start all ranks again, and "
             "resume with checkpoints=FOLDER or gan.load_state_dict"

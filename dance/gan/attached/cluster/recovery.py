@@ -7,6 +7,7 @@ then no longer comparable, so the ranks compare the steps of the GAN. It also en
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeVar
@@ -16,13 +17,14 @@ import torch
 from dance.distributed.members import Group, Members
 from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
 from dance.distributed.settings_check import gather_directly
-from dance.errors import RunEndedError
+from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import LOG, MAIN_RANK
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.noise.sectors import Sectors
 
-_WAIT_S = 600.0  # for sites to start, and for one to return if none is left
+_WAIT_S = 600.0  # for sites to start, for one to return if none is left, and for a restarted rank 0
+_POLL_S = 0.2
 _HAS_LEFT = "it has left"  # the reason of `Members.lost` for a node that has closed
 _T = TypeVar("_T")
 
@@ -97,6 +99,8 @@ class GanRecovery(Recovery):
         node = self.members.node
         if node in roster.statuses:  # a new process has made its checks in `agree_on_start`
             self._check_history(roster)
+        if self._options.outlives_hub:
+            self._await_hub(roster)
         self._check_sites(roster)
         self._attendance.adopt_longest(roster.statuses[peer]["attendance"] for peer in roster.current)
         run_step = max((status["gan_step"] for status in roster.statuses.values()), default=0)
@@ -105,6 +109,29 @@ class GanRecovery(Recovery):
             # A restart counts rounds anew, so a dropped rank could seem to have the newest model.
             return replace(roster, statuses={node: roster.statuses[node] for node in roster.current})
         return roster
+
+    def check_restart(self, roster: Roster, saved_step: int) -> None:
+        """Raises ValueError at a rank 0 that would give a run in progress an untrained generator."""
+        run_step = max(status["gan_step"] for status in roster.statuses.values())
+        if self._options.outlives_hub and self.members.node == MAIN_RANK and saved_step == 0 < run_step:
+            raise ValueError(
+                f"attach: the sites are at step {run_step}, but rank 0 has no checkpoint, and only it saves "
+                "the generator; give rank 0 its folder, or start all ranks anew with empty ones"
+            )
+
+    def _await_hub(self, roster: Roster) -> None:
+        """Waits a while in a group without rank 0. Raises PeerError when the nodes change."""
+        if MAIN_RANK in roster.nodes:
+            return
+        LOG.warning(
+            f"dance.gan: rank 0 is gone; this site waits {_WAIT_S / 60:g} minutes for it to restart from its "
+            "checkpoint"
+        )
+        deadline_s = time.monotonic() + _WAIT_S
+        while time.monotonic() < deadline_s:
+            if self.changed():
+                raise PeerError("attach: the nodes have changed")
+            time.sleep(_POLL_S)
 
     def _check_history(self, roster: Roster) -> None:
         step = roster.statuses[self.members.node]["gan_step"]

@@ -95,6 +95,7 @@ def agree_on_start(
             if not roster.statuses:
                 return _compare_checkpoints(roster.group, status, generators, discriminators, settings)
             if not is_overtaken(roster, status.position.step):
+                cluster.recovery.check_restart(roster, status.position.step)
                 return Start(status.position, is_exact=False)
 
 

@@ -18,7 +18,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import COARSEST_STEP, FINEST_STEP
-from dance.gan.attached.base.role import LOG
+from dance.gan.attached.base.role import Notices
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import (
     Floats,
@@ -121,7 +121,7 @@ class Matcher:
         self._encodings: MutableMapping[Tensor, Encoding] = WeakTensorKeyDictionary()
         self._outputs: dict[Shape, _Outputs] = {}  # the most recent shape is last
         self._num_matches = Counter[Shape]()  # in this step, for each shape that has occurred in it
-        self._has_warned = False
+        self._notices = Notices()
 
     def record(self, tensors: Sequence[Tensor], encodings: Sequence[Encoding]) -> None:
         """Notes how the samples among the ``tensors`` of a message have arrived."""
@@ -154,27 +154,24 @@ class Matcher:
             if count < num_outputs:
                 self.allowances.pop(shape, None)
             if 0 < count < num_outputs:
-                self._warn(
-                    f"got {count} of the shape {shape}, but the generator returns {num_outputs}, so they "
-                    "stay fine; pass it a real batch for each, as in gan.match([real, real])"
+                self._notices.log_once(
+                    "count",
+                    f"gan.match got {count} of the shape {shape}, but the generator returns {num_outputs}, "
+                    "so they stay fine; pass it a real batch for each, as in gan.match([real, real])",
                 )
         self._num_matches.clear()
 
     def match(self, real: object, max_error: float) -> object:
         structure, tensors = trees.split(real)
         if self._outputs and not any(tensor.shape[1:] in self._outputs for tensor in tensors):
-            self._warn(
-                f"got the shapes {[tuple(tensor.shape) for tensor in tensors]}, but a sample has one of "
-                f"{list(self._outputs)}, so nothing is matched; call it after the generator, with real "
-                "images of the samples' size"
+            self._notices.log_once(
+                "shapes",
+                f"gan.match got the shapes {[tuple(tensor.shape) for tensor in tensors]}, but a sample has "
+                f"one of {list(self._outputs)}, so nothing is matched; call it after the generator, with "
+                "real images of the samples' size",
             )
         results = [self._match_tensor(tensor, max_error) for tensor in tensors]
         return real if all(map(is_, results, tensors)) else trees.join(structure, results)
-
-    def _warn(self, text: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            LOG.warning("dance.gan: gan.match %s", text)
 
     def _match_tensor(self, real: Tensor, max_error: float) -> Tensor:
         shape = tuple(real.shape[1:])

@@ -154,7 +154,7 @@ class DNode(Role):
 
     def enqueue_step(self, request: Step) -> None:
         """Queues a step of the generator's optimizer, and sends it at once if rank 0 is a site too."""
-        self.enqueue(request)
+        self.enqueue(request if self._main_has_data else request.freeze_rates())
         if self._main_has_data:  # the script of rank 0 waits in its own step
             self.run_with_retries(self._exchange)
         self.raise_failure()

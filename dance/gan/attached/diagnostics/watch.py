@@ -58,7 +58,9 @@ class ScriptWatch:
             self._lengths = loader_length, epoch_length
         if self._collective_watch is None and self._owns_default_group:
             self._collective_watch = CollectiveWatch(
-                main_has_data=self._role.is_main_a_site, skips_steps=self._role.skips_steps
+                main_has_data=self._role.is_main_a_site,
+                skips_steps=self._role.skips_steps or self._role.may_be_excused,
+                is_pipelined=self._role.choice.pipeline is not None,
             )
 
     def enter_body(self, batch: object) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -12,14 +13,17 @@ from torch import Tensor, nn
 
 from dance.distributed.pcie import are_finite
 from dance.gan.attached.base.role import LOG
-from dance.gan.attached.g_node.forward import CallTree, ForwardPasses
+from dance.gan.attached.g_node.forward import ForwardPasses
+from dance.gan.attached.g_node.graphs import Graph, OutputPlace
 from dance.gan.attached.protocol.failures import Failures
+from dance.gan.attached.protocol.requests import Call
 
 
 class OutputGrad(NamedTuple):
     """A site's gradient at one tensor of an output."""
 
-    output: CallTree
+    call: Call
+    place: OutputPlace
     tensor_index: int
     grad: Tensor
 
@@ -34,6 +38,14 @@ class Feedback:
 
     def list_grads(self) -> list[Tensor]:
         return [output_grad.grad for backward_pass in self.passes for output_grad in backward_pass]
+
+
+class _Seed(NamedTuple):
+    """A gradient from which a backward pass starts, and its share in the mean."""
+
+    pass_index: int
+    output_grad: OutputGrad
+    factor: float
 
 
 class BackwardPasses:
@@ -60,12 +72,14 @@ class BackwardPasses:
         if feedback.passes:
             self._pending_feedback.append(feedback)
 
-    def run(self, site_weights: Mapping[int, float], late_sites: Collection[int]) -> bool:
-        """Backpropagates all feedback since the last call, and returns whether the gradients are finite."""
+    def run(self, site_weights: Mapping[int, float], late_sites: Collection[int]) -> float | None:
+        """Backpropagates all feedback since the last call. Returns its inverse scale, if there was any."""
         feedbacks = _select_finite(self._pending_feedback)
         self._pending_feedback = []
+        if not feedbacks:
+            return None
         # The sites' GradScalers may differ, so all gradients are brought to the smallest loss scale.
-        inverse_scale = max((feedback.inverse_scale for feedback in feedbacks), default=1.0)
+        inverse_scale = max(feedback.inverse_scale for feedback in feedbacks)
         while feedbacks:
             shares = self._compute_shares(feedbacks, site_weights, late_sites)
             try:
@@ -75,7 +89,7 @@ class BackwardPasses:
             else:
                 self._count_missed_steps(shares, late_sites)
                 break
-        return self._unscale(inverse_scale)
+        return inverse_scale
 
     def _compute_shares(
         self, feedbacks: list[Feedback], site_weights: Mapping[int, float], late_sites: Collection[int]
@@ -100,20 +114,18 @@ class BackwardPasses:
     def _accumulate(
         self, feedbacks: list[Feedback], shares: Mapping[int, float], inverse_scale: float
     ) -> None:
-        """Runs the n-th backward passes of all sites as one. After an error the gradients are as before."""
-        outputs: dict[int, list[Tensor]] = defaultdict(list)
-        grads: dict[int, list[Tensor]] = defaultdict(list)
+        """Runs one version's graph at a time. After an error the gradients are as before."""
+        seeds: dict[Graph | None, list[_Seed]] = defaultdict(list)
         for feedback in feedbacks:
             factor = shares[feedback.site] * (feedback.inverse_scale / inverse_scale)
             for pass_index, backward_pass in enumerate(feedback.passes):
-                for output, tensor_index, grad in backward_pass:
-                    tensor = output.tensors[tensor_index]
-                    outputs[pass_index].append(tensor)
-                    grads[pass_index].append(grad.to(tensor.device) * factor)
+                for output_grad in backward_pass:
+                    graph = output_grad.place.graph
+                    seeds[None if graph.is_current else graph].append(_Seed(pass_index, output_grad, factor))
         earlier_grads = self._copy_grads()
         try:
-            for pass_index, tensors in outputs.items():
-                torch.autograd.backward(tensors, grads[pass_index], retain_graph=True)
+            for graph_seeds in seeds.values():
+                _backpropagate(graph_seeds)
         except Exception:
             self._set_grads(earlier_grads)
             raise
@@ -134,18 +146,20 @@ class BackwardPasses:
             raise joint_error
         if not has_cause:
             LOG.warning(f"dance.gan: the generator steps without some feedback, after {joint_error!r:.200}")
-            self._forward.stop_joining()
+            self._forward.joining.record_failure(joint_error)
         return usable_feedbacks
 
     def _probe(self, feedback: Feedback, *, replays: bool) -> Exception | None:
-        """Returns the error of one site's backward passes, if any; with ``replays`` in new graphs."""
+        """Returns the error of one site's backward passes, if any; with ``replays`` in graphs of its own."""
         earlier_grads = self._copy_grads()
         try:
+            if not replays:
+                self._accumulate([feedback], {feedback.site: 1.0}, feedback.inverse_scale)
+                return None
             for backward_pass in feedback.passes:
-                for output, tensor_index, grad in backward_pass:
-                    tensors = self._forward.replay(output.call).tensors if replays else output.tensors
-                    tensor = tensors[tensor_index]
-                    torch.autograd.backward(tensor, grad.to(tensor.device), retain_graph=True)
+                for call, _, tensor_index, grad in backward_pass:
+                    tensor = self._forward.replay(call).tensors[tensor_index]
+                    torch.autograd.backward(tensor, grad.to(tensor.device))
         except Exception as error:
             return error
         finally:
@@ -159,7 +173,7 @@ class BackwardPasses:
         for parameter, grad in zip(self._parameters, grads, strict=True):
             parameter.grad = grad
 
-    def _unscale(self, inverse_scale: float) -> bool:
+    def unscale(self, inverse_scale: float) -> bool:
         """Removes the loss scale, and returns whether the gradients are finite. If not, it discards them."""
         grads = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
         if inverse_scale != 1.0:
@@ -172,6 +186,25 @@ class BackwardPasses:
         if inverse_scale == 1.0:  # with a GradScaler, overflows are expected
             LOG.warning("dance.gan: the generator's gradients have NaN or infinity; it skips this step")
         return False
+
+
+def _backpropagate(seeds: list[_Seed]) -> None:
+    """Runs the n-th backward passes of all sites as one. The last pass through a graph frees it."""
+    last_passes: dict[Graph, int] = defaultdict(int)
+    for pass_index, (_, place, _, _), _ in seeds:
+        last_passes[place.graph] = max(last_passes[place.graph], pass_index)
+    with ExitStack() as stack:
+        outputs = {graph: stack.enter_context(graph.open()) for graph in last_passes}
+        for index in sorted({seed.pass_index for seed in seeds}):
+            tensors = []
+            grads = []
+            retains = False
+            for pass_index, (_, place, tensor_index, grad), factor in seeds:
+                if pass_index == index:
+                    tensors.append(outputs[place.graph][place.position][tensor_index])
+                    grads.append(grad.to(tensors[-1].device) * factor)
+                    retains = retains or last_passes[place.graph] > index
+            torch.autograd.backward(tensors, grads, retain_graph=retains)
 
 
 def _select_finite(feedbacks: list[Feedback]) -> list[Feedback]:

@@ -6,32 +6,35 @@ calls of one shape run under `torch.vmap`, which gives each the result of a pass
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from typing import TypedDict
 
 import torch
 from torch import Tensor, nn
 
-from dance.batch_norm.finding import is_batch_norm
-from dance.distributed.pcie import are_finite
+from dance.distributed.pcie import are_finite, read_scalars
 from dance.gan.attached.base import trees
-from dance.gan.attached.base.modes import CallModes, Modes
+from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.base.role import USE_DATA_PARALLEL
+from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices
+from dance.gan.attached.base.rules import BatchNormSetting
 from dance.gan.attached.g_node.forward_guards import (
     BufferBackup,
     check_gpu_labels,
     forbid_side_effects,
     has_opaque_state,
-    keep_weights_in_graph,
 )
+from dance.gan.attached.g_node.graphs import GeneratorParts, Graph, OutputPlace, Outputs
+from dance.gan.attached.g_node.joining import Joining
+from dance.gan.attached.g_node.side_outputs import SideOutputWatch
 from dance.gan.attached.links.wire import MAX_NUMEL
 from dance.gan.attached.protocol.failures import Failures
 from dance.gan.attached.protocol.requests import Call
 
 _MIN_MAPPED_CALLS = 6  # fewer do not repay the overhead of `torch.vmap` and its checks
+_REPEAT_TOLERANCE = 1e-3  # relative; kernels of a GPU need not be deterministic
+_CHECKED_REPEATS = 16
 
 
 @dataclass(frozen=True)
@@ -41,48 +44,88 @@ class CallTree:
     call: Call
     structure: object
     tensors: list[Tensor]
+    place: OutputPlace | None = None  # of an output that can take feedback
 
 
-class JoiningState(TypedDict):
-    """The outcome of the joint passes so far. They round and draw differently from separate ones."""
-
-    joins_calls: bool
-    has_joined_calls: bool
+@dataclass(frozen=True, kw_only=True)
+class PassSettings:
+    has_versions: bool = False  # whether the caller gives the passes a version of the weights
+    recomputes: bool = False
+    batch_norm: BatchNormSetting | None = None  # None where that argument concerns only the discriminators
 
 
 class ForwardPasses:
-    """Runs calls. With ``keeps_weights`` their autograd graphs stay valid after a step of the optimizer."""
+    """Runs calls, and records the `Graph` of each pass."""
 
-    def __init__(self, generator: nn.Module, failures: Failures, *, keeps_weights: bool = False) -> None:
+    def __init__(self, generator: nn.Module, failures: Failures, settings: PassSettings) -> None:
+        self.parts = GeneratorParts(generator)
+        self.joining = Joining(self.parts.modules, settings.batch_norm)
         self._generator = generator
         self._failures = failures
-        self._keeps_weights = keeps_weights
-        self._modes = Modes(generator)
-        self._modules = list(generator.modules())
-        self._device = next(generator.parameters()).device
-        self._has_batch_norm = any(is_batch_norm(module) for module in self._modules)
-        self._joins_calls = True
-        self._has_joined_calls = False
+        self._settings = settings
+        self._modes = self.parts.modes
+        self._modules = self.parts.modules
+        self._device = self.parts.parameters[0].device
+        self._has_batch_norm = self.joining.has_batch_norm
+        self._side_outputs = SideOutputWatch(generator)
+        self._notices = Notices()
+        self._num_repeats = 0
 
     def run(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallTree]:
         """Returns the outputs by site. A call that fails has none, and is recorded as its site's failure."""
         outputs = {}
-        for group in self._group_calls(calls, slow_sites):
+        groups = self._group_calls(calls, slow_sites)
+        if len(calls) > 1 and all(call.modes.training[0] for call in calls.values()):
+            all_inputs = [inputs for group in groups for inputs in group.values()]
+            self.joining.decide([inputs.tensors for inputs in all_inputs])
+            if len(groups) > 1 and self._has_batch_norm and self.joining.is_on and _are_finite(all_inputs):
+                self.joining.record_split()
+        for group in groups:
             self._modes.freeze(next(iter(group.values())).call.modes)
             outputs.update(self._run_group(group))
         return outputs
 
-    def stop_joining(self) -> None:
-        """Runs all further calls one by one."""
-        self._joins_calls = False
+    def _record(
+        self, group: list[CallTree], run_pass: Callable[[list[CallTree]], list[CallTree]]
+    ) -> list[CallTree]:
+        """Runs one pass, and returns its outputs with their places in its graph."""
+        modes = group[0].call.modes
+        if not modes.is_grad_enabled:
+            return [
+                replace(output, tensors=[x.detach() for x in output.tensors]) for output in run_pass(group)
+            ]
+        first_values: list[Tensor] = []
 
-    def state_dict(self) -> JoiningState:
-        return {"joins_calls": self._joins_calls, "has_joined_calls": self._has_joined_calls}
+        def repeat() -> Outputs:
+            repeated_outputs = run_pass(group)
+            self._check_repeat(first_values, repeated_outputs)
+            return [output.tensors for output in repeated_outputs]
 
-    def load_state_dict(self, state: JoiningState | None) -> None:
-        """Resumes from ``state``; without one, as a new run begins."""
-        self._joins_calls = state is None or state["joins_calls"]
-        self._has_joined_calls = state is not None and state["has_joined_calls"]
+        settings = self._settings
+        graph = Graph(self.parts, modes, repeat)
+        with self.parts.buffers.use_copies() if settings.has_versions else nullcontext():
+            outputs = run_pass(group)
+            version = self.parts.take_snapshot() if settings.has_versions else None
+        self._side_outputs.check()
+        graph.keep(None if settings.recomputes else [output.tensors for output in outputs], version)
+        if self._num_repeats < _CHECKED_REPEATS:
+            first_values += _sample_values(outputs)
+        return [
+            replace(_cut_off(output), place=OutputPlace(graph, position, [x.shape for x in output.tensors]))
+            for position, output in enumerate(outputs)
+        ]
+
+    def _check_repeat(self, first_values: list[Tensor], outputs: list[CallTree]) -> None:
+        self._num_repeats += 1
+        for first, second in zip(first_values, _sample_values(outputs), strict=False):
+            change, size = read_scalars([(first - second).norm(), first.norm()])
+            if change > _REPEAT_TOLERANCE * size:
+                self._notices.log_once(
+                    "repeat",
+                    "the generator gives other samples when its graph is computed again, so its gradients "
+                    "are wrong. Draw its noise with torch's functions, and keep its state in buffers; or "
+                    "leave out recompute, and add up all losses of a sample before one backward pass",
+                )
 
     def _group_calls(
         self, calls: Mapping[int, Call], slow_sites: Collection[int]
@@ -119,28 +162,34 @@ class ForwardPasses:
         if not self._may_join(list(calls.values())):
             return self.run_separately(calls)
         # A generator that cannot take joint calls must draw the random numbers of separate passes.
-        random_state = None if self._has_joined_calls else get_random_state(self._device)
+        random_state = None if self.joining.has_succeeded else get_random_state(self._device)
         run_jointly = self._run_concatenated if self._has_batch_norm else self._run_mapped
-        with suppress(Exception):
-            outputs = run_jointly(list(group.values()))
-            self._has_joined_calls = True
+        try:
+            outputs = self._record(list(group.values()), run_jointly)
+        except Exception as error:
+            joint_error = error.with_traceback(None)  # whose frames hold activations
+        else:
+            if not self._has_batch_norm or outputs[0].call.modes.training[0]:
+                self.joining.record_success()
             return dict(zip(group, outputs, strict=True))
         if random_state is not None:
             set_random_state(random_state, self._device)
         buffers = BufferBackup(self._modules)
         separate_outputs = self.run_separately(calls)
         if len(separate_outputs) == len(group):  # as for a generator with a fixed batch size
-            self.stop_joining()
+            self.joining.record_failure(joint_error)
         elif self._has_batch_norm:
             buffers.restore()
             return self._run_group({site: group[site] for site in separate_outputs})
         return separate_outputs
 
     def _may_join(self, calls: list[Call]) -> bool:
-        if not self._joins_calls:
+        if not self.joining.is_on:
             return False
         if self._has_batch_norm:
             return len(calls) > 1
+        if self._settings.recomputes:
+            return False
         if len(calls) < _MIN_MAPPED_CALLS or calls[0].modes.autocast_dtype is not None:
             return False
         has_hooks = any(module._forward_hooks or module._forward_pre_hooks for module in self._modules[1:])
@@ -153,7 +202,7 @@ class ForwardPasses:
         joint_inputs = replace(group[0], tensors=[torch.cat(column) for column in columns])
         with self._enter_pass(joint_inputs.call.modes):
             output = self._call_generator(joint_inputs)
-            chunks = [tensor.split_with_sizes(batch_sizes) for tensor in output.tensors]
+            chunks = [_split_rows(tensor, batch_sizes) for tensor in output.tensors]
         return _distribute(group, output.structure, chunks)
 
     def _run_mapped(self, group: list[CallTree]) -> list[CallTree]:
@@ -179,45 +228,41 @@ class ForwardPasses:
         outputs = {}
         for site, call in calls.items():
             with self._failures.catch(site, "forward pass"):
-                outputs[site] = self._run_alone(call)
+                [outputs[site]] = self._record([CallTree(call, *trees.split(call.inputs))], self._run_alone)
         return outputs
 
     def replay(self, call: Call) -> CallTree:
         """Runs an earlier call again by itself, and leaves the buffers as they are."""
         buffers = BufferBackup(self._modules)
-        output = self._run_alone(call)
+        [output] = self._run_alone([CallTree(call, *trees.split(call.inputs))])
         buffers.restore()
         return output
 
-    def _run_alone(self, call: Call) -> CallTree:
+    def _run_alone(self, group: list[CallTree]) -> list[CallTree]:
         """Returns the output of one call.
 
         If a site's NaN or infinity reaches the output, it must not spoil the generator for all. The buffers
         are then restored, and the output is cut off from the graph.
         """
+        [inputs] = group
+        call = inputs.call
         if call.random_state is not None:
             set_random_state(call.random_state, self._device)
-        inputs = CallTree(call, *trees.split(call.inputs))
+        inputs = replace(inputs, tensors=[tensor.clone() for tensor in inputs.tensors])  # it may change them
         has_finite_inputs = _are_finite([inputs])
         with self._enter_pass(call.modes) as buffers:
             output = self._call_generator(inputs)
         _check_size(output)
         if has_finite_inputs or _are_finite([output]):  # masks hold infinities, and do no harm
-            return output
+            return [output]
         buffers.restore()
-        leaves = [tensor.detach().requires_grad_(tensor.requires_grad) for tensor in output.tensors]
-        return replace(output, tensors=leaves)
+        return [_cut_off(output)]
 
     @contextmanager
     def _enter_pass(self, modes: CallModes) -> Iterator[BufferBackup]:
         """Applies a site's modes within a block, and restores the buffers if the block fails."""
         buffers = BufferBackup(self._modules)
-        with ExitStack() as stack:
-            stack.enter_context(self._modes.apply(modes))
-            stack.enter_context(check_gpu_labels(self._modules))
-            if self._keeps_weights:
-                weights = [*self._generator.parameters(), *self._generator.buffers()]
-                stack.enter_context(keep_weights_in_graph(weights))
+        with self._modes.apply(modes), check_gpu_labels(self._modules):
             try:
                 yield buffers
             except Exception:
@@ -226,7 +271,11 @@ class ForwardPasses:
 
     def _call_generator(self, inputs: CallTree) -> CallTree:
         args, kwargs = trees.join(inputs.structure, inputs.tensors)
-        output = self._generator.forward(*args, **kwargs)  # the hooks of the module itself run at the site
+        generator = self._generator
+        # The hooks of the module itself run at the site, but `generator.compile()` wraps only `__call__`.
+        has_hooks = generator._forward_hooks or generator._forward_pre_hooks
+        forward = generator.forward if has_hooks or generator._compiled_call_impl is None else generator
+        output = forward(*args, **kwargs)
         try:
             return CallTree(inputs.call, *trees.split(output))
         except ValueError as error:
@@ -234,6 +283,22 @@ class ForwardPasses:
                 f"attach: the generator returned {error}, which cannot travel to a site; return tensors, "
                 f"numbers and strings in lists, tuples, dicts or dataclasses, or {USE_DATA_PARALLEL}"
             ) from None
+
+
+def _split_rows(tensor: Tensor, batch_sizes: list[int]) -> tuple[Tensor, ...]:
+    """Every site gets the whole of a scalar, such as the mean loss of a quantizer."""
+    return (tensor,) * len(batch_sizes) if tensor.numel() == 1 else tensor.split_with_sizes(batch_sizes)
+
+
+def _cut_off(output: CallTree) -> CallTree:
+    leaves = [tensor.detach().requires_grad_(tensor.requires_grad) for tensor in output.tensors]
+    return replace(output, tensors=leaves)
+
+
+def _sample_values(outputs: list[CallTree]) -> list[Tensor]:
+    """Returns a copy of the middle row of each differentiable tensor of the first call."""
+    tensors = [tensor.detach() for tensor in outputs[0].tensors if tensor.requires_grad and tensor.numel()]
+    return [tensor[tuple(size // 2 for size in tensor.shape[:-1])].clone() for tensor in tensors]
 
 
 def _distribute(group: list[CallTree], structure: object, chunks: list[tuple[Tensor, ...]]) -> list[CallTree]:
@@ -253,6 +318,8 @@ def _check_size(output: CallTree) -> None:
 
 
 def _is_compiled(module: nn.Module) -> bool:
+    if module._compiled_call_impl is not None:
+        return True
     return isinstance(module, torch.jit.ScriptModule) or type(module).__name__ == "OptimizedModule"
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import Enum
 from numbers import Number
@@ -42,17 +42,21 @@ class BufferBackup:
             buffer.data.copy_(values)
 
 
+def list_own_attributes(module: nn.Module) -> list[tuple[str, object]]:
+    """Returns the attributes that not every module has."""
+    return [item for item in vars(module).items() if item[0] not in _BASE_ATTRIBUTES]
+
+
 def has_opaque_state(modules: Sequence[nn.Module]) -> bool:
     """Returns whether an attribute could change in a way that `forbid_side_effects` cannot see and undo."""
     for module in modules:
-        attributes = vars(module)
-        for name in attributes.keys() - _BASE_ATTRIBUTES:
-            if not all(map(_is_immutable, _list_contents(attributes[name]))):
+        for _, value in list_own_attributes(module):
+            if not all(map(_is_immutable, list_contents(value))):
                 return True
     return False
 
 
-def _list_contents(value: object) -> list[object]:
+def list_contents(value: object) -> list[object]:
     """Returns the items of a list, the keys and values of a dict, or else ``value`` alone."""
     if type(value) is dict:
         return [*value, *value.values()]
@@ -103,35 +107,9 @@ def _take_fingerprint(modules: Sequence[nn.Module]) -> list[object]:
     identities = list(map(id, attributes))
     for value in attributes:
         if type(value) in (list, dict):
-            identities.extend(map(id, _list_contents(value)))
+            identities.extend(map(id, list_contents(value)))
     _, numpy_words, *numpy_scalars = np.random.get_state()  # noqa: NPY002 - scripts use it
     return [identities, random.getstate(), np.asarray(numpy_words).tobytes(), numpy_scalars]
-
-
-@contextmanager
-def keep_weights_in_graph(weights: Iterable[Tensor]) -> Iterator[None]:
-    """Gives the autograd graph of a block copies of the ``weights`` that it needs, so it outlasts a step."""
-    addresses = {_get_address(weight) for weight in weights}
-
-    def pack(tensor: Tensor) -> tuple[Tensor, int]:
-        saved_tensor = tensor.detach()
-        if _get_address(tensor) in addresses:
-            saved_tensor = saved_tensor.clone()
-        return saved_tensor, saved_tensor._version
-
-    def unpack(packed: tuple[Tensor, int]) -> Tensor:
-        saved_tensor, version = packed
-        if saved_tensor._version != version:  # autograd leaves this check to the hooks
-            raise RuntimeError("a tensor that the gradient needs has been modified by an inplace operation")
-        return saved_tensor
-
-    with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
-        yield
-
-
-def _get_address(tensor: Tensor) -> int:
-    """Returns a number that a tensor shares with its views."""
-    return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided else id(tensor)
 
 
 @contextmanager

@@ -6,21 +6,27 @@ site's request causes goes to `Failures`, and the requests of the other sites st
 
 from __future__ import annotations
 
+import signal
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from copy import deepcopy
+from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from dance.base.interrupts import defer_interrupt
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.modes import check_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.rng import get_random_state
+from dance.gan.attached.base.rules import BatchNormSetting
 from dance.gan.attached.g_node.backward import BackwardPasses, Feedback, OutputGrad
-from dance.gan.attached.g_node.forward import CallTree, ForwardPasses
+from dance.gan.attached.g_node.forward import CallTree, ForwardPasses, PassSettings
 from dance.gan.attached.g_node.private_rng import keep_script_rng, run_with_private_rng
+from dance.gan.attached.g_node.versions import use_new_version
 from dance.gan.attached.protocol.failures import Failures
 from dance.gan.attached.protocol.requests import (
     Call,
@@ -29,6 +35,7 @@ from dance.gan.attached.protocol.requests import (
     GeneratorSize,
     Gradients,
     Norms,
+    PartialGradients,
     Step,
 )
 
@@ -37,7 +44,14 @@ class ServedGenerator:
     """Runs the real generator and its optimizer. Most methods take one request per site, by rank."""
 
     def __init__(
-        self, generator: nn.Module, optimizer: Optimizer, failures: Failures, extra_steps: int
+        self,
+        generator: nn.Module,
+        optimizer: Optimizer,
+        failures: Failures,
+        extra_steps: int,
+        *,
+        recomputes: bool = False,
+        batch_norm: BatchNormSetting | None = None,
     ) -> None:
         self._generator = generator
         self._optimizer = optimizer
@@ -45,7 +59,9 @@ class ServedGenerator:
         self._keeps_graphs = extra_steps > 0
         self._parameters = list(generator.parameters())
         self._outputs: dict[int, dict[int, CallTree]] = defaultdict(dict)  # by site and call
-        self.forward_passes = ForwardPasses(generator, failures, keeps_weights=self._keeps_graphs)
+        settings = PassSettings(has_versions=self._keeps_graphs, recomputes=recomputes, batch_norm=batch_norm)
+        self.forward_passes = ForwardPasses(generator, failures, settings)
+        self._has_partial_gradients = False
         # A slow site may miss the last steps of one epoch, and the first ones of the next.
         self._backward = BackwardPasses(self._parameters, self.forward_passes, failures, 2 * extra_steps + 1)
         self.device = self._parameters[0].device
@@ -59,15 +75,29 @@ class ServedGenerator:
     def free_graph(self, site: int, number: int) -> None:
         self._outputs[site].pop(number, None)
 
-    def forward(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallResult | None]:
+    def list_trained_parameters(self) -> list[Tensor]:
+        return list(
+            dict.fromkeys(tensor for group in self._optimizer.param_groups for tensor in group["params"])
+        )
+
+    def forward(
+        self,
+        calls: Mapping[int, Call],
+        slow_sites: Collection[int],
+        velocity: Sequence[Tensor] = (),
+        updates_ahead: int = 0,
+    ) -> dict[int, CallResult | None]:
         """Runs one call per site, and returns the results by site; None for a call that has failed."""
-        with keep_script_rng(calls.values(), self.device):
+        with keep_script_rng(calls.values(), self.device), ExitStack() as stack:
+            if self._keeps_graphs:
+                stack.enter_context(defer_interrupt(signal.SIGTERM))  # whose handler saves the weights
+                stack.enter_context(use_new_version(self.list_trained_parameters(), velocity, updates_ahead))
             outputs = self.forward_passes.run(calls, slow_sites)
             return {site: self._record_output(site, outputs.get(site)) for site in calls}
 
     def forward_on_copy(self, site: int, call: Call) -> CallResult | None:
         """Runs a call while the script of rank 0 may use the generator, or change its training mode."""
-        passes = ForwardPasses(_copy_modules(self._generator), self._failures)
+        passes = ForwardPasses(_copy_modules(self._generator), self._failures, PassSettings())
 
         def run(call: Call) -> CallResult | None:
             outputs = passes.run_separately({site: call})
@@ -80,7 +110,7 @@ class ServedGenerator:
         if output is None:
             return None
         self._failures.record_success(site)
-        self._outputs[site][output.call.number] = output
+        self._outputs[site][output.call.number] = replace(output, tensors=[])
         differentiable_indices = [
             index for index, tensor in enumerate(output.tensors) if tensor.requires_grad
         ]
@@ -99,7 +129,12 @@ class ServedGenerator:
         self.add_feedback(requests)
         for index in _collect_parameters_with_grad(requests.values()):
             self._parameters[index].requires_grad_(True)  # a later call may have frozen it
-        return self._backward.run(site_weights, late_sites)
+        with defer_interrupt(signal.SIGTERM) if self._keeps_graphs else ExitStack():
+            inverse_scale = self._backward.run(site_weights, late_sites)
+        if inverse_scale is None and self._has_partial_gradients:
+            inverse_scale = max(request.inverse_scale for request in requests.values())
+        self._has_partial_gradients = {*map(type, requests.values())} == {PartialGradients}
+        return self._has_partial_gradients or self._backward.unscale(inverse_scale or 1.0)
 
     def add_feedback(self, requests: Mapping[int, Gradients]) -> None:
         """Keeps the sites' feedback for the next `backward`."""
@@ -116,9 +151,10 @@ class ServedGenerator:
                 output = self._outputs[site].get(number)
                 if output is None:  # the graph was freed when a rank was lost or joined
                     continue
-                if not 0 <= index < len(output.tensors) or grad.shape != output.tensors[index].shape:
+                place = output.place
+                if place is None or not 0 <= index < len(place.shapes) or grad.shape != place.shapes[index]:
                     raise PeerError(f"node {site} sent an invalid message: its feedback fits no output")
-                backward_pass.append(OutputGrad(output, index, grad))
+                backward_pass.append(OutputGrad(output.call, place, index, grad))
             if backward_pass:
                 passes.append(backward_pass)
         return Feedback(site, passes, request.inverse_scale)

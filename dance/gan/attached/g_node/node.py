@@ -30,8 +30,8 @@ from dance.gan.attached.cluster.groups import Cluster, MainStatus, check_main_is
 from dance.gan.attached.diagnostics.advice import TrafficComparison, log_skipped_gossip
 from dance.gan.attached.diagnostics.habits import warn_about_unused_loader
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
-from dance.gan.attached.g_node.forward import JoiningState
 from dance.gan.attached.g_node.generator import ServedGenerator
+from dance.gan.attached.g_node.joining import JoiningState
 from dance.gan.attached.g_node.joint_requests import detach_inputs, narrow, select_joint_requests
 from dance.gan.attached.g_node.standby import Standby
 from dance.gan.attached.g_node.turns import Pause, TurnOrder
@@ -465,11 +465,11 @@ class GNode(Role):
         self._links.connect(roster.group.message_group, roster.nodes, self._queues)
 
     def state_dict(self) -> GNodeState:
-        return {**super().state_dict(), "joining": self.forward_passes.state_dict()}
+        return {**super().state_dict(), "joining": self.forward_passes.joining.state_dict()}
 
     def load_state_dict(self, state: ModelState) -> None:
         super().load_state_dict(state)
-        self.forward_passes.load_state_dict(cast(GNodeState, state).get("joining"))
+        self.forward_passes.joining.load_state_dict(cast(GNodeState, state).get("joining"))
 
     def stats(self) -> RankStats:
         return self._links.stats(nodes=(MAIN_RANK, *self._queues))

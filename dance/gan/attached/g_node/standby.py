@@ -11,8 +11,11 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
+import torch
+
+from dance.distributed.streams import use_stream
 from dance.errors import PeerError
 from dance.gan.attached.base.role import LOG
 
@@ -23,12 +26,14 @@ _POLL_S = 0.01
 class Standby:
     """Calls ``serve`` repeatedly while no thread is inside `pause`.
 
-    ``serve`` must not wait for a message. During a long pause, ``check_stall`` is called instead.
+    ``serve`` must not wait for a message. It gets the GPU and the stream of the script.
+    ``check_stall`` is called now and then, also during a pause.
     """
 
     def __init__(self, serve: Callable[[], None], check_stall: Callable[[], None] = lambda: None) -> None:
         self._check_stall = check_stall
         self._serve = serve
+        self._stream: torch.cuda.Stream | None = None
         self._lock = threading.RLock()
         self._serve_from_s = math.inf  # infinite before the first pause, and after an error
         self._stop_event = threading.Event()
@@ -39,6 +44,8 @@ class Standby:
     def pause(self) -> Iterator[None]:
         """Keeps the thread from serving during a block and shortly after it, so that the caller can serve."""
         with self._lock:
+            if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+                self._stream = torch.cuda.current_stream()
             try:
                 yield
             finally:
@@ -49,11 +56,11 @@ class Standby:
         self._thread.join()
 
     def _poll(self) -> None:
-        """Runs the thread until `stop`: it serves when that is due, and checks for a stall during a pause."""
+        """Runs the thread until `stop`: it serves when that is due, and checks for a stall."""
         wait_s = _GRACE_S
         while not self._stop_event.wait(wait_s):
+            self._check_stall()
             if not self._lock.acquire(timeout=_GRACE_S):
-                self._check_stall()
                 continue
             try:
                 if time.monotonic() >= self._serve_from_s:
@@ -69,7 +76,8 @@ class Standby:
         After an error it leaves the requests to the script's thread, which recovers or raises.
         """
         try:
-            self._serve()
+            with nullcontext() if self._stream is None else use_stream(self._stream):
+                self._serve()
         except PeerError:
             self._serve_from_s = math.inf
         except Exception as error:

@@ -248,6 +248,12 @@ class Links:
         """Returns whether a message other than gossip has arrived from ``peer`` by ``deadline_s``."""
         return bool(self.wait_for_any([peer], deadline_s))
 
+    def has_gossip(self, peer: int) -> bool:
+        """Returns whether gossip has arrived from ``peer``."""
+        while not self._gossip_inbox[peer] and self._require_channels().has_arrived(peer):
+            self._read_messages([peer])
+        return bool(self._gossip_inbox[peer])
+
     def _read_messages(self, peers: Sequence[int]) -> None:
         """Waits for the next message of each peer, and puts it into the matching inbox."""
         channels = self._require_channels()

@@ -86,11 +86,11 @@ class MainSite(DNode):
         self._g_node.rebuild(roster)
 
     def state_dict(self) -> MainSiteState:
-        return {**super().state_dict(), "joining": self._g_node.forward_passes.state_dict()}
+        return {**super().state_dict(), "joining": self._g_node.forward_passes.joining.state_dict()}
 
     def load_state_dict(self, state: ModelState) -> None:
         super().load_state_dict(state)
-        self._g_node.forward_passes.load_state_dict(cast(MainSiteState, state).get("joining"))
+        self._g_node.forward_passes.joining.load_state_dict(cast(MainSiteState, state).get("joining"))
 
     def close(self, *, failed: bool) -> None:
         """Restores the plain generator, and lets the G-Node serve the last requests and leave the run."""

@@ -22,7 +22,7 @@ from torch import Tensor
 from dance.errors import PeerError
 from dance.gan.attached.base.modes import CallModes, Hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.trees import DTYPES
+from dance.gan.attached.base.trees import DTYPES, map_tensors
 from dance.gan.attached.links.peer_links import Part
 from dance.gan.attached.protocol.failures import Failure
 from dance.gan.attached.protocol.noise_division import Division
@@ -86,6 +86,11 @@ class Gradients:
 
 
 @dataclass(frozen=True)
+class PartialGradients(Gradients):
+    """Accumulates in a pipeline. Its scale is that of the last update, and only weighs the sites."""
+
+
+@dataclass(frozen=True)
 class Norms:
     """Asks for the norm of the gradient of every parameter."""
 
@@ -106,6 +111,10 @@ class Step:
     param_groups: Hyperparameters
     steps_taken: int
     parameters_with_grad: list[int]
+
+    def freeze_rates(self) -> Step:
+        """Returns a copy for a queue, since a scheduler changes a rate that is a tensor in place."""
+        return replace(self, param_groups=map_tensors(Tensor.clone, self.param_groups))
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import SiteStatus, check_main_is_present
+from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
 from dance.gan.attached.d_node.node import DNodeState, refuse_third_optimizer
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
 from dance.gan.attached.diagnostics.advice import hash_random_state
@@ -35,18 +35,22 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     Delivery,
     EpochEnd,
     EpochStart,
+    Excuse,
     Farewell,
     Hello,
+    Overtaken,
     Reply,
     StepReport,
     expect,
 )
 from dance.gan.attached.methods.pipelined_ac_gan.orders import Orders, OrderWriter
 from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+    get_max_lag,
     make_first_tuning,
     make_levels,
 )
 from dance.gan.attached.methods.pipelined_ac_gan.updates import UpdateQueue, take_result
+from dance.gan.attached.methods.pipelined_ac_gan.watches import ModeWatch
 from dance.gan.attached.methods.spec import RankSetup
 from dance.gan.attached.protocol.requests import (
     Begin,
@@ -71,10 +75,15 @@ class PipelinedDNode(Role):
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup.discriminators, setup.progress)
+        self.may_be_excused = setup.options.patience_s is not None
         self._setup = setup
         self._links = links
         self._uplink = Uplink(links, setup.cluster)
-        self._updates = UpdateQueue(lambda call: self._run(partial(self._uplink.fetch_preview, call)))
+        self._mode_watch = ModeWatch(setup.generators.modules[0], main_has_data=setup.options.main_has_data)
+        self._updates = UpdateQueue(
+            lambda call: self._run(partial(self._uplink.fetch_preview, call)),
+            on_step=lambda: self._mode_watch.check(self._tuning.lag),
+        )
         self._generator = self._generator_class(
             setup.generators.modules[0],
             setup.generators.optimizers[0],
@@ -86,7 +95,12 @@ class PipelinedDNode(Role):
         self._writer = OrderWriter(self, self._generator, is_remote=links.node != MAIN_RANK)
         self._levels = make_levels(setup.options.codecs)
         self._tuning = make_first_tuning(setup.options)
-        self._gossip = SlicedGossip(setup.discriminators, links, self._levels[0]["discriminator"])
+        self._gossip = SlicedGossip(
+            setup.discriminators,
+            links,
+            self._levels[0]["discriminator"],
+            max_rounds=None if setup.options.patience_s is None else get_max_lag(setup.options) + 2,
+        )
         self._nodes: tuple[int, ...] = ()
         self._begin: Begin | None = None  # of the latest epoch in which this site has taken part
         self._start: EpochStart | None = None  # None between epochs, and at first in a new group
@@ -96,9 +110,12 @@ class PipelinedDNode(Role):
         self._awaits_start = False  # also after Ctrl-C has ended that wait
         self._run_step = 0  # at which the others have ended this site's epoch, if they have
         self._last_busy_s = 0.0
+        self._num_lost_feedback = 0
+        self._until_step: int | None = None  # of the running epoch, for a restarted G-Node
 
     def advance(self, is_done: bool) -> bool:
         """Waits for the samples of the current step, or follows to the epoch's end if the script has left."""
+        self._end_batch()
         if is_done:
             self._leave_loop()
         is_over = self._run(lambda: self._advance_to(math.inf if is_done else self.progress.step))
@@ -107,17 +124,25 @@ class PipelinedDNode(Role):
             self._generator.start_batch()
         return is_over
 
+    def _end_batch(self) -> None:
+        if self._updates.is_in_loop:
+            self._generator.gradients.end_batch()
+
     def _advance_to(self, step: float) -> bool:
         """Exchanges messages until the delivery of ``step`` is here; returns whether the epoch has ended."""
-        if self._start is None and not self.is_behind_run:
-            self._say_hello()
-        while self._delivered_step < step and not self.is_behind_run:
+        self._say_hello()
+        while (
+            self._start is not None
+            and not self.is_behind_run
+            and self._delivered_step < max(step, self._start.first_step)
+        ):
             if self._owes_report:
                 self._report()
             self._uplink.wait()
             with defer_interrupt():
                 self._take(self._uplink.receive())
             self._gossip.mix(self._delivered_step)
+            self._say_hello()  # after an excuse
         if self.is_behind_run:
             self._end_epoch()
         return self.is_behind_run
@@ -127,7 +152,11 @@ class PipelinedDNode(Role):
         assert self._start is not None
         step = self._delivered_step
         next_order_step = max(self._next_order_step, step + 2 + self._tuning.lag)
-        calls = self._orders.make_calls(range(self._next_order_step, next_order_step))
+        calls = self._orders.make_calls(range(self._next_order_step, next_order_step), self._tuning.lag)
+        has_lost_feedback = self._generator.gradients.num_lost > self._num_lost_feedback
+        self._num_lost_feedback = self._generator.gradients.num_lost
+        if has_lost_feedback:
+            self._gossip.repair()
         busy_s = time.monotonic() - self._links.wait_s
         with defer_interrupt():
             report = StepReport(
@@ -140,6 +169,7 @@ class PipelinedDNode(Role):
                 labels=self._writer.labels.take_report(step + 1),
                 updates=self._updates.take_updates(),
                 calls=calls,
+                has_lost_feedback=has_lost_feedback,
             )
             self._uplink.send(report)
             if step >= self._start.first_step:
@@ -149,6 +179,10 @@ class PipelinedDNode(Role):
             self._owes_report = False
 
     def _take(self, reply: Reply) -> None:
+        if isinstance(reply, Excuse):
+            self._start = None
+            self._orders.drop_all()
+            return
         if isinstance(reply, EpochEnd):
             self.run_epoch = self.progress.epoch + 1
             self._run_step = reply.step
@@ -171,7 +205,11 @@ class PipelinedDNode(Role):
     def draw(self, sampler: Sampler, batch: object) -> Draw:
         order = self._orders.get_current()
         assert order is not None
-        return Draw(order.inputs, self._generator.adopt(order.call, take_result(self._delivery)))
+        self._mode_watch.drawn_modes = order.call.modes
+        return Draw(
+            self._writer.inputs.recall(order.inputs),
+            self._generator.adopt(order.call, take_result(self._delivery)),
+        )
 
     # The beginning and the end of an epoch
 
@@ -199,9 +237,15 @@ class PipelinedDNode(Role):
             LOG.warning("dance.gan: the script of rank 0 has ended, so gan.samples yields nothing more")
             self.run_epoch = sys.maxsize
             return
+        if isinstance(reply, Overtaken):
+            self.run_epoch = reply.epoch
+            self._run_step = reply.step
+            self._skip_to(reply.step)
+            return
         self._start = expect(EpochStart, reply, MAIN_RANK)
         self._delivered_step = self._start.first_step - 1
-        self._next_order_step = self._start.first_step
+        self._next_order_step = self._start.first_order_step
+        self._until_step = self._start.plan.until_step
         self._adopt_settings(self._start)
         plan = self._start.plan
         self.sectors.is_used = self.sectors.is_used or plan.uses_sectors
@@ -209,6 +253,12 @@ class PipelinedDNode(Role):
         if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
             self.run_epoch, self.progress.step = plan.resume_at
             self._gossip.forget_copies()
+        self._skip_to(self._start.first_step)
+
+    def _skip_to(self, step: int) -> None:
+        if step > self.progress.step:
+            self.progress.step = step
+            self.was_absent = True
 
     def wrap_reader(self, reader: BatchSource[_T], until_step: int) -> BatchSource[_T]:
         self._orders = Orders(reader, self._writer, self.progress, until_step)
@@ -223,6 +273,7 @@ class PipelinedDNode(Role):
         return None  # rank 0 may be in a collective of the script, where it cannot answer
 
     def _leave_loop(self) -> None:
+        self._end_batch()
         self._orders.leave()
         self._updates.is_in_loop = False
         self._generator.end_loop()
@@ -231,6 +282,7 @@ class PipelinedDNode(Role):
         self._gossip.mix(math.inf)
         self._leave_loop()
         self._start = None
+        self._until_step = None
         self.progress.step = self._run_step
 
     # Lost sites, checkpoints and the end of the run
@@ -239,22 +291,30 @@ class PipelinedDNode(Role):
         """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
         return self._setup.cluster.run(work)
 
-    def status(self) -> SiteStatus:
-        return {"round": self.progress.step}
+    def status(self) -> PipelineStatus:
+        if self.is_behind_run:
+            return {
+                "round": max(self.progress.step, self._run_step),
+                "epoch": self.run_epoch,
+                "until_step": None,
+            }
+        return {"round": self.progress.step, "epoch": self.progress.epoch, "until_step": self._until_step}
 
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group. Samples and gossip on their way are dropped, and ordered again."""
         self._links.close()
-        check_main_is_present(roster)
+        check_main_is_present(roster, may_restart=self._setup.options.outlives_hub)
         sites = roster.nodes if self._setup.options.main_has_data else roster.nodes[1:]
         new_sites = [site for site in sites if site in roster.joined]
         donor = next((site for site in sites if site not in new_sites), sites[0])
         copy_tensors(self._setup.discriminators.tensors(), roster, donor, new_sites)
         self._gossip.restart(sites, are_equal=not roster.statuses)
-        if MAIN_RANK in roster.statuses:
-            self.run_epoch = roster.statuses[MAIN_RANK]["epoch"]
-            self._run_step = roster.statuses[MAIN_RANK]["round"]
-        if self._links.node != MAIN_RANK and self._links.node in new_sites and self._run_step > 0:
+        if roster.statuses:
+            run_status = find_run_status(roster)
+            self.run_epoch = run_status["epoch"]
+            self._run_step = run_status["round"]
+        is_running_hub = self._links.node == MAIN_RANK and MAIN_RANK in roster.statuses
+        if not is_running_hub and self._links.node in new_sites and self._run_step > 0:
             self.progress.step = max(self.progress.step, self._run_step)
             self.has_joined = True
             self.was_absent = True
@@ -290,7 +350,8 @@ class PipelinedDNode(Role):
         self.models.load_state_dict(state, load_weights=self._prefers_saved_weights)
         self._generator.load_state_dict(site_state["generator"])
         self._updates.overflow = site_state.get("site_overflow", 0.0)
-        self._gossip.load_state_dict(None if self.has_joined else site_state.get("slices"))
+        has_equal_rounds = not self.has_joined and self._setup.options.patience_s is None
+        self._gossip.load_state_dict(site_state.get("slices") if has_equal_rounds else None)
 
     def match(self, real: object, max_error: float) -> object:
         return self._links.matcher.match(real, max_error)

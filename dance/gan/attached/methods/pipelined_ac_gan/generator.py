@@ -1,12 +1,11 @@
 """The generator at the G-Node, which draws samples from the weights that it expects to have some steps later.
 
 Feedback on the true weights would be outdated when it arrives, and the game would circle. The expected
-weights are the true ones plus the last update for each step in between. The script never sees them.
+weights are the true ones plus the last update for each update in between. The script never sees them.
 """
 
 from __future__ import annotations
 
-import signal
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from typing import TypedDict
@@ -14,16 +13,18 @@ from typing import TypedDict
 import torch
 from torch import Tensor
 
-from dance.base.interrupts import defer_interrupt
+from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.g_node.forward import JoiningState
 from dance.gan.attached.g_node.generator import ServedGenerator
+from dance.gan.attached.g_node.joining import JoiningState
 from dance.gan.attached.g_node.joint_requests import narrow
+from dance.gan.attached.methods.pipelined_ac_gan.memory import MemoryMeter
 from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     Preview,
     StepReport,
     Update,
 )
+from dance.gan.attached.methods.pipelined_ac_gan.tuning import get_max_lag
 from dance.gan.attached.protocol.failures import Failures
 from dance.gan.attached.protocol.requests import (
     Call,
@@ -38,30 +39,40 @@ class LookAheadState(TypedDict):
     joining: JoiningState
     velocity: list[Tensor]  # these two are missing in the states of other methods
     overflow: float
+    rhythm: tuple[int, int]  # the period and the age; missing before version 0.10
 
 
 class LookAheadGenerator:
-    """It keeps two copies of the trained weights, and a graph for each step whose feedback is outstanding."""
+    """It keeps the last update, and a version of the weights for each step whose feedback is outstanding."""
 
-    def __init__(self, models: ModelSet, max_lag: int) -> None:
+    def __init__(self, models: ModelSet, options: Options) -> None:
         self.failures = Failures()
-        self._served = ServedGenerator(models.modules[0], models.optimizers[0], self.failures, max_lag + 1)
+        self._served = ServedGenerator(
+            models.modules[0],
+            models.optimizers[0],
+            self.failures,
+            get_max_lag(options) + 1,
+            recomputes=options.recompute,
+            batch_norm=options.choice.batch_norm,
+        )
         self.size = self._served.size
-        self._parameters = models.trained_parameters()
-        self._velocity = [torch.zeros_like(parameter) for parameter in self._parameters]
-        self._backup = [torch.empty_like(parameter) for parameter in self._parameters]
+        self.memory = MemoryMeter(self._served.forward_passes.parts.devices)
+        self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
+        self._period = 1  # the steps between the last two updates
+        self._age = 0  # the steps since the last update
         self._overflow = 0.0
+        self._has_overflowed = False
 
-    @defer_interrupt(signal.SIGTERM)  # whose handler saves the weights
+    def _list_weights(self) -> list[Tensor]:
+        return [parameter.data for parameter in self._served.list_trained_parameters()]
+
     def generate(self, calls: Mapping[int, Call], steps_ahead: int) -> dict[int, CallResult | None]:
-        """Runs the calls of one step, before whose update ``steps_ahead`` others will come."""
-        tensors = self._back_up_weights()
-        try:
-            torch._foreach_add_(tensors, self._velocity, alpha=steps_ahead)
-            return self._served.forward(calls, slow_sites=())
-        finally:
-            torch._foreach_copy_(tensors, self._backup)
-            torch.clear_autocast_cache()  # it has casts of the expected weights
+        """Runs the calls of one step, before whose feedback that of ``steps_ahead`` others will come."""
+        keeps_rhythm = self._age < self._period
+        updates_ahead = (self._age + steps_ahead) // self._period if keeps_rhythm else 0
+        self._velocity += map(torch.zeros_like, self._list_weights()[len(self._velocity) :])  # of a new group
+        with self.memory.measure_flight(steps_ahead):
+            return self._served.forward(calls, (), self._velocity, updates_ahead)
 
     def preview(self, site: int, call: Call) -> Preview:
         result = self._served.forward_on_copy(site, call)
@@ -75,13 +86,11 @@ class LookAheadGenerator:
         loader_lengths: Mapping[int, int],
     ) -> None:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
-        self._back_up_weights()
+        self._age += 1
         queues = {site: deque(report.updates) for site, report in reports.items()}
         while heads := {site: queue[0] for site, queue in queues.items() if queue}:
             for site in self._execute_earliest(heads, site_weights, loader_lengths):
                 queues[site].popleft()
-        torch._foreach_copy_(self._velocity, [parameter.data for parameter in self._parameters])
-        torch._foreach_sub_(self._velocity, self._backup)
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
 
@@ -93,14 +102,27 @@ class LookAheadGenerator:
     ) -> Collection[int]:
         """Executes those of the sites' next updates that come first in a step, and returns their sites."""
         if gradients := narrow(heads, Gradients):
-            if not self._served.backward(gradients, site_weights, late_sites=()):
+            is_finite = self._served.backward(gradients, site_weights, late_sites=())
+            self._has_overflowed = not is_finite
+            if not is_finite:
                 self._overflow = max(request.inverse_scale for request in gradients.values())
             return gradients
         if changes := narrow(heads, Change):
             self._served.change_gradients(changes)
             return changes
-        self._served.step_optimizer(narrow(heads, Step), loader_lengths)
+        if not self._has_overflowed:  # the sites' GradScalers learn of that too late to skip the step
+            self._step(narrow(heads, Step), loader_lengths)
         return heads
+
+    def _step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
+        """Steps the optimizer. Several steps within one batch count as one update."""
+        if self._age > 0:
+            self._period = self._age
+            self._age = 0
+            torch._foreach_zero_(self._velocity)
+        torch._foreach_sub_(self._velocity, self._list_weights()[: len(self._velocity)])
+        self._served.step_optimizer(requests, loader_lengths)
+        torch._foreach_add_(self._velocity, self._list_weights()[: len(self._velocity)])
 
     def take_overflow(self) -> float:
         """Returns `Delivery.overflow`, once."""
@@ -112,21 +134,17 @@ class LookAheadGenerator:
         for site in sites:
             self._served.free_graphs(site, live_calls=[])
 
-    def _back_up_weights(self) -> list[Tensor]:
-        """Returns the weights as tensors whose changes autograd does not see."""
-        tensors = [parameter.data for parameter in self._parameters]
-        torch._foreach_copy_(self._backup, tensors)
-        return tensors
-
     def state_dict(self) -> LookAheadState:
         return {
-            "joining": self._served.forward_passes.state_dict(),
+            "joining": self._served.forward_passes.joining.state_dict(),
             "velocity": [tensor.clone() for tensor in self._velocity],
             "overflow": self._overflow,
+            "rhythm": (self._period, self._age),
         }
 
     def load_state_dict(self, state: LookAheadState) -> None:
-        self._served.forward_passes.load_state_dict(state.get("joining"))
+        self._served.forward_passes.joining.load_state_dict(state.get("joining"))
         for tensor, saved_tensor in zip(self._velocity, state.get("velocity", ()), strict=False):
             tensor.copy_(saved_tensor)
         self._overflow = state.get("overflow", 0.0)
+        self._period, self._age = state.get("rhythm", (1, 0))

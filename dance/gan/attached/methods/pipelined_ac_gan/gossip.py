@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import compress
 from typing import TypedDict
 
@@ -21,7 +21,6 @@ from torch.optim import Optimizer
 from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec, Uncompressed
 from dance.distributed.pcie import are_finite
-from dance.errors import PeerError
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.links.peer_links import Links, Part
@@ -59,17 +58,23 @@ class _Rows:
 
 @dataclass
 class _Round:
-    """Slices that are on their way, and the neighbours' messages that have been read."""
+    """Slices that are on their way."""
 
     indices: list[int]
     due_step: int
-    messages: dict[int, list[object]] = field(default_factory=dict)
 
 
 class SlicedGossip:
-    """The gossip of one site, with a `GossipNode` for each slice."""
+    """The gossip of one site, with a `GossipNode` for each slice.
 
-    def __init__(self, models: ModelSet, links: Links, codec: Codec) -> None:
+    With ``max_rounds`` it never waits for a neighbour, but stops sending while so many rounds are on their
+    way.
+    """
+
+    def __init__(self, models: ModelSet, links: Links, codec: Codec, max_rounds: int | None) -> None:
+        self._max_rounds = max_rounds
+        self._arrived: dict[int, deque[object]] = defaultdict(deque)  # the unmixed slices of each neighbour
+        self._lone_backups: list[Tensor] = []  # of each slice, while there is no neighbour
         self.neighbours: tuple[int, ...] = ()
         self._models = models
         self._links = links
@@ -93,10 +98,13 @@ class SlicedGossip:
         """Forms a new ring of ``sites``. Unless their weights ``are_equal``, the first packets are whole."""
         self._sites = list(sites)
         self._rounds.clear()
+        self._arrived.clear()
+        self._lone_backups = []
         self._num_sent = 0
         self._knows_copies = are_equal
         self._nodes = [self._make_node(index) for index in range(len(self._slices)) if len(sites) > 1]
         self.neighbours = self._nodes[0].peers if self._nodes else ()
+        self._back_up_if_alone()
 
     def forget_copies(self) -> None:
         self.restart(self._sites, are_equal=False)
@@ -112,11 +120,13 @@ class SlicedGossip:
 
     def send(self, step: int, every: int, due_step: int) -> None:
         """Sends the slices of ``step``, so that all are sent once in ``every`` steps."""
+        if step % DEFAULT_GOSSIP_EVERY == 0:
+            self._back_up_if_alone()
         num_slices = len(self._nodes)
         num_due = (step + 1) * num_slices // every - step * num_slices // every
         num_free = num_slices - sum(len(round_.indices) for round_ in self._rounds)
         indices = [(self._num_sent + offset) % num_slices for offset in range(min(num_due, num_free))]
-        if not indices:
+        if not indices or len(self._rounds) == self._max_rounds:
             return
         packets = [self._encode(index) for index in indices]
         saved_nbytes = sum(self._nodes[index].theta.nbytes for index in indices) - sum(map(len, packets))
@@ -137,10 +147,20 @@ class SlicedGossip:
         node.theta.copy_(theta)
         return pack_packet(node.encode()[self.neighbours[0]])
 
+    def _back_up_if_alone(self) -> None:
+        if not self._nodes and are_finite(self._models.trained_parameters()):
+            self._lone_backups = [weights.flatten(self._view(index)) for index in range(len(self._slices))]
+
+    def repair(self) -> None:
+        """Returns to earlier weights if the present ones are not finite."""
+        if not are_finite(self._models.trained_parameters()):
+            self._return_to_public_copies()
+
     def _return_to_public_copies(self) -> None:
         weights.reset_after_nan(self._models, self._links.node)
-        for index, node in enumerate(self._nodes):
-            backup = node.reference if node.reference.any() else node.theta  # a new ring starts from zeros
+        # A new ring starts from zeros.
+        backups = [node.reference if node.reference.any() else node.theta for node in self._nodes]
+        for index, backup in enumerate(backups or self._lone_backups):
             for view, values in self._pair_trained(index, backup):
                 view.copy_(values)
 
@@ -148,15 +168,20 @@ class SlicedGossip:
         """Waits for the neighbours' slices that are due by ``step``, and moves the weights towards them."""
         while self._rounds and self._rounds[0].due_step <= step:
             round_ = self._rounds[0]
-            for peer in self.neighbours:
-                if peer not in round_.messages:
-                    round_.messages[peer] = self._links.receive(peer, is_gossip=True)
-                if len(round_.messages[peer]) != len(round_.indices):
-                    raise PeerError(f"node {peer} sent an invalid message: it has another number of slices")
+            counts = [self._collect(peer, len(round_.indices)) for peer in self.neighbours]
+            if min(counts) < len(round_.indices):
+                return
             with defer_interrupt():
-                for position, index in enumerate(round_.indices):
-                    self._mix_slice(index, {peer: parts[position] for peer, parts in round_.messages.items()})
+                for index in round_.indices:
+                    self._mix_slice(index, {peer: self._arrived[peer].popleft() for peer in self.neighbours})
                 self._rounds.popleft()
+
+    def _collect(self, peer: int, count: int) -> int:
+        """Reads until ``count`` slices of ``peer`` are here, and returns how many are. All keep one order."""
+        slices = self._arrived[peer]
+        while len(slices) < count and (self._max_rounds is None or self._links.has_gossip(peer)):
+            slices.extend(self._links.receive(peer, is_gossip=True))
+        return len(slices)
 
     def _mix_slice(self, index: int, parts: Mapping[int, object]) -> None:
         node = self._nodes[index]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
@@ -22,6 +23,7 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     PreviewRequest,
     Reply,
     SiteMessage,
+    StepReport,
     decode_reply,
     decode_site_message,
     encode_message,
@@ -84,10 +86,15 @@ class Uplink:
 class Mailboxes:
     """The G-Node's end, with a queue for each site. The messages of a site at rank 0 are never encoded."""
 
-    def __init__(self, links: Links, cluster: Cluster, generator: LookAheadGenerator) -> None:
+    def __init__(
+        self, links: Links, cluster: Cluster, generator: LookAheadGenerator, check_stall: Callable[[], None]
+    ) -> None:
+        self.absent_sites: set[int] = set()
+        """That were late. Their reports are dropped."""
+        self.awaited_sites: list[int] = []
         self.queues: dict[int, deque[SiteMessage]] = {}
         self.main_replies: deque[Reply] = deque()
-        self.standby = Standby(self._read_arrived)
+        self.standby = Standby(self._read_arrived, check_stall)
         """Answers previews while the script of rank 0 is elsewhere. Pause it to use this object."""
         self._links = links
         self._cluster = cluster
@@ -98,28 +105,48 @@ class Mailboxes:
     def peers(self) -> list[int]:
         return [site for site in self.queues if site != MAIN_RANK]
 
+    @property
+    def present_sites(self) -> list[int]:
+        return [site for site in self.queues if site not in self.absent_sites]
+
     def connect(self, roster: Roster, sites: Iterable[int]) -> None:
         self.queues = {site: deque() for site in sites}
+        self.absent_sites.clear()
         self.main_replies.clear()
         self._standby_error = None
         self._links.connect(roster.group.message_group, roster.nodes, self.peers)
 
-    def wait_for_all(self) -> dict[int, SiteMessage]:
-        """Returns the oldest message of each site, which stays in its queue."""
+    def wait_for(self, sites: Collection[int], patience_s: float | None) -> dict[int, SiteMessage]:
+        """Returns the oldest message of each site, which stays in its queue.
+
+        Once half of them are there, it waits at most ``patience_s`` for the others.
+        """
         if self._standby_error is not None:
             raise self._standby_error
         earlier_wait_s = self._links.wait_s
-        while silent_sites := [site for site in self.peers if not self.queues[site]]:
-            self._links.wait_for_all(silent_sites)
-            with defer_interrupt():
-                self._read(silent_sites)
+        deadline_s = math.inf
+        while senders := self._links.wait_for_any(self.absent_sites, 0.0):
+            self._read(senders)
+        while silent_sites := [site for site in self.peers if site in sites and not self.queues[site]]:
+            self.awaited_sites = senders = silent_sites
+            if patience_s is None:
+                self._links.wait_for_all(silent_sites)
+            else:
+                if 2 * len(silent_sites) <= len(sites):
+                    deadline_s = min(deadline_s, time.monotonic() + patience_s)
+                senders = self._links.wait_for_any(silent_sites, deadline_s)
+            if not senders:
+                break
+            self._read(senders)
+        self.awaited_sites = []
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
-        return {site: queue[0] for site, queue in self.queues.items()}
+        return {site: queue[0] for site, queue in self.queues.items() if site in sites and queue}
 
     def poll_all(self, seconds: float) -> bool:
-        """Returns whether all sites have a message within ``seconds``."""
+        """Returns whether all present sites have a message within ``seconds``."""
         deadline_s = time.monotonic() + seconds
-        return all(self.queues[site] or self._links.poll(site, deadline_s) for site in self.peers)
+        peers = [site for site in self.peers if site not in self.absent_sites]
+        return all(self.queues[site] or self._links.poll(site, deadline_s) for site in peers)
 
     def pop(self, sites: Iterable[int]) -> None:
         for site in sites:
@@ -132,6 +159,7 @@ class Mailboxes:
         if MAIN_RANK in replies:
             self.main_replies.append(replies[MAIN_RANK])
 
+    @defer_interrupt()
     def _read(self, sites: Iterable[int]) -> None:
         for site in sites:
             message = decode_site_message(site, self._links.receive(site), self._generator.size)
@@ -139,7 +167,7 @@ class Mailboxes:
                 self.send({site: self._generator.preview(site, message.call)})
             elif len(self.queues[site]) > MAX_LAG + 1:
                 raise PeerError(f"node {site} sent an invalid message: it has not waited for its samples")
-            else:
+            elif site not in self.absent_sites or not isinstance(message, StepReport):
                 self.queues[site].append(message)
 
     def _read_arrived(self) -> None:

@@ -17,7 +17,7 @@ from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import MainStatus
+from dance.gan.attached.cluster.groups import PipelineStatus
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.main_site.hosted import HostedGenerator
 from dance.gan.attached.methods.pipelined_ac_gan.d_node import PipelinedDNode, PipelinedDNodeState
@@ -84,6 +84,11 @@ class PipelinedMainSite(PipelinedDNode):
         self._uplink = _LocalUplink(self._g_node, partial(self._run_g_node, self._g_node.serve))
         self.models = setup.generators + setup.discriminators
         self.site_waits = self._g_node.site_waits
+        self.missed_steps = self._g_node.missed_steps
+
+    @property
+    def generator_step(self) -> int:
+        return self._g_node.progress.step
 
     def _run(self, work: Callable[[], _T]) -> _T:
         with self._g_node.mailboxes.standby.pause():
@@ -114,7 +119,7 @@ class PipelinedMainSite(PipelinedDNode):
         self._run_g_node(self._g_node.drain)
         super()._end_epoch()
 
-    def status(self) -> MainStatus:
+    def status(self) -> PipelineStatus:
         return self._g_node.status()
 
     def state_dict(self) -> PipelinedMainSiteState:

@@ -34,6 +34,7 @@ from dance.gan.attached.protocol.requests import (
     EpochPlan,
     GeneratorSize,
     Gradients,
+    PartialGradients,
     Step,
     blame_sender,
     check_labels,
@@ -42,7 +43,9 @@ from dance.gan.attached.protocol.requests import (
 from dance.gan.noise.labels import LabelCounts
 
 Update: TypeAlias = Gradients | Change | Step
-_UPDATE_TYPES: dict[str, type[Update]] = {cls.__name__: cls for cls in (Gradients, Change, Step)}
+_UPDATE_TYPES: dict[str, type[Update]] = {
+    cls.__name__: cls for cls in (Gradients, PartialGradients, Change, Step)
+}
 _T = TypeVar("_T")
 
 
@@ -67,6 +70,7 @@ class StepReport:
     labels: LabelCounts | None
     updates: list[Update]
     calls: dict[int, Call]  # by step
+    has_lost_feedback: bool = False  # to NaN or infinity
 
 
 @dataclass(frozen=True)
@@ -80,6 +84,7 @@ class PreviewRequest:
 class EpochStart:
     plan: EpochPlan
     first_step: int  # of the site that is furthest behind
+    first_order_step: int  # later than that for a site that returns to a full pipeline
     tuning: Tuning
     division: Division | None
 
@@ -107,12 +112,25 @@ class EpochEnd:
 
 
 @dataclass(frozen=True)
+class Excuse:
+    """Says that the others go on without a late site, whose reports count again after its next `Hello`."""
+
+
+@dataclass(frozen=True)
+class Overtaken:
+    """Answers the `Hello` of a late site whose epoch has ended."""
+
+    epoch: int
+    step: int
+
+
+@dataclass(frozen=True)
 class Farewell:
     """Says that the run is over."""
 
 
 SiteMessage: TypeAlias = Hello | StepReport | PreviewRequest | Close
-Reply: TypeAlias = EpochStart | Delivery | Preview | EpochEnd | Farewell
+Reply: TypeAlias = EpochStart | Delivery | Preview | EpochEnd | Excuse | Overtaken | Farewell
 _SITE_TYPES: dict[str, type[SiteMessage]] = {cls.__name__: cls for cls in get_args(SiteMessage)}
 _REPLY_TYPES: dict[str, type[Reply]] = {cls.__name__: cls for cls in get_args(Reply)}
 

@@ -11,6 +11,7 @@ from dance.gan.attached.base.role import Progress, Role
 from dance.gan.attached.base.sampler import Sampler, split_arguments
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
 from dance.gan.attached.diagnostics.habits import find_tensors, warn_if_data_travels
+from dance.gan.attached.methods.pipelined_ac_gan.reuse import Keeper, Kept
 from dance.gan.attached.protocol.noise_division import LabelReporter
 from dance.gan.attached.protocol.requests import (
     Call,
@@ -22,8 +23,8 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True)
 class Order(Generic[_T]):
-    batch: _T
-    inputs: object  # as the script's function has returned them
+    batch: Kept[_T]
+    inputs: Kept[object]  # as the script's function has returned them
     call: Call
 
 
@@ -33,6 +34,8 @@ class OrderWriter:
     def __init__(self, role: Role, generator: RemoteGenerator, *, is_remote: bool) -> None:
         self._sampler: Sampler | None = None
         self.labels = LabelReporter(role.sectors)
+        self.batches = Keeper("the loader")
+        self.inputs = Keeper("the function `inputs`")
         self._role = role
         self._generator = generator
         self._is_remote = is_remote
@@ -40,6 +43,8 @@ class OrderWriter:
 
     def use_sampler(self, sampler: Sampler | None) -> None:
         self._sampler = sampler
+        self.batches.restart()
+        self.inputs.restart()
         self._must_check_inputs = self._is_remote
 
     def require_sampler(self) -> Sampler:
@@ -50,7 +55,7 @@ class OrderWriter:
             )
         return self._sampler
 
-    def write(self, batch: _T) -> Order[_T]:
+    def write(self, batch: _T, lag: int) -> Order[_T]:
         sampler = self.require_sampler()
         sectors = self._role.sectors
         tensor = next(find_tensors(batch), None)
@@ -60,11 +65,13 @@ class OrderWriter:
         if self._must_check_inputs:
             self._must_check_inputs = False
             warn_if_data_travels(inputs, batch)
+        depth = lag + 1  # the lag may grow before this order is due
+        kept_inputs = self.inputs.keep(inputs, depth)
         with sampler.autocast():
-            call = self._generator.make_call(split_arguments(inputs))
+            call = self._generator.make_call(split_arguments(kept_inputs.substitute()))
         if needs_more_labels(sectors.labels) and self._role.method.label_groups:
             self.labels.count(trees.list_tensors(call.inputs))
-        return Order(batch, inputs, call)
+        return Order(self.batches.keep(batch, depth), kept_inputs, call)
 
 
 class Orders(Generic[_T]):
@@ -83,7 +90,7 @@ class Orders(Generic[_T]):
         self._until_step = until_step
         self._orders: dict[int, Order[_T] | None] = {}
 
-    def make_calls(self, steps: range) -> dict[int, Call]:
+    def make_calls(self, steps: range, lag: int) -> dict[int, Call]:
         """Returns the calls of those ``steps`` in which this site trains. A repeated step keeps its batch."""
         if self.end_step is not None and self._orders.get(steps.start - 1):  # its loader has started again
             self.end_step = max(self.end_step, steps.start)
@@ -91,12 +98,12 @@ class Orders(Generic[_T]):
         calls = {}
         for step in range(max(steps.start, self._progress.step), steps.stop):
             if step not in self._orders:
-                self._orders[step] = self._read_order(step)
+                self._orders[step] = self._read_order(step, lag)
             if order := self._orders[step]:
                 calls[step] = order.call
         return calls
 
-    def _read_order(self, step: int) -> Order[_T] | None:
+    def _read_order(self, step: int, lag: int) -> Order[_T] | None:
         if self.end_step is None and self._reader.check_done(is_at_planned_end=step >= self._until_step):
             self.end_step = step
             self._loader_end_step = step
@@ -104,7 +111,7 @@ class Orders(Generic[_T]):
         if self.has_left or (self.end_step is not None and self._progress.step <= self._loader_end_step):
             return None
         batch = self._reader.read()
-        return None if batch is Marker.NO_BATCH else self._writer.write(batch)
+        return None if batch is Marker.NO_BATCH else self._writer.write(batch, lag)
 
     def list_call_numbers(self) -> list[int]:
         return [order.call.number for order in self._orders.values() if order is not None]
@@ -116,6 +123,10 @@ class Orders(Generic[_T]):
             self.end_step = self._progress.step
             self._orders.clear()
 
+    def drop_all(self) -> None:
+        """Forgets the orders that the G-Node will not serve, since this site was late."""
+        self._orders.clear()
+
     def get_current(self) -> Order[_T] | None:
         return self._orders.get(self._progress.step)
 
@@ -125,4 +136,4 @@ class Orders(Generic[_T]):
 
     def read(self) -> _T | Marker:
         order = self.get_current()
-        return Marker.NO_BATCH if order is None else order.batch
+        return Marker.NO_BATCH if order is None else self._writer.batches.recall(order.batch)

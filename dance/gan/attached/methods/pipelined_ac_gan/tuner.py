@@ -11,12 +11,13 @@ import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from statistics import fmean
 
 from dance.bandwidth import LinkEstimate
 from dance.distributed.connections import estimate_path
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.codec_choice import CodecChoice
-from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.base.role import MAIN_RANK, Notices
 from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.coding.headers import refine_kind
 from dance.gan.attached.links.peer_links import Links
@@ -38,20 +39,25 @@ from dance.gan.attached.protocol.requests import (
 )
 from dance.gan.noise.sectors import Sectors
 
-_FIRST_ROUNDS = 2  # are slow, and are not measured
-_FIRST_WINDOW_ROUNDS = 4
-_MEMORY_ROUNDS = 500  # for which the compute times at another lag stay valid
-_TRIAL_PAUSE_ROUNDS = 150
-_WINDOW_ROUNDS = 10  # between two choices
+_FIRST_ROUNDS = 2  # allocate memory and choose kernels, and so are not measured
+_FIRST_WINDOW_ROUNDS = 4  # is short, because the first lag of 0 is slow on a distant link
+_WINDOW_ROUNDS = 10  # between two choices; two periods of a script that trains its critic five times
+_PAUSE_ROUNDS = 2  # of a window may have a pause, as for compiling: the forward and the backward pass
+_PAUSE_FACTOR = 2.0  # they count as at most so many times the next longest, which keeps a regular long step
+_MEMORY_ROUNDS = (
+    500  # for which times at another lag stay valid; trying it again then costs 2 % of the rounds
+)
+_TRIAL_PAUSE_ROUNDS = 150  # a failed trial slows one window in 15
 _ROUND_TRIP_WINDOWS = 30  # the least round trip of so many is without the pipeline's own queue
-_LAG_COST = 0.25  # so many more steps does each step of lag need for the same quality
-_MIN_GAIN = 1.05  # by which another lag must be better than the present one
-_JITTER_ORDER = 6  # of the norm that stands for the greater of two noisy times
+_LAG_COST = 0.25  # the further steps for equal quality, per step of lag; a rough figure from small DCGANs
+_MIN_GAIN = 1.05  # by which another lag must be better than the present one, so that noise does not move it
+_JITTER_ORDER = 6  # of the norm that stands for the greater of two noisy times; equal ones gain an eighth
+_SLOW_LINK_SHARE = 0.5  # of a circuit; from there on the link, and not computing, sets the pace at lag 1
 # The shares of a step that the bytes of a level may take, and those of the gossip. Finer codecs than the
 # standard ones gain little, so they must cost next to no time.
 _LEVEL_SHARES = (0.1, 0.75, math.inf)
 _BUCKET_NBYTES = 1 << 14  # shorter messages may pass a token bucket at once, so that a slow link looks fast
-_GOSSIP_SHARE = 0.2
+_GOSSIP_SHARE = 0.2  # fits beside the three quarters of the standard level
 _RING_NEIGHBOURS = 2
 
 
@@ -121,9 +127,9 @@ class _ComputeTimes:
 
 @dataclass
 class _SiteWindow:
-    """The sums of one site since the last choice. Elements are counted by their kind."""
+    """The measurements of one site since the last choice. Elements are counted by their kind."""
 
-    busy_s: float = 0.0
+    busy_s: list[float] = field(default_factory=list)
     waits_ms: list[int] = field(default_factory=list)  # the site's total after each round
     clock_offset_s: float | None = None
     nbytes_up: list[int] = field(default_factory=list)  # the link's totals, likewise
@@ -150,6 +156,9 @@ class Tuner:
         self._gossip_choice = CodecChoice()
         self._round_trips_s: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_ROUND_TRIP_WINDOWS))
         self._num_rounds = 0
+        self._sites: set[int] = set()
+        self._fitting_lag = get_max_lag(setup.options)
+        self._notices = Notices()
         self._bucket_trial = _BucketTrial()
         self.restart()
 
@@ -161,6 +170,12 @@ class Tuner:
         """Adopts the method's interval of gossip, which depends on whether the sites draw from sectors."""
         self._wanted_gossip_every = resolve_method(self._options.choice, sectors).every
 
+    def limit_lag(self, fitting_lag: int) -> None:
+        """Keeps an automatic lag within the G-Node's memory."""
+        self._fitting_lag = fitting_lag
+        if self._options.choice.pipeline == "auto":
+            self.lag = min(self.lag, fitting_lag)
+
     def restart(self) -> None:
         """Discards the compute times so far, and those of the next few rounds."""
         self._compute_times: dict[int, _ComputeTimes] = {}  # by lag
@@ -170,7 +185,7 @@ class Tuner:
     def _start_window(self, first_round: int) -> None:
         self._first_round = first_round
         self._windows: dict[int, _SiteWindow] = defaultdict(_SiteWindow)
-        self._g_node_s = 0.0
+        self._g_node_s: list[float] = []
 
     def tune(self, site: int) -> Tuning:
         """Returns the settings for the next reply to ``site``, and applies them to the link there."""
@@ -180,18 +195,21 @@ class Tuner:
 
     def record_samples(self, results: Mapping[int, CallResult | None]) -> None:
         for site, result in results.items():
-            if result is not None:
+            if result is not None and site in self._sites:
                 _count(self._windows[site].numels_down, result.output, "sample")
 
     def record_round(self, reports: Mapping[int, StepReport], g_node_s: float) -> None:
+        if reports.keys() != self._sites:
+            self._sites = set(reports)
+            self.restart()
         self._num_rounds += 1
         if self._num_rounds <= self._first_round:
             self._start_window(self._first_round)
             return
-        self._g_node_s += g_node_s
+        self._g_node_s.append(g_node_s)
         for site, report in reports.items():
             window = self._windows[site]
-            window.busy_s += report.busy_us / 1e6
+            window.busy_s.append(report.busy_us / 1e6)
             window.waits_ms.append(report.wait_ms)
             window.nbytes_up.append(self._links.tallies[site].received_nbytes)
             window.nbytes_down.append(self._links.tallies[site].sent_nbytes)
@@ -209,7 +227,8 @@ class Tuner:
         circuits = self._predict_circuits()
         is_automatic = self._options.choice.pipeline == "auto"
         if is_automatic:
-            self.lag = self._choose_lag(circuits)
+            is_on_trial = self._update_bucket_trial(circuits[0])
+            self.lag = 0 if is_on_trial else self._choose_fitting_lag(circuits)
         step_s = circuits[self.lag].predict_step_s(self.lag)
         for site in self._windows:
             if self._links.rates.estimate_to(site) is not None:
@@ -220,17 +239,25 @@ class Tuner:
             index = self._gossip_choice.choose(times_s, _GOSSIP_SHARE * step_s, self._num_rounds)
             self._affordable_gossip_every = GOSSIP_INTERVALS[index]
 
-    def _choose_lag(self, circuits: Sequence[Circuit]) -> int:
+    def _choose_fitting_lag(self, circuits: Sequence[Circuit]) -> int:
+        lag = choose_lag(circuits, self.lag)
+        if lag > self._fitting_lag:
+            self._notices.log_once(
+                "memory",
+                f"a lag of {lag} would be faster, but the memory of rank 0 allows only {self._fitting_lag}; "
+                "pass recompute=True to attach, or use smaller batches",
+            )
+        return min(lag, self._fitting_lag)
+
+    def _update_bucket_trial(self, circuit: Circuit) -> bool:
+        """Begins or continues a trial of lag 0 for the slowest link, and returns whether one is running."""
         site = max(self._windows, key=self._time_busier_direction)
         window = self._windows[site]
-        wait_s = _find_mean_increase(window.waits_ms) / 1e3
-        step_s = window.busy_s / self._window_rounds + wait_s
-        is_link_slow = 2 * self._time_busier_direction(site) > circuits[0].total_s
+        step_s = fmean(window.busy_s) + _find_mean_increase(window.waits_ms) / 1e3
+        is_link_slow = self._time_busier_direction(site) > _SLOW_LINK_SHARE * circuit.total_s
         if self.lag == 1 and is_link_slow and self._fits_bucket(site):
             self._bucket_trial.begin(step_s, self._num_rounds)
-        if self._bucket_trial.continues(step_s, self._num_rounds):
-            return 0
-        return choose_lag(circuits, self.lag)
+        return self._bucket_trial.continues(step_s, self._num_rounds)
 
     def _time_busier_direction(self, site: int) -> float:
         return max(self._time_messages(site))
@@ -252,8 +279,8 @@ class Tuner:
         self._compute_times = {
             lag: times for lag, times in self._compute_times.items() if times.last_round > first_round
         }
-        g_node_s = self._g_node_s / self._window_rounds
-        sites_s = {site: window.busy_s / self._window_rounds for site, window in self._windows.items()}
+        g_node_s = _average_without_pauses(self._g_node_s)
+        sites_s = {site: _average_without_pauses(window.busy_s) for site, window in self._windows.items()}
         if earlier := self._compute_times.get(self.lag):
             g_node_s = (g_node_s + earlier.g_node_s) / 2
             sites_s = {site: (site_s + earlier.sites_s[site]) / 2 for site, site_s in sites_s.items()}
@@ -311,6 +338,11 @@ class Tuner:
         """Returns the seconds in which ``site`` sends all slices, if its own uplink is what limits it."""
         num_neighbours = min(_RING_NEIGHBOURS, len(self._windows) - 1)
         return _predict_s(self._links.rates.estimate_from(site), num_neighbours * self._gossip_nbytes)
+
+
+def _average_without_pauses(times_s: Sequence[float]) -> float:
+    limit_s = _PAUSE_FACTOR * sorted(times_s)[-1 - _PAUSE_ROUNDS]
+    return fmean(min(time_s, limit_s) for time_s in times_s)
 
 
 def _find_mean_increase(totals: Sequence[int]) -> float:

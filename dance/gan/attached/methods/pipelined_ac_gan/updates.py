@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable
 from typing import TypeVar, cast
 
-from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.base.role import MAIN_RANK, Notices
 from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     Delivery,
     Preview,
@@ -30,7 +30,9 @@ class UpdateQueue:
 
     is_exact = False
 
-    def __init__(self, fetch_preview: Callable[[Call], Preview]) -> None:
+    def __init__(self, fetch_preview: Callable[[Call], Preview], on_step: Callable[[], None]) -> None:
+        self._on_step = on_step
+        self._notices = Notices()
         self.is_in_loop = False
         self.overflow = 0.0
         """The `Delivery.overflow` that the script's GradScaler has not yet learned of."""
@@ -43,16 +45,24 @@ class UpdateQueue:
         return updates
 
     def enqueue(self, request: Request) -> None:
-        if not self.is_in_loop:
+        assert isinstance(request, (Gradients, Change, Step))
+        if self.is_in_loop:
+            self._updates.append(request)
+        elif not isinstance(request, Gradients) or not request.feedback:
+            self._notices.log_once(
+                "outside",
+                "after the loop over gan.samples, rank 0 has the accumulated gradients of all sites, and "
+                "only its own g_optimizer.step() counts; make that call there too",
+            )
+        else:
             raise RuntimeError(
                 "attach: with a pipeline the generator trains only inside the loop over gan.samples; move "
                 "this step there, or leave out pipeline"
             )
-        assert isinstance(request, (Gradients, Change, Step))
-        self._updates.append(request)
 
     def enqueue_step(self, request: Step) -> None:
-        self.enqueue(request)
+        self.enqueue(request.freeze_rates())
+        self._on_step()
         if not request.parameters_with_grad:
             warnings.warn(
                 "attach: g_optimizer steps without a gradient. gan.samples calls the generator between two "

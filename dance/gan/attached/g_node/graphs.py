@@ -1,0 +1,125 @@
+"""`Graph`: a forward pass of the generator, from its call until its last backward pass.
+
+A backward pass frees the activations. If further feedback arrives, or if they were never kept, the forward
+pass runs again from the same inputs, weights, buffers and random state, and leaves no trace.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from dance.gan.attached.base.modes import CallModes, Modes
+from dance.gan.attached.base.trees import PLAIN_TYPES
+from dance.gan.attached.g_node.forward_guards import list_own_attributes
+from dance.gan.attached.g_node.versions import BufferVersions, Snapshot
+
+Outputs: TypeAlias = list[list[Tensor]]  # of each call in a pass
+
+
+class GeneratorParts:
+    """All that a pass may read or change."""
+
+    def __init__(self, generator: nn.Module) -> None:
+        self.modules = list(generator.modules())
+        self.parameters = list(generator.parameters())
+        self.buffers = BufferVersions(self.modules)
+        self.modes = Modes(generator)
+        self.devices = {parameter.device for parameter in self.parameters}
+        for module in self.modules:
+            if isinstance(module, nn.DataParallel):
+                self.devices.update(
+                    torch.device(module.src_device_obj.type, index) for index in module.device_ids
+                )
+
+    def take_snapshot(self) -> Snapshot:
+        return Snapshot([*self.parameters, *self.buffers.list_all()])
+
+
+class _Circumstances:
+    """The random states, the plain attributes, and which tensors are the buffers."""
+
+    def __init__(self, parts: GeneratorParts) -> None:
+        self._setters: list[Callable[[], object]] = [
+            partial(random.setstate, random.getstate()),
+            partial(np.random.set_state, np.random.get_state()),  # noqa: NPY002 - scripts use it
+            partial(torch.set_rng_state, torch.get_rng_state()),
+        ]
+        for device in parts.devices - {torch.device("cpu")}:
+            backend = torch.get_device_module(device)
+            self._setters.append(partial(backend.set_rng_state, backend.get_rng_state(device), device))
+        for module in parts.modules:
+            self._setters += [partial(module._buffers.__setitem__, *item) for item in module._buffers.items()]
+            for name, value in list_own_attributes(module):
+                if type(value) in PLAIN_TYPES or (isinstance(value, Tensor) and not value.requires_grad):
+                    self._setters.append(partial(vars(module).__setitem__, name, value))
+                elif isinstance(value, torch.Generator):
+                    self._setters.append(partial(value.set_state, value.get_state()))
+
+    def restore(self) -> None:
+        for setter in self._setters:
+            setter()
+
+
+class Graph:
+    """Make it just before the pass, which ``repeat`` runs again, and call `keep` just after it."""
+
+    def __init__(self, parts: GeneratorParts, modes: CallModes, repeat: Callable[[], Outputs]) -> None:
+        self._parts = parts
+        self._modes = modes
+        self._repeat = repeat
+        self._circumstances = _Circumstances(parts)
+        self._first_buffers = {buffer: buffer.data.clone() for buffer in parts.buffers.list_mutable()}
+        self._outputs: Outputs | None = None
+        self._version: Snapshot | None = None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether it is there and has the true weights, so that it can share a backward pass with others."""
+        return self._version is None and self._outputs is not None
+
+    def keep(self, outputs: Outputs | None, version: Snapshot | None) -> None:
+        self._outputs = outputs
+        self._version = version
+
+    @contextmanager
+    def open(self) -> Iterator[Outputs]:
+        """Yields the outputs for backward passes, with the generator as it was. They must free the graph."""
+        outputs = self._outputs
+        self._outputs = None
+        with ExitStack() as stack:
+            if self._version is not None:
+                stack.enter_context(self._version.apply())
+                stack.enter_context(self._parts.modes.apply_to_layers(self._modes))  # for checkpointed ones
+            if outputs is None:
+                self._rewind(stack)
+                outputs = self._repeat()
+            yield outputs
+
+    def _rewind(self, stack: ExitStack) -> None:
+        """Returns to the moment before the pass, until ``stack`` closes."""
+        stack.callback(_Circumstances(self._parts).restore)
+        stack.callback(Snapshot(self._first_buffers).restore)
+        for parameter in self._parts.parameters:
+            stack.callback(parameter.requires_grad_, parameter.requires_grad)
+        self._parts.modes.freeze(self._modes)
+        self._circumstances.restore()
+        for buffer, values in self._first_buffers.items():
+            buffer.data = values.clone()
+
+
+@dataclass(frozen=True)
+class OutputPlace:
+    """Where the outputs of one call are in a graph."""
+
+    graph: Graph
+    position: int
+    shapes: Sequence[torch.Size]

@@ -1,0 +1,93 @@
+"""`Joining`: whether the calls of several sites run as one pass, which decides what BatchNorm sees."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypedDict
+
+import torch
+from torch import Tensor, nn
+
+from dance.batch_norm.finding import is_batch_norm
+from dance.gan.attached.base.role import Notices
+from dance.gan.attached.base.rules import BatchNormSetting
+from dance.gan.attached.coding.headers import refine_kind
+
+_DANGER = "A conditional generator then ignores the class if the sites have different ones"
+
+
+class JoiningState(TypedDict):
+    """The outcome of the joint passes so far. They round and draw differently from separate ones."""
+
+    joins_calls: bool
+    has_joined_calls: bool
+
+
+class Joining:
+    def __init__(self, modules: Sequence[nn.Module], setting: BatchNormSetting | None) -> None:
+        self._norms = [module for module in modules if is_batch_norm(module)]
+        self._setting = setting
+        self._notices = Notices()
+        self.has_batch_norm = bool(self._norms)
+        self.is_on = True
+        self.has_succeeded = False
+
+    def decide(self, inputs_by_site: Sequence[Sequence[Tensor]]) -> None:
+        """Applies the rules of ``batch_norm`` to the training calls of several sites."""
+        if not self.is_on or not self.has_batch_norm:
+            return
+        if self._setting == "local":
+            self.stop('as batch_norm="local" asks')
+        elif self._setting == "auto" and not self.has_succeeded and self._is_translator(inputs_by_site):
+            self.stop(
+                "because it takes images, and trains on single ones or has no running statistics, as in "
+                'pix2pix; batch_norm="all-nodes" joins the batches'
+            )
+
+    def _is_translator(self, inputs_by_site: Sequence[Sequence[Tensor]]) -> bool:
+        images = [x for inputs in inputs_by_site for x in inputs if refine_kind(x, "sample") == "image"]
+        if not images or any(isinstance(norm, nn.BatchNorm1d) for norm in self._norms):
+            return False
+        return all(len(batch) == 1 for batch in images) or not any(
+            norm.track_running_stats for norm in self._norms
+        )
+
+    def record_success(self) -> None:
+        self.has_succeeded = True
+        self._say("joint", "sees the batches of all sites as one")
+
+    def record_split(self) -> None:
+        self._say(
+            "split",
+            f"sees some sites apart, since their arguments, image sizes or modes differ. {_DANGER}; pass "
+            "tensors with a row for each sample, and derive other arguments from gan.step",
+        )
+
+    def record_failure(self, error: Exception) -> None:
+        if isinstance(error, (MemoryError, torch.OutOfMemoryError)):  # which may pass
+            self._say("memory", f"sees the sites apart while memory is short. {_DANGER}; use smaller batches")
+            return
+        self.stop(
+            f"because a joint pass has failed with {error!r:.200}. {_DANGER}; let it take any batch "
+            "size, and return the batch first"
+        )
+
+    def stop(self, reason: str) -> None:
+        self.is_on = False
+        self._say("apart", f"sees one site's batch at a time, {reason}")
+
+    def _say(self, topic: str, text: str) -> None:
+        if self.has_batch_norm:
+            self._notices.log_once(topic, f"the generator's BatchNorm {text}")
+
+    def state_dict(self) -> JoiningState:
+        return {"joins_calls": self.is_on, "has_joined_calls": self.has_succeeded}
+
+    def load_state_dict(self, state: JoiningState | None) -> None:
+        """Resumes from ``state``; without one, as a new run begins."""
+        self.is_on = state is None or state["joins_calls"]
+        self.has_succeeded = state is not None and state["has_joined_calls"]
+        if not self.is_on and self.has_batch_norm and self._setting == "all-sites":
+            self.is_on = True
+        elif not self.is_on:
+            self.stop("as in the checkpoint")

@@ -1,0 +1,64 @@
+"""`MemoryMeter`: how many steps in flight the G-Node's memory holds."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import torch
+
+from dance.gan.attached.base.rules import MAX_LAG
+
+# A backward pass needs memory too, and a step without feedback keeps its graph for one more round.
+_SPARE_FLIGHTS = 2
+_CGROUP = Path("/sys/fs/cgroup")
+_PROBE_FLIGHTS = 8  # the free memory is read for so many first steps, and then for one in so many
+
+
+class MemoryMeter:
+    def __init__(self, devices: Collection[torch.device]) -> None:
+        self.max_lag = MAX_LAG
+        self._flight_nbytes = dict.fromkeys(devices, 1)  # the most that the passes of one step have kept
+        self._num_flights = 0
+
+    @contextmanager
+    def measure_flight(self, num_earlier: int) -> Iterator[None]:
+        """Measures the passes of one step, while ``num_earlier`` others are in flight."""
+        before = {device: _read_used_nbytes(device) for device in self._flight_nbytes}
+        yield
+        for device, nbytes in before.items():
+            self._flight_nbytes[device] = max(self._flight_nbytes[device], _read_used_nbytes(device) - nbytes)
+        self._num_flights += 1
+        if self._num_flights < _PROBE_FLIGHTS or self._num_flights % _PROBE_FLIGHTS == 0:
+            num_free = min(
+                _read_free_nbytes(device) // nbytes for device, nbytes in self._flight_nbytes.items()
+            )
+            self.max_lag = max(0, num_earlier + num_free - _SPARE_FLIGHTS)
+
+
+def _read_used_nbytes(device: torch.device) -> int:
+    if device.type == "cuda":
+        return torch.cuda.memory_allocated(device)
+    with suppress(OSError):
+        return mmap.PAGESIZE * int(Path("/proc/self/statm").read_text().split()[1])
+    return 0
+
+
+def _read_free_nbytes(device: torch.device) -> int:
+    if device.type == "cuda":
+        free_nbytes, _ = torch.cuda.mem_get_info(device)
+        return free_nbytes + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+    limits = [1 << 60]
+    with suppress(OSError, ValueError):
+        limits.append(1024 * _read_field(Path("/proc/meminfo"), "MemAvailable:"))
+        limits.append(
+            int((_CGROUP / "memory.max").read_text()) - _read_field(_CGROUP / "memory.stat", "anon")
+        )
+    return min(limits)
+
+
+def _read_field(path: Path, name: str) -> int:
+    words = path.read_text().split()
+    return int(words[words.index(name) + 1])
