@@ -165,6 +165,7 @@ def accumulation_with_a_scaler(rank):
             scaler.update()
             script.g_adam.zero_grad()
     script.finish()
+    assert rank or script.g.bias.grad is None
     assert rank or grads == pytest.approx([0 + 1 + 2, 6 + 7 + 8, 9 + 10 + 11])
 
 

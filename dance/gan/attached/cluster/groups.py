@@ -32,6 +32,7 @@ from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.recovery import GanRecovery
 
 _HEARTBEAT_MARGIN = 2.0  # a heartbeat may take this many times as long as the last message
+_PATIENT_SILENCE_S = 60.0  # an excused site holds up nobody, whereas dropping it and taking it back does
 _T = TypeVar("_T")
 
 
@@ -139,8 +140,9 @@ class Cluster:
 
     def allow_heartbeat_delay(self, wait_s: float) -> None:
         """Extends the timeout of heartbeats after a message took ``wait_s``, since they share its link."""
+        least_s = 0.0 if self._options.patience_s is None else _PATIENT_SILENCE_S
         if self.recovery is not None:
-            self.recovery.members.allow(_HEARTBEAT_MARGIN * wait_s)
+            self.recovery.members.allow(max(_HEARTBEAT_MARGIN * wait_s, least_s))
 
     def check_membership(self) -> None:
         """Raises PeerError if a node is lost or asks to join."""

@@ -98,6 +98,8 @@ class RemoteGradients:
 
     def end_batch(self) -> None:
         """Queues the feedback that no step has taken, so that the G-Node can free its graphs."""
+        if self._must_zero_grad and not self._pending_passes:  # rank 0 may step after the loop
+            self._requests.enqueue(PartialGradients([], True, self._inverse_scale, [], []))
         if not self._pending_passes or self._is_outdated():
             return
         self._is_accumulating = True

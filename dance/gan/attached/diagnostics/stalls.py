@@ -61,7 +61,8 @@ class CollectiveWatch:
 
     def enter_body(self) -> None:
         """Starts to watch one execution of the body."""
-        if self._skips_steps and self._has_seen_collective:
+        # Ending a group counts as an operation too, and in a pipeline that often happens during the body.
+        if self._skips_steps and self._has_seen_collective and not self._is_pipelined:
             raise RuntimeError(f"attach: the loop over gan.batches has a collective, but {_SKIPPED_BATCHES}")
         self._body = _Body(dist.group.WORLD, _count_operations())
 

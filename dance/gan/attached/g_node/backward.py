@@ -80,12 +80,17 @@ class BackwardPasses:
             return None
         # The sites' GradScalers may differ, so all gradients are brought to the smallest loss scale.
         inverse_scale = max(feedback.inverse_scale for feedback in feedbacks)
+        may_repeat = True  # a failure may have been that of the graphs, which are computed anew after it
         while feedbacks:
             shares = self._compute_shares(feedbacks, site_weights, late_sites)
             try:
                 self._accumulate(feedbacks, shares, inverse_scale)
             except Exception as error:
-                feedbacks = self._drop_failing(feedbacks, error)
+                usable_feedbacks = self._drop_failing(feedbacks, error)
+                if len(usable_feedbacks) == len(feedbacks) and not may_repeat:
+                    raise
+                may_repeat = False
+                feedbacks = usable_feedbacks
             else:
                 self._count_missed_steps(shares, late_sites)
                 break
@@ -142,9 +147,7 @@ class BackwardPasses:
             if error is not None:
                 self._failures.record(feedback.site, "backward pass", error)
                 has_cause = True
-        if len(usable_feedbacks) == len(feedbacks):  # no site is at fault
-            raise joint_error
-        if not has_cause:
+        if not has_cause and len(usable_feedbacks) < len(feedbacks):
             LOG.warning(f"dance.gan: the generator steps without some feedback, after {joint_error!r:.200}")
             self._forward.joining.record_failure(joint_error)
         return usable_feedbacks

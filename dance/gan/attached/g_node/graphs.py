@@ -40,6 +40,9 @@ class GeneratorParts:
                     torch.device(module.src_device_obj.type, index) for index in module.device_ids
                 )
 
+    def count_writes(self) -> int:
+        return sum(parameter._version for parameter in self.parameters if not parameter.is_inference())
+
     def take_snapshot(self) -> Snapshot:
         return Snapshot([*self.parameters, *self.buffers.list_all()])
 
@@ -80,6 +83,7 @@ class Graph:
         self._first_buffers = {buffer: buffer.data.clone() for buffer in parts.buffers.list_mutable()}
         self._outputs: Outputs | None = None
         self._version: Snapshot | None = None
+        self._num_writes = 0
 
     @property
     def is_current(self) -> bool:
@@ -89,6 +93,7 @@ class Graph:
     def keep(self, outputs: Outputs | None, version: Snapshot | None) -> None:
         self._outputs = outputs
         self._version = version
+        self._num_writes = self._parts.count_writes()
 
     @contextmanager
     def open(self) -> Iterator[Outputs]:
@@ -106,6 +111,8 @@ class Graph:
 
     def _rewind(self, stack: ExitStack) -> None:
         """Returns to the moment before the pass, until ``stack`` closes."""
+        if self._parts.count_writes() != self._num_writes:
+            raise RuntimeError("the generator's weights have changed since these samples were drawn")
         stack.callback(_Circumstances(self._parts).restore)
         stack.callback(Snapshot(self._first_buffers).restore)
         for parameter in self._parts.parameters:

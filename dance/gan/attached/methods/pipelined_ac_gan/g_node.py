@@ -125,6 +125,7 @@ class PipelinedGNode(Role):
                 return False
             else:
                 self._answer_hellos(messages)
+        self._stalls.restart_clock()  # a long pass, as for compiling, is no site's fault
         return True
 
     def _collect_messages(self) -> dict[int, SiteMessage]:

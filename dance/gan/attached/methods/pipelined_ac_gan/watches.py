@@ -95,6 +95,9 @@ class StallWatch:
     def record_round(self) -> None:
         if time.monotonic() < self._last_round_s + STALL_S:
             self._named_site = None
+        self.restart_clock()
+
+    def restart_clock(self) -> None:
         self._last_round_s = time.monotonic()
 
     def check(self, awaited_site: int) -> None:
