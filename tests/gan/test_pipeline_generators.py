@@ -136,7 +136,7 @@ class Script:
 
 def activations_and_versions(rank):
     """Three sites accumulate. The hook sees the activations that are alive, and the memory of the weights."""
-    for recompute, most in ((False, 3 * (LAG + 1)), (True, 1)):
+    for recompute, most in ((False, 3 * (LAG + 1) + 1), (True, 1)):  # one is the trial of a repeat
         g, alive, counts, versions = mlp(4, 8, 3), weakref.WeakSet(), [], []
 
         def count(layer, inputs, alive=alive, counts=counts, versions=versions):
@@ -151,7 +151,7 @@ def activations_and_versions(rank):
         assert rank or g[-1].bias.grad.tolist() == pytest.approx([6 * 12] * 3)
         script.g_adam.step()
         script.finish()
-        assert rank or (max(counts), len({weight.data_ptr() for weight in versions})) == (most, 12)
+        assert rank or (max(counts), len({weight.data_ptr() for weight in versions})) == (most, 1)
 
 
 def accumulation_with_a_scaler(rank):
@@ -167,6 +167,62 @@ def accumulation_with_a_scaler(rank):
     script.finish()
     assert rank or script.g.bias.grad is None
     assert rank or grads == pytest.approx([0 + 1 + 2, 6 + 7 + 8, 9 + 10 + 11])
+
+
+def uneven_accumulation(rank):
+    """Each site has a column of the gradient, and its own loss scale. Site 1 skips the first two batches."""
+    script, grads = Script(nn.Linear(4, 3)), []
+    script.g_adam.register_step_pre_hook(lambda *_: grads.extend(script.g.bias.grad.tolist()))
+    scaler = torch.amp.GradScaler("cpu", 4.0 ** (rank + 1))
+    for batches in (range(7), range(7, 12)):
+        for batch, fake in script.samples(loader=batches):
+            if rank != 1 or batch % 4 >= 2:
+                scaler.scale(3 * fake[:, rank].mean()).backward()
+            if batch % 4 == 3:
+                scaler.step(script.g_adam)
+                scaler.update()
+                script.g_adam.zero_grad()
+    script.finish()
+    assert rank or grads == pytest.approx([4, 2, 4] * 3)
+
+
+def steps_after_each_loop(rank):
+    for main_has_data in (False, True):
+        script, grads = Script(nn.Linear(4, 3), main_has_data=main_has_data), []
+        script.g_adam.register_step_pre_hook(
+            lambda *_, g=script.g, grads=grads: grads.append(g.bias.grad[0].item())
+        )
+        for _ in range(2):
+            for batch, fake in script.samples(loader=range(5)):
+                (batch * fake.mean(0).sum()).backward()
+                if batch == 2:
+                    script.g_adam.step()
+                    script.g_adam.zero_grad()
+            script.g_adam.step()
+            script.g_adam.zero_grad()
+        script.finish()
+        assert rank or grads == pytest.approx([0 + 1 + 2, 3 + 4] * 2)
+
+
+def sums_and_means_keep_their_size(rank):
+    class WithLosses(nn.BatchNorm1d):
+        def forward(self, rows):
+            squares = super().forward(rows).square()
+            return squares.sum(), squares.mean()
+
+    script = Script(WithLosses(4))
+    for _, (total, mean) in script.samples():
+        assert (total.item(), mean.item()) == pytest.approx((6 * 4, 1), rel=1e-3)
+    script.finish()
+    assert rank or script.g.num_batches_tracked == 12
+
+
+def a_compiled_generator_needs_no_pipeline(rank):
+    script = Script(torch.compile(mlp(4, 8, 8, 3), backend="aot_eager"), pipeline=None)
+    for rows, fake in script.samples(lambda rows: torch.randn(rows, 4), [6, 6, 3, 6]):
+        descend(script.g_adam, fake.sum() / rows)
+    assert "without some feedback" not in script.finish()
+    assert rank or list(script.g.parameters())[-1].grad.tolist() == pytest.approx([1] * 3)
 
 
 def writes_to_weights(rank):
@@ -267,6 +323,10 @@ def hidden_noise_is_named(rank):
     [
         activations_and_versions,
         accumulation_with_a_scaler,
+        uneven_accumulation,
+        steps_after_each_loop,
+        sums_and_means_keep_their_size,
+        a_compiled_generator_needs_no_pipeline,
         writes_to_weights,
         reused_tensors,
         lost_parts_are_named,

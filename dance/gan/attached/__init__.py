@@ -133,7 +133,8 @@ def attach(
             feedback
             arrives. Its memory then hardly grows with the sites and the lag, and the gradients are the same.
         patience_s: With a pipeline, the others go on without a site that is so many seconds later than half
-            of them, and it catches up by itself. Choose more than a step takes. Results depend on timing.
+            of them, and it catches up by itself. Choose more than a step takes. Results depend on timing,
+            and the script must call no collectives, since a site may skip whole epochs.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.

@@ -2,8 +2,7 @@
 
 A backward pass at a site ends at the generator's outputs, and the G-Node continues it from the feedback.
 Feedback collects here, so that ``zero_grad`` can still discard it. It is queued as a request only when the
-script steps the optimizer, or reads or changes the gradients. A pipeline also sends it after each
-batch, unless the script has lately discarded such feedback.
+script steps the optimizer, or reads or changes the gradients.
 
 Parameters are named by their index in ``generator.parameters()``. ``ask(answer_type, request)`` sends all
 queued requests and then this one, and returns its answer in a list.
@@ -26,8 +25,8 @@ from dance.gan.attached.protocol.requests import (
     Change,
     Gradients,
     GradOperation,
+    Leftover,
     Norms,
-    PartialGradients,
     RequestQueue,
     Step,
 )
@@ -65,10 +64,6 @@ class RemoteGradients:
         """The number of steps of ``optimizer``."""
         self.num_lost = 0
         """How often feedback was left out, because it was not finite."""
-        self._sends_early = True
-        self._is_accumulating = False  # whether an earlier batch has feedback for the next update
-        self._has_early_nan = False
-        self._inverse_scale = 1.0  # of the last update
         self._optimizer = optimizer
         self._requests = requests
         self._optimized_parameters = _find_optimized_indices(parameters, optimizer)
@@ -96,23 +91,22 @@ class RemoteGradients:
         self._pass_has_ended = False
         self._parameters_with_grad.update(graph.trainable_parameters)
 
-    def end_batch(self) -> None:
-        """Queues the feedback that no step has taken, so that the G-Node can free its graphs."""
-        if self._must_zero_grad and not self._pending_passes:  # rank 0 may step after the loop
-            self._requests.enqueue(PartialGradients([], True, self._inverse_scale, [], []))
-        if not self._pending_passes or self._is_outdated():
-            return
-        self._is_accumulating = True
-        if self._sends_early and not self._pending_operations:
-            self._requests.enqueue(self._make_request(PartialGradients, self._inverse_scale))
-            self._has_early_nan = self._has_early_nan or not self._is_finite
+    def list_held_calls(self) -> list[int]:
+        """Returns the calls whose feedback waits for the next step of the optimizer."""
+        outputs = chain.from_iterable(self._pending_passes)
+        return sorted({output.graph.call_number for output in outputs if output.graph.steps == self.steps})
 
-    @property
-    def _has_feedback(self) -> bool:
-        return bool(self._pending_passes) or self._is_accumulating
-
-    def _is_outdated(self) -> bool:
-        return any(output.graph.steps < self.steps for output in chain.from_iterable(self._pending_passes))
+    def copy_leftover(self) -> Leftover | None:
+        """Returns all that the gradients consist of; None if a part of that has been sent."""
+        if not self._must_zero_grad and (self.steps or self._feedback_state is not _FeedbackState.UNSENT):
+            return None
+        self._must_zero_grad = True  # the same feedback comes again if the next epoch continues this update
+        passes = self._pending_passes
+        output_ids = [
+            [(output.graph.call_number, output.tensor_index) for output in grads] for grads in passes
+        ]
+        feedback = [list(grads.values()) for grads in passes]
+        return Leftover(output_ids, True, 1.0, sorted(self._parameters_with_grad), feedback)
 
     def step(self) -> None:
         """Queues all that is pending, and then a step of the optimizer with its current hyperparameters."""
@@ -131,9 +125,6 @@ class RemoteGradients:
         """Discards a parameter's gradient. Once the optimizer has none left, all that is pending goes too."""
         self._parameters_with_grad.discard(index)
         if self._parameters_with_grad.isdisjoint(self._optimized_parameters):
-            self._sends_early = self._sends_early and not self._is_accumulating
-            self._is_accumulating = False
-            self._has_early_nan = False
             self._pending_passes = []
             self._pending_operations = []
             self._cached_norms = {}
@@ -150,7 +141,7 @@ class RemoteGradients:
 
     def change(self, index: int, method: str, arguments: list[float | None]) -> None:
         """Records an in-place ``method``, such as "mul_", for the G-Node to call on one gradient."""
-        if self._has_feedback:  # the operation must come after the feedback so far
+        if self._pending_passes:  # the operation must come after the feedback so far
             self._flush()
         self._pending_operations.append((index, method, arguments))
 
@@ -159,7 +150,7 @@ class RemoteGradients:
 
         The scaler calls this once per device and dtype. Later calls in a step only repeat the result.
         """
-        if self._has_feedback and self._feedback_state is _FeedbackState.UNSENT:
+        if self._pending_passes and self._feedback_state is _FeedbackState.UNSENT:
             request = self._take_feedback(factor)
             [is_finite_at_g_node] = self._requests.ask(bool, request)
             self._is_finite = self._is_finite and is_finite_at_g_node
@@ -173,47 +164,40 @@ class RemoteGradients:
         if self._pending_operations:
             self._requests.enqueue(Change(self._pending_operations))
             self._pending_operations = []
-        if self._has_feedback or self._must_zero_grad:
+        if self._pending_passes or self._must_zero_grad:
             self._requests.enqueue(self._take_feedback())
 
     def _take_feedback(self, inverse_scale: float = 1.0) -> Gradients:
-        """Returns the request that completes the gradients of an update."""
-        request = self._make_request(Gradients, inverse_scale)
-        has_scaler = inverse_scale != 1.0
-        self._is_finite = self._is_finite and not self._has_early_nan
-        if not self._is_finite and not has_scaler:  # a GradScaler provokes overflows on purpose
-            LOG.warning("dance.gan: this site's feedback has NaN or infinity; the G-Node steps without it")
-        self._feedback_state = _FeedbackState.SENT_AND_UNSCALED if has_scaler else _FeedbackState.SENT
-        self._inverse_scale = inverse_scale
-        self._sends_early = self._sends_early or self._is_accumulating
-        self._is_accumulating = False
-        self._has_early_nan = False
-        return request
-
-    def _make_request(self, request_type: type[Gradients], inverse_scale: float) -> Gradients:
         """Moves the pending feedback into a request. If any of it is not finite, the request gets none."""
-        is_outdated = self._is_outdated()
         passes = self._pending_passes
         self._pending_passes = []
         self._cached_norms = {}
-        if is_outdated:
-            raise RuntimeError(
-                "attach: these gradients are of samples from before the generator's last step; call the "
-                "generator again after each step"
-            )
-        self._is_finite = are_finite(grad for grads in passes for grad in grads.values())
+        output_ids = []
+        feedback = []
+        for backward_pass in passes:
+            if any(output.graph.steps < self.steps for output in backward_pass):
+                raise RuntimeError(
+                    "attach: these gradients are of samples from before the generator's last step; call the "
+                    "generator again after each step"
+                )
+            output_ids.append([(output.graph.call_number, output.tensor_index) for output in backward_pass])
+            feedback.append(list(backward_pass.values()))
+
+        has_scaler = inverse_scale != 1.0
+        self._is_finite = are_finite(chain.from_iterable(feedback))
         if not self._is_finite:
             self.num_lost += 1
-            passes = []
-        output_ids = [
-            [(output.graph.call_number, output.tensor_index) for output in grads] for grads in passes
-        ]
-        feedback = [list(grads.values()) for grads in passes]
+            output_ids = []
+            feedback = []
+            if not has_scaler:  # a GradScaler provokes overflows on purpose
+                LOG.warning(
+                    "dance.gan: this site's feedback has NaN or infinity; the G-Node steps without it"
+                )
+
         parameters_with_grad = sorted(self._parameters_with_grad)
-        request = request_type(
-            output_ids, self._must_zero_grad, inverse_scale, parameters_with_grad, feedback
-        )
+        request = Gradients(output_ids, self._must_zero_grad, inverse_scale, parameters_with_grad, feedback)
         self._must_zero_grad = False
+        self._feedback_state = _FeedbackState.SENT_AND_UNSCALED if has_scaler else _FeedbackState.SENT
         return request
 
 

@@ -72,20 +72,21 @@ class BackwardPasses:
         if feedback.passes:
             self._pending_feedback.append(feedback)
 
-    def run(self, site_weights: Mapping[int, float], late_sites: Collection[int]) -> float | None:
-        """Backpropagates all feedback since the last call. Returns its inverse scale, if there was any."""
+    def run(self, site_weights: Mapping[int, float], late_sites: Collection[int]) -> bool:
+        """Backpropagates all feedback since the last call, and returns whether the gradients are finite."""
         feedbacks = _select_finite(self._pending_feedback)
         self._pending_feedback = []
-        if not feedbacks:
-            return None
         # The sites' GradScalers may differ, so all gradients are brought to the smallest loss scale.
-        inverse_scale = max(feedback.inverse_scale for feedback in feedbacks)
+        inverse_scale = max((feedback.inverse_scale for feedback in feedbacks), default=1.0)
         may_repeat = True  # a failure may have been that of the graphs, which are computed anew after it
         while feedbacks:
             shares = self._compute_shares(feedbacks, site_weights, late_sites)
             try:
                 self._accumulate(feedbacks, shares, inverse_scale)
             except Exception as error:
+                if self._forward.retains and "donated buffers" in str(error):  # of torch.compile
+                    self._forward.retains = False
+                    continue
                 usable_feedbacks = self._drop_failing(feedbacks, error)
                 if len(usable_feedbacks) == len(feedbacks) and not may_repeat:
                     raise
@@ -94,7 +95,7 @@ class BackwardPasses:
             else:
                 self._count_missed_steps(shares, late_sites)
                 break
-        return inverse_scale
+        return self._unscale(inverse_scale)
 
     def _compute_shares(
         self, feedbacks: list[Feedback], site_weights: Mapping[int, float], late_sites: Collection[int]
@@ -130,7 +131,7 @@ class BackwardPasses:
         earlier_grads = self._copy_grads()
         try:
             for graph_seeds in seeds.values():
-                _backpropagate(graph_seeds)
+                _backpropagate(graph_seeds, may_continue=self._forward.retains)
         except Exception:
             self._set_grads(earlier_grads)
             raise
@@ -176,7 +177,7 @@ class BackwardPasses:
         for parameter, grad in zip(self._parameters, grads, strict=True):
             parameter.grad = grad
 
-    def unscale(self, inverse_scale: float) -> bool:
+    def _unscale(self, inverse_scale: float) -> bool:
         """Removes the loss scale, and returns whether the gradients are finite. If not, it discards them."""
         grads = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
         if inverse_scale != 1.0:
@@ -191,17 +192,17 @@ class BackwardPasses:
         return False
 
 
-def _backpropagate(seeds: list[_Seed]) -> None:
-    """Runs the n-th backward passes of all sites as one. The last pass through a graph frees it."""
+def _backpropagate(seeds: list[_Seed], *, may_continue: bool) -> None:
+    """Runs the n-th passes of all sites as one. The last frees a graph, unless that ``may_continue``."""
     last_passes: dict[Graph, int] = defaultdict(int)
     for pass_index, (_, place, _, _), _ in seeds:
         last_passes[place.graph] = max(last_passes[place.graph], pass_index)
     with ExitStack() as stack:
-        outputs = {graph: stack.enter_context(graph.open()) for graph in last_passes}
+        outputs = {graph: stack.enter_context(graph.open(retains=may_continue)) for graph in last_passes}
         for index in sorted({seed.pass_index for seed in seeds}):
             tensors = []
             grads = []
-            retains = False
+            retains = may_continue
             for pass_index, (_, place, tensor_index, grad), factor in seeds:
                 if pass_index == index:
                     tensors.append(outputs[place.graph][place.position][tensor_index])

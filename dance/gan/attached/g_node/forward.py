@@ -50,6 +50,7 @@ class CallTree:
 @dataclass(frozen=True, kw_only=True)
 class PassSettings:
     has_versions: bool = False  # whether the caller gives the passes a version of the weights
+    retains: bool = True  # whether graphs outlast a backward pass, since more feedback may follow
     recomputes: bool = False
     batch_norm: BatchNormSetting | None = None  # None where that argument concerns only the discriminators
 
@@ -69,7 +70,10 @@ class ForwardPasses:
         self._has_batch_norm = self.joining.has_batch_norm
         self._side_outputs = SideOutputWatch(generator)
         self._notices = Notices()
+        self.retains = settings.retains
         self._num_repeats = 0
+        self._is_repeatable = True
+        self._summed_outputs: dict[int, bool] = {}  # for the scalars among the output's tensors
 
     def run(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallTree]:
         """Returns the outputs by site. A call that fails has none, and is recorded as its site's failure."""
@@ -115,16 +119,25 @@ class ForwardPasses:
             for position, output in enumerate(outputs)
         ]
 
+    def drop_activations(self, graph: Graph) -> None:
+        """Does so only if a trial has shown that the generator repeats its passes."""
+        if self._num_repeats == 0:
+            graph.try_repeat()
+        if self._is_repeatable:
+            graph.drop_activations()
+
     def _check_repeat(self, first_values: list[Tensor], outputs: list[CallTree]) -> None:
         self._num_repeats += 1
         for first, second in zip(first_values, _sample_values(outputs), strict=False):
             change, size = read_scalars([(first - second).norm(), first.norm()])
             if change > _REPEAT_TOLERANCE * size:
+                self._is_repeatable = False
+                self.retains = True
+                effect = "its gradients are wrong" if self._settings.recomputes else "rank 0 keeps all graphs"
                 self._notices.log_once(
                     "repeat",
-                    "the generator gives other samples when its graph is computed again, so its gradients "
-                    "are wrong. Draw its noise with torch's functions, and keep its state in buffers; or "
-                    "leave out recompute, and add up all losses of a sample before one backward pass",
+                    f"the generator gives other samples when its graph is computed again, so {effect}. Draw "
+                    "its noise with torch's functions, and keep its state in buffers",
                 )
 
     def _group_calls(
@@ -202,8 +215,33 @@ class ForwardPasses:
         joint_inputs = replace(group[0], tensors=[torch.cat(column) for column in columns])
         with self._enter_pass(joint_inputs.call.modes):
             output = self._call_generator(joint_inputs)
-            chunks = [_split_rows(tensor, batch_sizes) for tensor in output.tensors]
+            chunks = []
+            for index, tensor in enumerate(output.tensors):
+                if tensor.numel() != 1:
+                    chunks.append(tensor.split_with_sizes(batch_sizes))
+                elif tensor.is_floating_point() and self._is_sum(group, index, tensor):
+                    chunks.append(tuple(tensor * (size / sum(batch_sizes)) for size in batch_sizes))
+                else:
+                    chunks.append((tensor,) * len(group))
         return _distribute(group, output.structure, chunks)
+
+    def _is_sum(self, group: list[CallTree], index: int, scalar: Tensor) -> bool:
+        """Returns whether a scalar output is nearer to the sum of separate passes than to their mean."""
+        if index not in self._summed_outputs and scalar.item() != 0:
+            graph = Graph(self.parts, group[0].call.modes, lambda: [self._list_scalars(group, index)])
+            graph.keep(None, None)
+            with graph.open(retains=False) as [scalars]:  # which leaves no trace
+                total = sum(read_scalars(scalars))
+            is_sum = abs(scalar.item() - total) < abs(scalar.item() - total / len(group))
+            self._summed_outputs[index] = is_sum
+            rule = "a sum, and each site gets its share" if is_sum else "a mean, and each site gets it"
+            self._notices.log_once(
+                f"scalar {index}", f"the generator's scalar output {index} counts as {rule}"
+            )
+        return self._summed_outputs.get(index, False)
+
+    def _list_scalars(self, group: list[CallTree], index: int) -> list[Tensor]:
+        return [self.replay(inputs.call).tensors[index].detach().sum() for inputs in group]
 
     def _run_mapped(self, group: list[CallTree]) -> list[CallTree]:
         """Runs the calls under `torch.vmap`. It raises if the result could differ from separate passes."""
@@ -283,11 +321,6 @@ class ForwardPasses:
                 f"attach: the generator returned {error}, which cannot travel to a site; return tensors, "
                 f"numbers and strings in lists, tuples, dicts or dataclasses, or {USE_DATA_PARALLEL}"
             ) from None
-
-
-def _split_rows(tensor: Tensor, batch_sizes: list[int]) -> tuple[Tensor, ...]:
-    """Every site gets the whole of a scalar, such as the mean loss of a quantizer."""
-    return (tensor,) * len(batch_sizes) if tensor.numel() == 1 else tensor.split_with_sizes(batch_sizes)
 
 
 def _cut_off(output: CallTree) -> CallTree:

@@ -63,6 +63,11 @@ def list_contents(value: object) -> list[object]:
     return value if type(value) is list else [value]
 
 
+def has_graph(value: object) -> bool:
+    items = value if isinstance(value, tuple) else list_contents(value)
+    return any(isinstance(item, Tensor) and item.grad_fn is not None for item in items)
+
+
 def _is_immutable(value: object) -> bool:
     if isinstance(value, (tuple, frozenset)):
         return all(map(_is_immutable, value))

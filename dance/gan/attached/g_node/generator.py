@@ -22,11 +22,10 @@ from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.modes import check_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.rng import get_random_state
-from dance.gan.attached.base.rules import BatchNormSetting
 from dance.gan.attached.g_node.backward import BackwardPasses, Feedback, OutputGrad
 from dance.gan.attached.g_node.forward import CallTree, ForwardPasses, PassSettings
 from dance.gan.attached.g_node.private_rng import keep_script_rng, run_with_private_rng
-from dance.gan.attached.g_node.versions import use_new_version
+from dance.gan.attached.g_node.versions import WeightVersions
 from dance.gan.attached.protocol.failures import Failures
 from dance.gan.attached.protocol.requests import (
     Call,
@@ -35,7 +34,6 @@ from dance.gan.attached.protocol.requests import (
     GeneratorSize,
     Gradients,
     Norms,
-    PartialGradients,
     Step,
 )
 
@@ -49,9 +47,7 @@ class ServedGenerator:
         optimizer: Optimizer,
         failures: Failures,
         extra_steps: int,
-        *,
-        recomputes: bool = False,
-        batch_norm: BatchNormSetting | None = None,
+        settings: PassSettings | None = None,
     ) -> None:
         self._generator = generator
         self._optimizer = optimizer
@@ -59,9 +55,9 @@ class ServedGenerator:
         self._keeps_graphs = extra_steps > 0
         self._parameters = list(generator.parameters())
         self._outputs: dict[int, dict[int, CallTree]] = defaultdict(dict)  # by site and call
-        settings = PassSettings(has_versions=self._keeps_graphs, recomputes=recomputes, batch_norm=batch_norm)
+        settings = settings or PassSettings(has_versions=self._keeps_graphs)
+        self._versions = WeightVersions()
         self.forward_passes = ForwardPasses(generator, failures, settings)
-        self._has_partial_gradients = False
         # A slow site may miss the last steps of one epoch, and the first ones of the next.
         self._backward = BackwardPasses(self._parameters, self.forward_passes, failures, 2 * extra_steps + 1)
         self.device = self._parameters[0].device
@@ -74,6 +70,14 @@ class ServedGenerator:
 
     def free_graph(self, site: int, number: int) -> None:
         self._outputs[site].pop(number, None)
+
+    def drop_activations(self, site: int, calls: Iterable[int]) -> None:
+        """Frees the memory of graphs whose feedback comes much later, if they can be computed again."""
+        for number in calls:
+            output = self._outputs[site].get(number)
+            if output is not None and output.place is not None:
+                with defer_interrupt(signal.SIGTERM):
+                    self.forward_passes.drop_activations(output.place.graph)
 
     def list_trained_parameters(self) -> list[Tensor]:
         return list(
@@ -91,7 +95,9 @@ class ServedGenerator:
         with keep_script_rng(calls.values(), self.device), ExitStack() as stack:
             if self._keeps_graphs:
                 stack.enter_context(defer_interrupt(signal.SIGTERM))  # whose handler saves the weights
-                stack.enter_context(use_new_version(self.list_trained_parameters(), velocity, updates_ahead))
+                stack.enter_context(
+                    self._versions.use(self.list_trained_parameters(), velocity, updates_ahead)
+                )
             outputs = self.forward_passes.run(calls, slow_sites)
             return {site: self._record_output(site, outputs.get(site)) for site in calls}
 
@@ -130,11 +136,7 @@ class ServedGenerator:
         for index in _collect_parameters_with_grad(requests.values()):
             self._parameters[index].requires_grad_(True)  # a later call may have frozen it
         with defer_interrupt(signal.SIGTERM) if self._keeps_graphs else ExitStack():
-            inverse_scale = self._backward.run(site_weights, late_sites)
-        if inverse_scale is None and self._has_partial_gradients:
-            inverse_scale = max(request.inverse_scale for request in requests.values())
-        self._has_partial_gradients = {*map(type, requests.values())} == {PartialGradients}
-        return self._has_partial_gradients or self._backward.unscale(inverse_scale or 1.0)
+            return self._backward.run(site_weights, late_sites)
 
     def add_feedback(self, requests: Mapping[int, Gradients]) -> None:
         """Keeps the sites' feedback for the next `backward`."""
@@ -202,6 +204,7 @@ class ServedGenerator:
         for index, parameter in enumerate(self._parameters):
             if index not in parameters_with_grad:
                 parameter.grad = None
+        self._versions.forget()
         self._optimizer.step()
 
 

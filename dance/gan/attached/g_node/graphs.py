@@ -1,6 +1,6 @@
 """`Graph`: a forward pass of the generator, from its call until its last backward pass.
 
-A backward pass frees the activations. If further feedback arrives, or if they were never kept, the forward
+If feedback arrives for a graph whose activations were freed or never kept, the forward
 pass runs again from the same inputs, weights, buffers and random state, and leaves no trace.
 """
 
@@ -18,8 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.attached.base.modes import CallModes, Modes
-from dance.gan.attached.base.trees import PLAIN_TYPES
-from dance.gan.attached.g_node.forward_guards import list_own_attributes
+from dance.gan.attached.g_node.forward_guards import has_graph, list_own_attributes
 from dance.gan.attached.g_node.versions import BufferVersions, Snapshot
 
 Outputs: TypeAlias = list[list[Tensor]]  # of each call in a pass
@@ -48,7 +47,7 @@ class GeneratorParts:
 
 
 class _Circumstances:
-    """The random states, the plain attributes, and which tensors are the buffers."""
+    """The random states, the attributes, and which tensors are the buffers."""
 
     def __init__(self, parts: GeneratorParts) -> None:
         self._setters: list[Callable[[], object]] = [
@@ -62,10 +61,19 @@ class _Circumstances:
         for module in parts.modules:
             self._setters += [partial(module._buffers.__setitem__, *item) for item in module._buffers.items()]
             for name, value in list_own_attributes(module):
-                if type(value) in PLAIN_TYPES or (isinstance(value, Tensor) and not value.requires_grad):
+                if not has_graph(value):  # which would keep activations alive
                     self._setters.append(partial(vars(module).__setitem__, name, value))
-                elif isinstance(value, torch.Generator):
-                    self._setters.append(partial(value.set_state, value.get_state()))
+                    self._save_content(value)
+
+    def _save_content(self, value: object) -> None:
+        if isinstance(value, torch.Generator):
+            self._setters.append(partial(value.set_state, value.get_state()))
+        elif isinstance(value, np.random.Generator):
+            self._setters.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
+        elif type(value) is list:
+            self._setters.append(partial(value.__setitem__, slice(None), value.copy()))
+        elif type(value) is dict:
+            self._setters += [value.clear, partial(value.update, value.copy())]
 
     def restore(self) -> None:
         for setter in self._setters:
@@ -95,11 +103,22 @@ class Graph:
         self._version = version
         self._num_writes = self._parts.count_writes()
 
-    @contextmanager
-    def open(self) -> Iterator[Outputs]:
-        """Yields the outputs for backward passes, with the generator as it was. They must free the graph."""
+    def drop_activations(self) -> None:
+        self._outputs = None
+
+    def try_repeat(self) -> None:
+        """Runs the pass again, and keeps the first graph."""
         outputs = self._outputs
         self._outputs = None
+        with self.open(retains=False):
+            self._outputs = outputs
+
+    @contextmanager
+    def open(self, *, retains: bool) -> Iterator[Outputs]:
+        """Yields the outputs for backward passes, with the generator as it was."""
+        outputs = self._outputs
+        if not retains:
+            self._outputs = None
         with ExitStack() as stack:
             if self._version is not None:
                 stack.enter_context(self._version.apply())

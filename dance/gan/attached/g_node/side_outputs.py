@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from torch import Tensor, nn
+from torch import nn
 
 from dance.gan.attached.base.role import Notices
-from dance.gan.attached.g_node.forward_guards import list_contents, list_own_attributes
+from dance.gan.attached.g_node.forward_guards import has_graph, list_own_attributes
 
 _CHECKED_PASSES = 8
 _REMEDY = "If a loss needs that, return it from forward, or compute the loss in gan.add_generator_loss"
@@ -28,14 +28,9 @@ class SideOutputWatch:
                 text = f"the forward hook of {path} runs only at rank 0, so no site gets what it collects"
                 self._notices.log_once("hook", f"{text}. {_REMEDY}")
             for name, value in list_own_attributes(module):
-                if _has_graph(value) and not _is_derived_weight(module, name):
+                if has_graph(value) and not _is_derived_weight(module, name):
                     text = f"the attribute {path}.{name} gets a tensor with gradients, but only at rank 0"
                     self._notices.log_once("attribute", f"{text}. {_REMEDY}")
-
-
-def _has_graph(value: object) -> bool:
-    items = value if isinstance(value, tuple) else list_contents(value)
-    return any(isinstance(item, Tensor) and item.grad_fn is not None for item in items)
 
 
 def _is_derived_weight(module: nn.Module, name: str) -> bool:

@@ -6,12 +6,15 @@ again during its backward pass. So hooks, replicas, compiled code and checkpoint
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
+
+from dance.distributed.pcie import read_scalars
 
 # BatchNorm and writes to `.data` do not count as writes, so small buffers are copied for each pass in any
 # case.
@@ -26,11 +29,9 @@ class Snapshot:
         self._counters = [_unsafe_preserve_version_counter(tensor) for tensor in self._memories]
 
     def restore(self) -> None:
-        for tensor, memory in self._memories.items():
-            tensor.data = memory
+        _point_to(self._memories, self._memories.values())
         for counter in self._counters:
             counter.__exit__()
-        torch.clear_autocast_cache()  # it has casts of other versions
 
     @contextmanager
     def apply(self) -> Iterator[None]:
@@ -42,29 +43,48 @@ class Snapshot:
             present.restore()
 
 
-@contextmanager
-def use_new_version(
-    parameters: Sequence[Tensor], velocity: Sequence[Tensor] = (), steps: int = 0
-) -> Iterator[None]:
-    """Gives all passes of a block one copy of the weights, moved by ``steps`` times their ``velocity``.
+class WeightVersions:
+    def __init__(self) -> None:
+        self._latest: list[Tensor] = []  # which the steps between two updates can share
 
-    The true weights then take over what those passes have written.
-    """
-    weights = [parameter.data for parameter in parameters]
-    try:
-        for index, (parameter, weight) in enumerate(zip(parameters, weights, strict=True)):
-            parameter.data = weight.add(velocity[index], alpha=steps) if steps else weight.clone()
-        torch.clear_autocast_cache()
-        yield
-        for index, (parameter, weight) in enumerate(zip(parameters, weights, strict=True)):
-            if steps:  # the difference is NaN for infinite weights
-                weight.sub_(weight.add(velocity[index], alpha=steps).sub_(parameter.data).nan_to_num_())
-            else:
-                weight.copy_(parameter.data)
-    finally:
-        for parameter, weight in zip(parameters, weights, strict=True):
-            parameter.data = weight
-        torch.clear_autocast_cache()
+    def forget(self) -> None:
+        self._latest = []
+
+    @contextmanager
+    def use(self, parameters: Sequence[Tensor], velocity: Sequence[Tensor], steps: int) -> Iterator[None]:
+        """Gives all passes of a block one copy of the weights, moved by ``steps`` times their ``velocity``.
+
+        The true weights then take over what those passes have written.
+        """
+        weights = [parameter.data for parameter in parameters]
+        self._update_latest(weights, velocity, steps)
+        try:
+            _point_to(parameters, self._latest)
+            yield
+            for index, (parameter, weight) in enumerate(zip(parameters, weights, strict=True)):
+                if steps:  # the difference is NaN for infinite weights
+                    weight.sub_(weight.add(velocity[index], alpha=steps).sub_(parameter.data).nan_to_num_())
+                else:
+                    weight.copy_(parameter.data)
+        finally:
+            _point_to(parameters, weights)
+
+    def _update_latest(self, weights: list[Tensor], velocity: Sequence[Tensor], steps: int) -> None:
+        if steps:
+            version = [
+                weight.add(change, alpha=steps) for weight, change in zip(weights, velocity, strict=True)
+            ]
+        else:
+            version = [weight.clone() for weight in weights]
+        differences = (new.ne(old).any() for new, old in zip(version, self._latest, strict=True))
+        if len(version) != len(self._latest) or any(read_scalars(differences)):
+            self._latest = version
+
+
+def _point_to(tensors: Iterable[Tensor], memories: Iterable[Tensor]) -> None:
+    for tensor, memory in zip(tensors, memories, strict=True):
+        tensor.data = memory
+    torch.clear_autocast_cache()  # it has casts of other versions
 
 
 class BufferVersions:
@@ -73,6 +93,16 @@ class BufferVersions:
     def __init__(self, modules: Sequence[nn.Module]) -> None:
         self._modules = modules
         self._first_writes = {id(buffer): buffer._version for buffer in self.list_all()}
+        attributes = {x for module in modules for x in vars(module).values() if isinstance(x, Tensor)}
+        addresses = {
+            x: x.untyped_storage().data_ptr()
+            for x in {*attributes, *self.list_all()}
+            if x.layout is torch.strided
+        }
+        counts = Counter(addresses.values())
+        self._aliased = {
+            x for x, address in addresses.items() if counts[address] > 1
+        }  # a copy would part them
 
     def list_all(self) -> list[Tensor]:
         buffers = (buffer for module in self._modules for _, buffer in module._buffers.items())
@@ -87,16 +117,11 @@ class BufferVersions:
             if buffer.numel() <= _SMALL_BUFFER_NUMEL or buffer._version != self._first_writes.get(id(buffer))
         ]
 
-    def renew(self) -> None:
-        """Moves the mutable buffers to new memory, and leaves the old to the snapshots that have it."""
-        for buffer in self.list_mutable():
-            buffer.data = buffer.data.clone()
-
     @contextmanager
     def use_copies(self) -> Iterator[None]:
         """The buffers keep their addresses and the results of the block, and its graph keeps the copies."""
-        memories = {buffer: buffer.data for buffer in self.list_mutable()}
-        self.renew()
+        memories = {buffer: buffer.data for buffer in self.list_mutable() if buffer not in self._aliased}
+        _point_to(memories, [memory.clone() for memory in memories.values()])
         try:
             yield
         finally:

@@ -86,8 +86,8 @@ class Gradients:
 
 
 @dataclass(frozen=True)
-class PartialGradients(Gradients):
-    """Accumulates in a pipeline. Its scale is that of the last update, and only weighs the sites."""
+class Leftover(Gradients):
+    """A copy of the feedback that no step has taken by a pipeline's last batch, for a step after the loop."""
 
 
 @dataclass(frozen=True)

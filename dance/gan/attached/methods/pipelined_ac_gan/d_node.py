@@ -41,6 +41,7 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     Overtaken,
     Reply,
     StepReport,
+    Update,
     expect,
 )
 from dance.gan.attached.methods.pipelined_ac_gan.orders import Orders, OrderWriter
@@ -115,7 +116,6 @@ class PipelinedDNode(Role):
 
     def advance(self, is_done: bool) -> bool:
         """Waits for the samples of the current step, or follows to the epoch's end if the script has left."""
-        self._end_batch()
         if is_done:
             self._leave_loop()
         is_over = self._run(lambda: self._advance_to(math.inf if is_done else self.progress.step))
@@ -123,10 +123,6 @@ class PipelinedDNode(Role):
             self._updates.is_in_loop = True
             self._generator.start_batch()
         return is_over
-
-    def _end_batch(self) -> None:
-        if self._updates.is_in_loop:
-            self._generator.gradients.end_batch()
 
     def _advance_to(self, step: float) -> bool:
         """Exchanges messages until the delivery of ``step`` is here; returns whether the epoch has ended."""
@@ -167,7 +163,8 @@ class PipelinedDNode(Role):
                 clock_offset_s=self._uplink.clock_offset_s,
                 uses_sectors=self.sectors.is_used,
                 labels=self._writer.labels.take_report(step + 1),
-                updates=self._updates.take_updates(),
+                updates=self._take_updates(),
+                held_calls=self._generator.gradients.list_held_calls(),
                 calls=calls,
                 has_lost_feedback=has_lost_feedback,
             )
@@ -177,6 +174,18 @@ class PipelinedDNode(Role):
             self._next_order_step = next_order_step
             self._last_busy_s = busy_s
             self._owes_report = False
+
+    def _take_updates(self) -> list[Update]:
+        """Adds the leftover after a batch that may be the last of its epoch."""
+        updates = self._updates.take_updates()
+        end_step = self._orders.end_step
+        may_be_last = end_step is not None and self._delivered_step + 1 >= end_step
+        if may_be_last and not self._updates.has_leftover:
+            leftover = self._generator.gradients.copy_leftover()
+            if leftover is not None:
+                updates.append(leftover)
+                self._updates.has_leftover = True
+        return updates
 
     def _take(self, reply: Reply) -> None:
         if isinstance(reply, Excuse):
@@ -205,6 +214,7 @@ class PipelinedDNode(Role):
     def draw(self, sampler: Sampler, batch: object) -> Draw:
         order = self._orders.get_current()
         assert order is not None
+        self._updates.has_leftover = False
         self._mode_watch.drawn_modes = order.call.modes
         return Draw(
             self._writer.inputs.recall(order.inputs),
@@ -236,6 +246,7 @@ class PipelinedDNode(Role):
         if isinstance(reply, Farewell):
             LOG.warning("dance.gan: the script of rank 0 has ended, so gan.samples yields nothing more")
             self.run_epoch = sys.maxsize
+            self._run_step = self.progress.step
             return
         if isinstance(reply, Overtaken):
             self.run_epoch = reply.epoch
@@ -273,7 +284,6 @@ class PipelinedDNode(Role):
         return None  # rank 0 may be in a collective of the script, where it cannot answer
 
     def _leave_loop(self) -> None:
-        self._end_batch()
         self._orders.leave()
         self._updates.is_in_loop = False
         self._generator.end_loop()

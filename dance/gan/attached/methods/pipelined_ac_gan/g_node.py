@@ -281,12 +281,14 @@ class PipelinedGNode(Role):
         """Applies the last feedback of an epoch."""
         while self._flights:
             self.serve()
+        self.generator.apply_leftovers(self._division.weights)
         self.progress.step = self._next_step
 
     def catch_up(self, step: int) -> None:
         """Applies the feedback of the steps before ``step``, unless a site stays silent."""
         while self._flights and self._flights[0].step < step and self.mailboxes.poll_all(_CATCH_UP_S):
             self.serve()
+        self.generator.apply_leftovers(self._division.weights)
 
     def move_to(self, progress: Progress) -> None:
         """Adopts the ``progress`` with which the script of rank 0 begins an epoch."""

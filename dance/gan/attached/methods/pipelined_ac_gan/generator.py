@@ -15,6 +15,7 @@ from torch import Tensor
 
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.g_node.forward import PassSettings
 from dance.gan.attached.g_node.generator import ServedGenerator
 from dance.gan.attached.g_node.joining import JoiningState
 from dance.gan.attached.g_node.joint_requests import narrow
@@ -31,6 +32,7 @@ from dance.gan.attached.protocol.requests import (
     CallResult,
     Change,
     Gradients,
+    Leftover,
     Step,
 )
 
@@ -52,8 +54,12 @@ class LookAheadGenerator:
             models.optimizers[0],
             self.failures,
             get_max_lag(options) + 1,
-            recomputes=options.recompute,
-            batch_norm=options.choice.batch_norm,
+            settings=PassSettings(
+                has_versions=True,
+                retains=False,
+                recomputes=options.recompute,
+                batch_norm=options.choice.batch_norm,
+            ),
         )
         self.size = self._served.size
         self.memory = MemoryMeter(self._served.forward_passes.parts.devices)
@@ -62,6 +68,7 @@ class LookAheadGenerator:
         self._age = 0  # the steps since the last update
         self._overflow = 0.0
         self._has_overflowed = False
+        self._leftovers: dict[int, Leftover] = {}
 
     def _list_weights(self) -> list[Tensor]:
         return [parameter.data for parameter in self._served.list_trained_parameters()]
@@ -88,11 +95,24 @@ class LookAheadGenerator:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
         self._age += 1
         queues = {site: deque(report.updates) for site, report in reports.items()}
+        for site, queue in queues.items():
+            if queue:
+                self._leftovers.pop(site, None)
+            if queue and isinstance(queue[-1], Leftover):
+                self._leftovers[site] = queue[-1]
+                queue.pop()
         while heads := {site: queue[0] for site, queue in queues.items() if queue}:
             for site in self._execute_earliest(heads, site_weights, loader_lengths):
                 queues[site].popleft()
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
+            self._served.drop_activations(site, report.held_calls)
+
+    def apply_leftovers(self, site_weights: Mapping[int, float]) -> None:
+        """Gives the weights the gradients that the script expects after its loop."""
+        if self._leftovers:
+            self._served.backward(self._leftovers, site_weights, late_sites=())
+        self._leftovers = {}
 
     def _execute_earliest(
         self,
@@ -116,13 +136,16 @@ class LookAheadGenerator:
 
     def _step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
         """Steps the optimizer. Several steps within one batch count as one update."""
+        weights = self._list_weights()
+        changes = torch._foreach_neg(weights)
+        self._served.step_optimizer(requests, loader_lengths)
+        torch._foreach_add_(changes, self._list_weights()[: len(weights)])
         if self._age > 0:
             self._period = self._age
-            self._age = 0
-            torch._foreach_zero_(self._velocity)
-        torch._foreach_sub_(self._velocity, self._list_weights()[: len(self._velocity)])
-        self._served.step_optimizer(requests, loader_lengths)
-        torch._foreach_add_(self._velocity, self._list_weights()[: len(self._velocity)])
+        else:
+            torch._foreach_add_(changes[: len(self._velocity)], self._velocity)
+        self._velocity = list(changes)
+        self._age = 0
 
     def take_overflow(self) -> float:
         """Returns `Delivery.overflow`, once."""

@@ -85,6 +85,13 @@ class PipelinedMainSite(PipelinedDNode):
         self.models = setup.generators + setup.discriminators
         self.site_waits = self._g_node.site_waits
         self.missed_steps = self._g_node.missed_steps
+        self._is_serving = False
+        self._step_hook = setup.generators.optimizers[0].register_step_post_hook(self._notice_step)
+
+    def _notice_step(self, *_: object) -> None:
+        """A step of the script after its loop takes the leftover, which this site must not send again."""
+        if not self._is_serving and self._updates.has_leftover:
+            self._generator.gradients.step()
 
     @property
     def generator_step(self) -> int:
@@ -98,10 +105,12 @@ class PipelinedMainSite(PipelinedDNode):
         """The G-Node steps with the rates of an earlier step, which the script's schedulers must not see."""
         [optimizer] = self._setup.generators.optimizers
         groups = read_hyperparameters(optimizer)
+        self._is_serving = True
         try:
             with self._generator.lend():
                 work()
         finally:
+            self._is_serving = False
             set_hyperparameters(optimizer, groups)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
@@ -136,6 +145,7 @@ class PipelinedMainSite(PipelinedDNode):
         return self._g_node.stats()
 
     def close(self, *, failed: bool) -> None:
+        self._step_hook.remove()
         self._generator.end_loop()
         self._gossip.close()
         self._g_node.close(failed=failed)

@@ -13,7 +13,7 @@ ends always know how many messages are on their way.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeAlias, TypeVar, get_args
 
 from dance.errors import PeerError
@@ -34,7 +34,7 @@ from dance.gan.attached.protocol.requests import (
     EpochPlan,
     GeneratorSize,
     Gradients,
-    PartialGradients,
+    Leftover,
     Step,
     blame_sender,
     check_labels,
@@ -43,9 +43,7 @@ from dance.gan.attached.protocol.requests import (
 from dance.gan.noise.labels import LabelCounts
 
 Update: TypeAlias = Gradients | Change | Step
-_UPDATE_TYPES: dict[str, type[Update]] = {
-    cls.__name__: cls for cls in (Gradients, PartialGradients, Change, Step)
-}
+_UPDATE_TYPES: dict[str, type[Update]] = {cls.__name__: cls for cls in (Gradients, Leftover, Change, Step)}
 _T = TypeVar("_T")
 
 
@@ -71,6 +69,7 @@ class StepReport:
     updates: list[Update]
     calls: dict[int, Call]  # by step
     has_lost_feedback: bool = False  # to NaN or infinity
+    held_calls: list[int] = field(default_factory=list)  # whose feedback waits for a later step
 
 
 @dataclass(frozen=True)

@@ -34,6 +34,8 @@ class UpdateQueue:
         self._on_step = on_step
         self._notices = Notices()
         self.is_in_loop = False
+        self.has_leftover = False
+        """Whether rank 0 has got the gradients as they were after the last batch."""
         self.overflow = 0.0
         """The `Delivery.overflow` that the script's GradScaler has not yet learned of."""
         self._fetch_preview = fetch_preview
@@ -48,7 +50,7 @@ class UpdateQueue:
         assert isinstance(request, (Gradients, Change, Step))
         if self.is_in_loop:
             self._updates.append(request)
-        elif not isinstance(request, Gradients) or not request.feedback:
+        elif self.has_leftover:
             self._notices.log_once(
                 "outside",
                 "after the loop over gan.samples, rank 0 has the accumulated gradients of all sites, and "
