@@ -91,7 +91,7 @@ struct Model {
   }
 
   void add_codes(uint32_t absolute) {
-    const auto symbol = static_cast<uint16_t>(find_size(absolute) - 1);
+    const auto symbol = static_cast<uint16_t>(find_size(absolute / 2));
     const auto raw_bits = static_cast<uint16_t>(2 * (absolute & low_mask(symbol)));
     code_parts[kMaxDifference + absolute] = {symbol, raw_bits};
     code_parts[kMaxDifference - absolute] = {symbol, static_cast<uint16_t>(raw_bits | 1)};

@@ -105,6 +105,7 @@ class VectorLanes {
 
 #if defined(__AVX2__)
   DANCE_HD static Row clamp(Row row, float low, float high) {
+    // NOLINTNEXTLINE(portability-simd-intrinsics): the other branch is the portable one
     return _mm256_min_ps(_mm256_set1_ps(high), _mm256_max_ps(_mm256_set1_ps(low), row));
   }
 

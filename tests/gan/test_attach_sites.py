@@ -150,7 +150,8 @@ def test_batch_statistics_cover_all_sites_unless_the_batch_size_is_fixed(is_fixe
     g, inputs = mlp(4, 8, 3, norm=nn.BatchNorm1d), [given(site, 0, 4) for site in SITES]
     expected = torch.cat([*map(g, inputs)]) if is_fixed else g(torch.cat(inputs))
     torch.testing.assert_close(torch.cat([each[0] for each in results("batch_norm", is_fixed)[1:]]), expected)
-    (warning,) = said("batch_norm", is_fixed)
+    decision, warning = said("batch_norm", is_fixed)
+    assert ("a joint pass has failed" if is_fixed else "all sites as one") in decision
     assert "method='synchronous'" in warning
 
 

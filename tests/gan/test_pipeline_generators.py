@@ -309,6 +309,16 @@ def full_memory_holds_the_lag(rank):
         assert ("recompute=True" in script.finish()) == (rank == lag == 0)
 
 
+def short_messages_are_timed(rank):
+    script = Script(mlp(4, 8, 16), main_has_data=False)
+    for _, fake in script.samples(loader=range(200)):
+        descend(script.g_adam, fake.sum())
+    script.finish()
+    stats = script.gan.stats()
+    assert stats["bytes_sent"] < 1024 * stats["messages_sent"]
+    assert stats["links"][0 if rank else 1]["mbps"] > 0
+
+
 def hidden_noise_is_named(rank):
     g, rng = mlp(4, 8, 3), np.random.default_rng(0)
     g[0].register_forward_pre_hook(lambda _, inputs: inputs[0] + rng.normal())
@@ -334,6 +344,7 @@ def hidden_noise_is_named(rank):
         what_batch_norm_sees,
         one_nan_costs_one_step,
         full_memory_holds_the_lag,
+        short_messages_are_timed,
         hidden_noise_is_named,
     ],
 )

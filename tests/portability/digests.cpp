@@ -8,6 +8,7 @@
 #include "cpu/targets.h"
 #include "header/crc32c.h"
 #include "header/header.h"
+#include "images/codec.h"
 #include "inputs.h"
 
 using namespace dance;
@@ -188,6 +189,19 @@ void print_patches(Dtype dtype, patches::Layout layout) {
   }
 }
 
+// Its tiles have short blocks along each axis.
+void print_images(Dtype dtype, bool is_stochastic) {
+  Array array(dtype, 11 * 21 * 30);
+  for (uint64_t i = 0; i < array.numel; ++i) array.set(i, static_cast<float>(i * i % 1009) / 100.0f);
+  const images::Images view{array.bytes.data(), dtype, {1, 1, 11, 21, 30}, {0, 0, 21 * 30, 30, 1}};
+  const std::string bytes = images::encode(view, {{0.01f}, {5.0f}, {}, {}, 7, is_stochastic, !is_stochastic}).value();
+  images::decode(bytes, view);
+  Digest digest;
+  for (const char byte : bytes) digest.add(static_cast<uint8_t>(byte));
+  digest.add(crc32c(array.bytes.data(), array.bytes.size()));
+  std::printf("images %d %d: %016" PRIx64 "\n", static_cast<int>(dtype), is_stochastic, digest.state);
+}
+
 // Long messages are checked in three parts at once.
 void print_checksums() {
   const Array message = array_of(Values::anything, Dtype::float32, 1 << 14, 1);
@@ -229,6 +243,10 @@ int main(int argc, char**) {
   print_patches(Dtype::float16, {2, 5});
   print_patches(Dtype::float16, {1, 4});
   print_patches(Dtype::float32, {4, 0});
+  for (int dtype = 0; dtype < kNumDtypes; ++dtype) {
+    print_images(static_cast<Dtype>(dtype), false);
+    print_images(static_cast<Dtype>(dtype), true);
+  }
   print_checksums();
   return 0;
 }

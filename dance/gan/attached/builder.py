@@ -174,6 +174,10 @@ class RoleBuilder:
                 role.progress.epoch = role.run_epoch
             if self._options.is_model_parallel and self.rank == MAIN_RANK:
                 _warn_if_generator_is_behind(role, saved_step)
+                if role.has_joined:  # the feedback since its checkpoint has died with the last rank 0
+                    role.missed_steps.update(
+                        dict.fromkeys(role.stats()["nodes"], role.progress.step - saved_step)
+                    )
             self.checkpoints.load_role(role, is_exact=is_exact)
         if self._discriminator_backup is not None and not is_exact:  # an exact resume has loaded it
             role.restore_discriminator(self._discriminator_backup)
