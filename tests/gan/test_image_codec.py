@@ -178,7 +178,7 @@ IMAGES = {
 
 @pytest.mark.parametrize("name", IMAGES)
 @pytest.mark.parametrize(
-    ("kind", "codec"), [("image", "int4"), ("image", "int8"), ("feedback", "eden:bits=2"), ("input", "int8")]
+    ("kind", "codec"), [("image", "int4"), ("feedback", "eden:bits=2"), ("input", "int8")]
 )
 def test_without_matching_neither_bytes_nor_error_exceed_those_of_the_packet(name, kind, codec):
     images = IMAGES[name]
@@ -191,6 +191,14 @@ def test_without_matching_neither_bytes_nor_error_exceed_those_of_the_packet(nam
     assert kind == "feedback" or images.min() <= decoded.min() <= decoded.max() <= images.max()
     assert encoding.header["form"] == "cosine" or name not in ("photos", "tiny", "units", "volume")
     assert send(images, kind, codec, {kind: codec})[0].data == packet.data
+
+
+@pytest.mark.parametrize(
+    ("kind", "codec"), [("image", "int8"), ("feedback", "eden:bits=4"), ("input", "fp16")]
+)
+def test_a_fast_link_gets_packets(kind, codec):
+    encoding, packet = send(PHOTOS, kind, codec)
+    assert encoding.data == packet.data
 
 
 def test_masks_stay_exact_in_fewer_bytes():

@@ -29,7 +29,6 @@ from dance.gan.attached.coding.torch_columns import is_compressible
 
 _ERROR_MESSAGES = 16  # one in so many is decoded by its sender, for the statistics
 _MIN_MASK_DIMENSIONS = 3  # a map of classes has no channels
-_MAX_CONTESTED_BITS = 9.0  # no code of the cosine codec has the precision of fp16
 
 
 @dataclass
@@ -79,7 +78,7 @@ class Encoder:
             encoding = self._encode_matched(images, packets, stream, step)
             self.budget.count_matched(images.numel(), len(encoding.data))
             return encoding
-        if count_bits(packets.codec) > _MAX_CONTESTED_BITS:
+        if count_bits(packets.codec) >= count_bits(LIMITS[packets.kind].fine):  # the link is fast
             encoding = packets.encode(images)
             return deflate(encoding) if encoding.header["form"] == "int8" else encoding
         if packets.kind == "input":
