@@ -442,3 +442,14 @@ def test_every_peer_stands_for_an_operation_and_a_codec_of_ours() -> None:
         assert peer.package == "torch.compile" or peer.package in peers.PACKAGES
     keys = [(peer.name, peer.codec, peer.operation) for peer in peers.PEERS]
     assert len(keys) == len(set(keys))
+
+
+def test_images_have_their_own_cases(capsys):
+    pytest.importorskip("torch")
+    code, shown, _ = run_cli(capsys, "--images", "--repetitions", "1")
+    assert code == 0
+    assert "cosine, step 0.4, channels_last" in shown
+    assert "topk" not in shown
+    code, _, error = run_cli(capsys, "--images", "--codec", "int8")
+    assert code != 0
+    assert "leave out --codec" in error
