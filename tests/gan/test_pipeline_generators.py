@@ -28,6 +28,8 @@ class Habits(nn.Module):
         self.first, self.last = nn.Linear(4, 8), mlp(8, 8, 3)
         self.register_buffer("gain", torch.ones(8))
         self.calls = 0
+        if habit == "view of a buffer":
+            self.part = self.gain[:2]
         if habit == "spectral norm":
             nn.utils.spectral_norm(self.first)
 
@@ -38,7 +40,11 @@ class Habits(nn.Module):
             noise = noise.mul_(2) / self.calls
         if self.habit == "new buffer":
             self.gain = 0.9 * self.gain
-        hidden = self.first(noise) * self.gain
+        gain = self.gain
+        if self.habit == "view of a buffer":
+            self.part.mul_(0.9)
+            gain = gain.clone()
+        hidden = self.first(noise) * gain
         if self.habit == "noise":
             hidden = nn.functional.dropout(hidden) * np.random.rand()  # noqa: NPY002
         if "checkpoint" in self.habit:
@@ -104,6 +110,7 @@ def train_attached(rank, habit, recompute):
     [
         "state",
         "new buffer",
+        "view of a buffer",
         "noise",
         "spectral norm",
         "checkpoint under autocast",

@@ -133,13 +133,11 @@ class Graph:
         if self._parts.count_writes() != self._num_writes:
             raise RuntimeError("the generator's weights have changed since these samples were drawn")
         stack.callback(_Circumstances(self._parts).restore)
-        stack.callback(Snapshot(self._first_buffers).restore)
+        self._parts.buffers.rewind(self._first_buffers, stack)
         for parameter in self._parts.parameters:
             stack.callback(parameter.requires_grad_, parameter.requires_grad)
         self._parts.modes.freeze(self._modes)
         self._circumstances.restore()
-        for buffer, values in self._first_buffers.items():
-            buffer.data = values.clone()
 
 
 @dataclass(frozen=True)

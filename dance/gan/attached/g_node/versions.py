@@ -7,8 +7,8 @@ again during its backward pass. So hooks, replicas, compiled code and checkpoint
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 
 import torch
 from torch import Tensor, nn
@@ -100,9 +100,8 @@ class BufferVersions:
             if x.layout is torch.strided
         }
         counts = Counter(addresses.values())
-        self._aliased = {
-            x for x, address in addresses.items() if counts[address] > 1
-        }  # a copy would part them
+        # A copy would part these from their views.
+        self._aliased = {x for x, address in addresses.items() if counts[address] > 1}
 
     def list_all(self) -> list[Tensor]:
         buffers = (buffer for module in self._modules for _, buffer in module._buffers.items())
@@ -117,6 +116,16 @@ class BufferVersions:
             if buffer.numel() <= _SMALL_BUFFER_NUMEL or buffer._version != self._first_writes.get(id(buffer))
         ]
 
+    def rewind(self, earlier: Mapping[Tensor, Tensor], stack: ExitStack) -> None:
+        """Gives buffers, and their views, their ``earlier`` values until ``stack`` closes."""
+        stack.callback(Snapshot(earlier).restore)
+        for buffer, values in earlier.items():
+            if buffer in self._aliased and _can_hold(buffer, values):
+                stack.callback(buffer.data.copy_, buffer.data.clone())
+                buffer.data.copy_(values)
+            else:
+                buffer.data = values.clone()
+
     @contextmanager
     def use_copies(self) -> Iterator[None]:
         """The buffers keep their addresses and the results of the block, and its graph keeps the copies."""
@@ -126,9 +135,8 @@ class BufferVersions:
             yield
         finally:
             for buffer, memory in memories.items():
-                is_reusable = (
-                    memory.layout is torch.strided
-                    and memory.shape == buffer.shape
-                    and 0 not in memory.stride()
-                )
-                buffer.data = memory.copy_(buffer.data) if is_reusable else buffer.data.clone()
+                buffer.data = memory.copy_(buffer.data) if _can_hold(memory, buffer) else buffer.data.clone()
+
+
+def _can_hold(memory: Tensor, values: Tensor) -> bool:
+    return memory.layout is torch.strided and memory.shape == values.shape and 0 not in memory.stride()
