@@ -11,7 +11,6 @@ from benchmarks.findings import Findings, heading
 from benchmarks.markdown import seconds_of, spread, table, write_page
 
 FLOAT32 = "torch float32"
-NO_HOOK = "no hook"
 
 
 def ratios(base: dict[str, Any], other: dict[str, Any]) -> list[float]:
@@ -50,50 +49,6 @@ def _collective(record: dict[str, Any], base: dict[str, Any]) -> list[str]:
     ]
 
 
-def ddp(found: Findings) -> str:
-    """What `benchmarks.ddp.step_time` found."""
-    parts = [heading(found)]
-    for ranks in dict.fromkeys(record["ranks"] for record in found.of(what="time")):
-        here, alone = found.of(what="time", ranks=ranks), found.of(what="time alone", ranks=ranks)
-        rows = [_step(record, here[0]) for record in here]
-        rows += [_step(record, alone[0]) for record in alone[1:]]
-        rows += [[r["hook"], r["how"], "", ""] for r in found.of(what="failure", ranks=ranks)]
-        title = f"## Seconds a step over {here[0]['link']}, {ranks} ranks"
-        columns = ["hook", "step", "x no hook", "MB sent a step"]
-        size = f"{here[0]['parameters']:,} parameters, {4e-6 * here[0]['parameters']:.2f} MB of gradients."
-        parts.append(f"{title}\n\n{size}\n\n{table(columns, rows, left=1)}")
-    return "\n\n".join(parts)
-
-
-def _step(record: dict[str, Any], base: dict[str, Any]) -> list[str]:
-    sent = record["bytes_a_step"]
-    return [
-        record["hook"],
-        seconds_of(statistics.median(record["seconds"])),
-        "" if record is base else spread(ratios(base, record)),
-        "" if sent is None else f"{sent / 1e6:.3g}",
-    ]
-
-
-def accuracy(found: Findings) -> str:
-    """What `benchmarks.ddp.accuracy` found."""
-    records = found.records
-    by_hook: dict[str, list[float]] = {}
-    for record in records:
-        by_hook.setdefault(record["hook"], []).append(record["accuracy"])
-    base = statistics.mean(by_hook[NO_HOOK])
-    rows = []
-    for hook, values in by_hook.items():
-        mean = statistics.mean(values)
-        each = " ".join(f"{value:.2%}" for value in values)
-        rows.append([hook, f"{mean:.2%}", f"{100 * (mean - base):+.2f}", each])
-    columns = ["hook", "accuracy", "points from no hook", "each seed"]
-    steps, ranks = records[0]["steps"], records[0]["ranks"]
-    seeds = ", ".join(str(seed) for seed in found.values("seed"))
-    shown = table(columns, rows, left=1)
-    return f"{heading(found)}\n\n## Digits after {steps} steps, {ranks} ranks, seeds {seeds}\n\n{shown}"
-
-
 _METHOD = "[How it was measured](../../docs/results.md)."
 # Of each benchmark its title, what was measured, and its tables.
 _PAGES = {
@@ -106,17 +61,6 @@ _PAGES = {
         "auto against fixed codecs",
         "Sums of a float32 tensor; Gaussian values, whose seed is the rank; traces drawn with seed 0.",
         auto_links,
-    ),
-    "ddp": (
-        "DistributedDataParallel: seconds per step",
-        "A small CNN on digits, 32 images per rank and step, seed 0.",
-        ddp,
-    ),
-    "ddp_accuracy": (
-        "DistributedDataParallel: accuracy",
-        "A small CNN on digits, a quarter of them kept for the test, 32 images per rank and step; each hook "
-        "from the same weights and on the same batches.",
-        accuracy,
     ),
 }
 

@@ -1,1 +1,1 @@
-"""Time and accuracy of DDP with compressed gradients."""
+"""Accuracy of DDP with BatchNorm over all ranks."""

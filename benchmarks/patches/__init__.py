@@ -1,1 +1,1 @@
-"""Size, speed and memory of weight patches."""
+"""Size and speed of weight patches."""
