@@ -20,7 +20,7 @@ $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-rest test-exhaustive test-fast test-slow test-long test-shaped test-flower test-all test-overdue durations test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-rest test-exhaustive test-fast test-slow test-long test-shaped test-oracles test-flower test-all test-overdue test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -63,48 +63,47 @@ PARALLEL := -n auto --dist loadfile --no-loadscope-reorder
 
 # Only the listed files are collected.
 test: $(TESTABLE)  ## the smoke tests: codecs, collectives, estimator, gossip, AC-GAN, and a scenario of each other feature
-	$(PYTEST) $(PARALLEL) --measure -m smoke $$(grep -o '^tests[^:]*' tests/ci/smoke.txt | sort -u)
+	$(PYTEST) $(PARALLEL) --record -m smoke $$(grep -o '^tests[^:]*' tests/ci/smoke.txt | sort -u)
 
 test-rest: $(TESTABLE)  ## all other main tests, and the slow ones of released behaviour
-	$(PYTEST) $(PARALLEL) --measure -m "(released or not slow) and not (smoke or shaped or exhaustive)"
+	$(PYTEST) $(PARALLEL) --record -m "(released or not slow) and not (smoke or shaped or exhaustive)"
 
 test-fast: $(TESTABLE)  ## the quick tests that start no process, with four cases of each: 90 seconds
 	$(PYTEST) $(PARALLEL) -m "not (processes or medium or slow or shaped)" --cases 4
 
-test-slow: .venv/installed  ## test-long and test-shaped
+# The folders or files in which the slow tests are looked for. pytest ends with 5 if it finds none of a kind.
+TESTS := tests
+
+test-slow: .venv/installed  ## test-long and test-shaped; TESTS=tests/gossip limits them to one package
 	$(MAKE) test-long
 	$(MAKE) test-shaped
 
-# With BUDGET=SECONDS, only the tests that fit and that the change concerns most (tests/ci). More workers than cores would not repay their start.
-WITHIN_BUDGET = $(if $(BUDGET),--budget $(BUDGET))
+test-long: .venv/installed $(TESTS)  ## long tests and matrices of scenarios
+	$(PYTEST) $(PARALLEL) --record -m "slow and not (smoke or released or shaped or exhaustive)" $(TESTS) || test $$? = 5
 
-test-long: .venv/installed  ## long tests and matrices of scenarios; with BUDGET=SECONDS those that the change concerns most
-	$(PYTEST) $(PARALLEL) $(if $(BUDGET),--maxprocesses $$(getconf _NPROCESSORS_ONLN)) --measure $(WITHIN_BUDGET) \
-	  -m "slow and not (smoke or released or shaped or exhaustive)"
+test-shaped: .venv/installed $(TESTS)  ## the tests that measure shaped links, alone; needs root
+	$(PYTEST) --record -m "shaped and not exhaustive" $(TESTS) || test $$? = 5
 
-test-shaped: .venv/installed  ## the tests that measure shaped links, alone; needs root, and takes BUDGET too
-	$(PYTEST) --measure $(WITHIN_BUDGET) -m "shaped and not exhaustive" $$(grep -rlF --include='test_*.py' mark.shaped tests)
+# Without a match this fails, so that a renamed oracle is noticed.
+test-oracles: .venv/installed  ## the slow comparisons of bits that changed kernels require
+	oracles=$$(.ci/oracles) && echo "$$oracles" | xargs -r $(PYTEST) $(PARALLEL) --maxprocesses 2 --record -m "slow and not exhaustive"
 
 # Flower pins older versions of other packages, so it gets a folder of its own.
 test-flower: .venv/installed  ## the manual's recipe for Flower, with the real one
 	$(UV) --target build/flwr 'flwr==1.42.*'
-	PYTHONPATH=build/flwr $(PYTEST) --measure tests/integrations/test_flower.py
+	PYTHONPATH=build/flwr $(PYTEST) --record tests/integrations/test_flower.py
 
-test-exhaustive: .venv/installed  ## the tests that are too long for CI
-	$(PYTEST) --measure -m exhaustive
+test-exhaustive: .venv/installed $(TESTS)  ## the tests that are too long for test-slow; takes TESTS too
+	$(PYTEST) --record -m exhaustive $(TESTS) || test $$? = 5
 
 # Flower comes last, because its test skips in the other commands and the latest outcome counts.
 test-all: .venv/installed  ## all tests
 	$(MAKE) test test-rest test-slow test-exhaustive test-flower
 
 test-overdue: .venv/installed  ## the tests that hold up the next release; continues after Ctrl-C
-	$(PYTEST) $(PARALLEL) --measure --overdue -m "not shaped" || test $$? = 5
-	$(PYTEST) --measure --overdue -m shaped || test $$? = 5
+	$(PYTEST) $(PARALLEL) --record --overdue -m "not shaped" || test $$? = 5
+	$(PYTEST) --record --overdue -m shaped || test $$? = 5
 	$(MAKE) test-flower
-
-durations:  ## store the durations and outcomes that the test commands have measured, in tests/*.tsv
-	$(BIN)/python tests/ci/durations.py
-	$(BIN)/python -m tests.ci.gate --store
 
 # The tests that reach the core, but for: memory, whose limits on it sanitizers exceed; fuzz and emulated_warp, which build the core with
 # sanitizers of their own; ptx, which checks kernels as they run; and those of collectives, gossip, DDP and training, whose many processes of torch make the same calls of the

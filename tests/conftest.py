@@ -23,7 +23,8 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 import processes  # noqa: E402
-from ci import smoke  # noqa: E402
+from ci import order, smoke  # noqa: E402
+from ci.outcomes import Recorder  # noqa: E402
 from ci.sampling import draw_turns, get_seed  # noqa: E402
 
 # Examples are cheap here, machines are shared: no deadline, and the same examples every time.
@@ -74,26 +75,13 @@ def _curves_drawn_once(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cases", type=int, metavar="N", help="run at most N cases of a parametrised test")
-    parser.addoption("--budget", type=int, metavar="SECONDS", help="run the most relevant tests that fit")
-    parser.addoption(
-        "--measure", action="store_true", help="record durations and outcomes for `make durations`"
-    )
+    parser.addoption("--record", action="store_true", help="record the outcomes for the release gate")
     parser.addoption("--overdue", action="store_true", help="run only the tests that hold up a release")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Imports the plugins on demand, because `make gpu-check` runs without their packages."""
-    if (budget_s := config.getoption("--budget")) is not None:
-        from ci.budget import Budget
-
-        config.pluginmanager.register(Budget(config.rootpath, budget_s))
-    if config.getoption("--measure"):
-        from ci.durations import Stopwatch
-        from ci.outcomes import Recorder
-
-        config.pluginmanager.register(Stopwatch())
-        if not hasattr(config, "workerinput"):
-            config.pluginmanager.register(Recorder(config.rootpath))
+    if config.getoption("--record") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Recorder(config.rootpath))
 
 
 def pytest_report_header() -> str:
@@ -143,6 +131,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
     _mark_unsampled_cases(items)
     smoke.mark(items)
+    if hasattr(config, "workerinput"):
+        order.sort(items)
     if config.getoption("--overdue"):
         from ci.gate import find_overdue
 

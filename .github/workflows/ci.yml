@@ -1,4 +1,4 @@
-# Runs .ci/run (the checks, the manual, and the tests that a change concerns; at night all tests),
+# Runs .ci/run (the checks, the manual, the main tests and the required oracles; at night all tests),
 # and `make test-torch` with the oldest and the newest torch.
 name: CI
 

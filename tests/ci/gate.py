@@ -6,7 +6,6 @@ that skips.toml allows.
 
 from __future__ import annotations
 
-import argparse
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -19,7 +18,6 @@ import tomllib
 from . import outcomes
 
 ALLOWED_SKIPS = tomllib.loads(Path(__file__).with_name("skips.toml").read_text())["skip"]
-_SLOW_MARKERS = ("slow", "shaped", "exhaustive")
 
 
 def _is_accepted(outcome: outcomes.Outcome) -> bool:
@@ -38,7 +36,7 @@ def _read_release_time(root: Path) -> datetime:
 def find_overdue(root: Path, node_ids: Iterable[str]) -> dict[str, str]:
     """Returns the overdue ones of these tests, each with the cause."""
     release_time = _read_release_time(root)
-    latest = outcomes.read(root / outcomes.STORED, root / outcomes.MEASURED)
+    latest = outcomes.read(root)
     causes = {}
     for node_id in node_ids:
         outcome = latest.get(node_id)
@@ -54,7 +52,6 @@ class _Inventory:
 
     def __init__(self) -> None:
         self.tests: list[str] = []
-        self.slow_tests: list[str] = []
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.skipped:
@@ -62,21 +59,13 @@ class _Inventory:
 
     def pytest_itemcollected(self, item: pytest.Item) -> None:
         self.tests.append(item.nodeid)
-        if any(item.get_closest_marker(marker) for marker in _SLOW_MARKERS):
-            self.slow_tests.append(item.nodeid)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--store", action="store_true", help="only store the outcomes of slow tests")
-    options = parser.parse_args()
     inventory = _Inventory()
     status = pytest.main(["--collect-only", "-qq"], plugins=[inventory])
     if status != pytest.ExitCode.OK:
         sys.exit(status)
-    if options.store:
-        outcomes.merge(Path.cwd(), inventory.slow_tests)
-        return
     overdue = find_overdue(Path.cwd(), inventory.tests)
     for node_id, cause in sorted(overdue.items()):
         print(f"{node_id}: {cause}")

@@ -1,24 +1,16 @@
-"""Records the latest outcome of each test, with its commit.
-
-`pytest --measure` appends to build/outcomes.tsv, and `make durations` merges the rows of slow tests into
-tests/outcomes.tsv.
-"""
+"""Records the outcome of each test with its commit: `pytest --record` appends to build/outcomes.tsv."""
 
 from __future__ import annotations
 
 import csv
 import subprocess
-from collections.abc import Collection, Iterable
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-STORED = Path("tests/outcomes.tsv")
-MEASURED = Path("build/outcomes.tsv")
-NEVER = datetime.min.replace(tzinfo=timezone.utc)
-LEFT_OUT = "left out"  # the reason with which a budget skips a test; that is no outcome
+PATH = Path("build/outcomes.tsv")
 
 
 class Outcome(NamedTuple):
@@ -31,31 +23,18 @@ class Outcome(NamedTuple):
     reason: str = ""
 
 
-def read(*paths: Path) -> dict[str, Outcome]:
-    """Returns the latest outcome of each node ID in those files that exist."""
-    outcomes = []
-    for path in filter(Path.exists, paths):
-        with path.open(newline="") as file:
-            rows = [row for row in csv.reader(file, delimiter="\t") if tuple(row) != Outcome._fields]
-        for test, result, commit, time, reason in rows:
-            outcomes.append(Outcome(test, result, commit, datetime.fromisoformat(time), reason))
-    outcomes.sort(key=lambda outcome: outcome.time)
-    return {outcome.test: outcome for outcome in outcomes}
+def read(root: Path) -> dict[str, Outcome]:
+    """Returns the latest outcome of each node ID that has run in this clone."""
+    if not (root / PATH).exists():
+        return {}
+    latest = {}
+    with (root / PATH).open(newline="") as file:
+        for test, result, commit, time, reason in csv.reader(file, delimiter="\t"):
+            latest[test] = Outcome(test, result, commit, datetime.fromisoformat(time), reason)
+    return latest
 
 
-def _write(path: Path, mode: str, rows: Iterable[Iterable[object]]) -> None:
-    with path.open(mode, newline="") as file:
-        csv.writer(file, delimiter="\t", lineterminator="\n").writerows(rows)
-
-
-def merge(root: Path, node_ids: Collection[str]) -> None:
-    """Stores the latest outcome of each of ``node_ids``, and drops all other rows."""
-    outcomes = read(root / STORED, root / MEASURED)
-    rows = sorted(outcomes[node_id] for node_id in outcomes.keys() & node_ids)
-    _write(root / STORED, "w", [Outcome._fields, *rows])
-
-
-def get_skip_reason(report: pytest.TestReport) -> str:
+def _get_skip_reason(report: pytest.TestReport) -> str:
     if not isinstance(report.longrepr, tuple):
         return "expected failure"
     return report.longrepr[-1].removeprefix("Skipped: ")
@@ -71,18 +50,18 @@ def _read_commit(root: Path) -> str:
 
 
 class Recorder:
-    """A plugin of `pytest --measure`. It writes each outcome at once, so that Ctrl-C loses none."""
+    """The plugin of `pytest --record`. It writes each outcome at once, so that Ctrl-C loses none."""
 
     def __init__(self, root: Path) -> None:
-        self._path = root / MEASURED
+        self._path = root / PATH
         self._path.parent.mkdir(exist_ok=True)
         self._commit = _read_commit(root)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.passed and report.when != "call":
             return
-        reason = get_skip_reason(report) if report.skipped else ""
-        if reason == LEFT_OUT:
-            return
+        reason = _get_skip_reason(report) if report.skipped else ""
         now = datetime.now(timezone.utc).replace(microsecond=0)
-        _write(self._path, "a", [Outcome(report.nodeid, report.outcome, self._commit, now, reason)])
+        outcome = Outcome(report.nodeid, report.outcome, self._commit, now, reason)
+        with self._path.open("a", newline="") as file:
+            csv.writer(file, delimiter="\t", lineterminator="\n").writerow(outcome)

@@ -10,19 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from ci import durations, outcomes
-from ci.change import read_change
-
 pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
 HEADER = "import pytest\npytestmark = [pytest.mark.slow, pytest.mark.processes]\n"
-BURN = "import time\nwhile time.process_time() < 0.5: pass"
-PROGRAM = f"import subprocess, sys\ndef test_program(): subprocess.run([sys.executable, '-c', {BURN!r}])\n"
 FILES = {
     "pytest.ini": "[pytest]\nmarkers =\n slow\n processes\n sampled\n exhaustive\n smoke\n",
     "tests/processes.py": "",
-    "tests/durations.tsv": "tests/test_old.py::test_old\t1\t0\t3000\ntests/test_gone.py\t1\t1\t1\n",
     "tests/test_old.py": HEADER + "def test_old(): pass\n",
     "csrc/base/a.h": "",
     "csrc/cpu/b.h": '#include "base/a.h"\n',
@@ -33,7 +27,6 @@ FILES = {
 
 def run(root, *command, **variables):
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables}
-    environment.pop("PYTEST_XDIST_WORKER_COUNT", None)
     done = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=False)
     return done.stdout + done.stderr
 
@@ -71,43 +64,32 @@ def test_a_header_concerns_its_includers_and_without_history_all_has_changed(roo
     assert run(root, ".ci/changed_cpp") == ""
     write(root, {"csrc/base/a.h": "// changed\n"})
     assert run(root, ".ci/changed_cpp") == "csrc/cpu/b.cpp\n"
-    assert read_change(root).paths == {"csrc/base/a.h"}
     monkeypatch.setenv("DANCE_CI_BASE", "1" * 40)
     assert run(root, ".ci/changed_cpp") == "csrc/cpu/b.cpp\ncsrc/cpu/c.cpp\n"
-    assert read_change(root).paths == set(FILES)
 
 
-def test_a_budget_goes_to_the_change_and_what_ran_is_measured(root):
-    write(root, {"tests/test_old.py": FILES["tests/test_old.py"] + "def test_new(): pass\n"})
-    write(root, {"tests/test_program.py": HEADER + PROGRAM})
-    printed = run_pytest(root, "-p", "xdist", "-n", "2", "--budget", "4000", "--measure")
-    assert "2 passed, 1 left out" in printed
-    assert "1 of tests/test_old.py" in printed
-    assert "tests/test_old.py::test_old" not in outcomes.read(root / outcomes.MEASURED)
-    run(root, sys.executable, "tests/ci/durations.py")
-    stored = durations.read(root / durations.STORED)
-    assert stored.pop("tests/test_program.py::test_program").cpu_s >= 0.5
-    assert stored.pop("tests/test_old.py::test_old") == (1, 0, 3000)
-    assert list(stored) == ["tests/test_old.py::test_new"]
+@pytest.mark.parametrize(
+    ("path", "words"),
+    [
+        ("csrc/base/a.h", ["test_bits", "kernels_equal"]),
+        ("csrc/codec_api.cpp", ["test_bits", "kernels_equal"]),
+        ("tests/reference/sign.py", ["test_bits"]),
+        ("cuda/images.cu", ["kernels_equal", "images"]),
+        ("csrc/lowrank/layout.cpp", ["lowrank"]),
+        ("dance/plan.py", []),
+    ],
+)
+def test_a_changed_kernel_requires_its_oracles(root, path, words):
+    write(root, {path: "changed\n"})
+    for word, node_id in zip(words, run(root, ".ci/oracles").splitlines(), strict=True):
+        assert word in node_id
 
 
-def test_after_the_end_of_the_budget_only_required_tests_start(root):
-    write(root, {"tests/durations.tsv": "tests/test_old.py::test_old\t1\t0\t0\n"})
-    write(root, {"csrc/base/a.h": "// changed\n", "tests/codecs/test_bits.py": "def test_a(): pass\n"})
-    assert "1 passed, 1 left out" in run_pytest(root, "--budget", "0")
-
-
-def test_a_budget_goes_to_the_nearest_importer_of_a_changed_file(root):
-    test = HEADER + "def test_a(): pass\ndef unused():\n    import benchmarks.{}.a\n"
-    files = {f"tests/test_{name}.py": test.format(name) for name in ("near", "far")}
-    files["benchmarks/near/a.py"] = "import benchmarks.changed"
-    files["benchmarks/far/a.py"] = "import benchmarks.near.a"
-    write(root, files)
-    commit(root)
-    write(root, {"benchmarks/changed.py": ""})
-    printed = run_pytest(root, "--budget", "4000", "-v", DANCE_CI_BASE="HEAD")
-    assert "test_near.py::test_a PASSED" in printed
-    assert "1 passed, 2 left out" in printed
+def test_workers_begin_with_the_long_files_and_each_outcome_is_recorded_once(root):
+    write(root, dict.fromkeys(["tests/a/test_a.py", "tests/house/test_released.py"], "def test_a(): pass\n"))
+    run_pytest(root, "-p", "xdist", "-n", "1", "--record")
+    recorded = re.findall(r"(\w+)\.py", (root / "build" / "outcomes.tsv").read_text())
+    assert recorded == ["test_released", "test_old", "test_a"]
 
 
 def test_sampled_cases_change_with_the_seed_and_the_printed_command_repeats_a_failure(root):
@@ -147,13 +129,15 @@ def test_listed(lack): pytest.skip(f"no {lack}")
 def test_a_release_waits_for_every_test_but_the_listed_skips(root):
     files = {"tests/test_a.py": OUTCOMES, "tests/test_b.py": "import pytest\npytest.importorskip('absent')"}
     files["tests/ci/skips.toml"] = '[[skip]]\ntests = ["tests/test_a.py::test_listed"]\nreason = "no GPU"'
-    files["tests/outcomes.tsv"] = "tests/test_old.py::test_old\tpassed\tabc\t2001-01-01 00:00+00:00\t\n"
     write(root, files)
     commit(root)
     head = run(root, "git", "rev-parse", "--short=8", "HEAD").strip()
     gate = sys.executable, "-m", "tests.ci.gate"
+    (root / "build").mkdir()
+    old_pass = "tests/test_old.py::test_old\tpassed\tabc\t2001-01-01 00:00+00:00\t\n"
+    (root / "build" / "outcomes.tsv").write_text(old_pass)
     assert "7 of 7 tests are overdue" in run(root, *gate)
-    run_pytest(root, "--measure", "--overdue")
+    run_pytest(root, "--record", "--overdue")
     assert run(root, *gate).splitlines()[-7:-1] == [
         f"tests/test_a.py::test_listed[clang]: skipped at {head} no clang",
         f"tests/test_a.py::test_red: failed at {head}",

@@ -45,14 +45,14 @@ def test_a_failure_ends_the_run_and_the_printed_command_resumes_it(run_ci):
     assert list_targets(failed) == ["build", "lint", "test", "test-rest"]
     resumed = run_ci(*failed.stdout.partition("resume with .ci/run")[2].split())
     assert resumed.returncode == 0
-    assert list_targets(resumed) == ["build", "test-rest", "test-shaped", "test-long"]
+    assert list_targets(resumed) == ["build", "test-rest", "test-oracles"]
 
 
-def test_the_first_command_of_a_stage_can_fail_it(run_ci):
-    assert run_ci(failing="test-shaped").returncode == 1
+def test_a_required_oracle_can_fail_the_run(run_ci):
+    assert run_ci(failing="test-oracles").returncode == 1
 
 
-def test_a_run_of_all_tests_has_no_budget(run_ci):
+def test_a_run_of_all_tests_has_all_slow_ones(run_ci):
     assert list_targets(run_ci("--all", "--from", "slow")) == ["build", "test-slow"]
 
 
