@@ -27,6 +27,7 @@ from released import (
     low_rank,
     patches,
     policies,
+    repeats,
     states,
     surface,
     trainers,
@@ -323,6 +324,24 @@ def test_invitations_keep_their_ranks_and_admit_a_new_key(
             started.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)))
             stack.callback(started[-1].kill)
         assert [int(each.communicate(timeout=HANGS_S)[0]) for each in started] == [0, 1, 2]
+
+
+def test_equal_released_files_are_stored_once() -> None:
+    root = RELEASED[0].parent
+    assert not repeats.find(root)
+    assert [path for path in root.rglob("*") if not path.exists()] == []
+
+
+def test_repeats_link_to_the_oldest_release_and_survive_a_move(tmp_path: Path) -> None:
+    texts = {"0.9.0/a": "equal", "0.10.0/run/b": "equal", "0.10.0/a": "other", "0.11.0/a": "equal"}
+    for name, text in texts.items():
+        path = tmp_path / "frozen" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        repeats.link(tmp_path / "frozen")
+    moved = (tmp_path / "frozen").rename(tmp_path / "moved")
+    assert {name: (moved / name).read_text() for name in texts} == texts
+    assert [name for name in texts if (moved / name).is_symlink()] == ["0.10.0/run/b", "0.11.0/a"]
 
 
 def test_released_files_hold_no_private_key_and_no_folder_of_a_machine() -> None:

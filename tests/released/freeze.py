@@ -26,6 +26,7 @@ from released import (
     low_rank,
     patches,
     policies,
+    repeats,
     states,
     surface,
     trainers,
@@ -77,7 +78,8 @@ def freeze() -> None:
         os.chdir(tempfile.mkdtemp(dir=scratch))
         generators.write(folder / "generators")
         os.chdir(folder)
-    print(f"{folder}: {sum(path.stat().st_size for path in folder.rglob('*') if path.is_file()):,} bytes")
+    repeats.link(folder.parent)
+    print(f"{folder}: {sum(path.lstat().st_size for path in folder.rglob('*') if path.is_file()):,} bytes")
 
 
 if __name__ == "__main__":
