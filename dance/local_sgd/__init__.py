@@ -20,7 +20,7 @@ emergency     recognizes a save that must not wait for a peer
 stats         the figures of `LocalSGD.stats`
 waiting       the warning about waiting, and its cause
 
-``PlainLocalSGD`` in docs/local_sgd.md is the algorithm alone, in a few lines. Read it first.
+tests/local_sgd/plain_local_sgd.py is the algorithm alone, in a few lines. Read it first.
 
 Terms:
 

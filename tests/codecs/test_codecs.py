@@ -477,10 +477,10 @@ def test_randk_takes_each_element_equally_often() -> None:
 
 
 def documented_table() -> str:
-    """A row per codec: options with their defaults, size of a packet of 2^20 float32, docstring."""
+    """A row per codec: options with their defaults, and contraction."""
     rows = [
-        "| codec, options and their defaults | contraction | |",
-        "|---|---|---|",
+        "| codec, options and their defaults | contraction |",
+        "|---|---|",
     ]
     for kind in codecs.CODECS:
         c = dance.codec(kind.examples[0])
@@ -490,10 +490,7 @@ def documented_table() -> str:
             if option.init
         )
         w = "" if c.contraction is None else f"{c.contraction:.4f}"
-        what = (
-            " ".join((kind.__doc__ or "").split()).partition(": ")[2].replace("|", "\\|").replace("``", "`")
-        )
-        rows.append(f"| `{kind.name}{':' if options else ''}{options}` | {w} | {what} |")
+        rows.append(f"| `{kind.name}{':' if options else ''}{options}` | {w} |")
     return "\n".join(rows)
 
 

@@ -73,19 +73,12 @@ def bytes_of(printed):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("page", ["README.md", "docs/index.md"])
+@pytest.mark.parametrize("page", ["README.md"])
 def test_the_scripts_of_the_front_pages_run(page, tmp_path):
     assert blocks(page, "python")
     for code in blocks(page, "python"):
         first, *others = (weights for _, weights in run(tmp_path, code))
         assert all(each == first for each in others)
-
-
-@pytest.mark.processes
-def test_the_front_page_sends_a_hundredth_of_the_bytes(tmp_path):
-    count = "print('{bytes_sent} bytes instead of {raw_bytes}'.format(**state.stats()))"
-    sent, raw = bytes_of(run(tmp_path, block("docs/index.md", "a hundredth"), count)[0][0])
-    assert 0 < sent / raw < 0.01
 
 
 @pytest.mark.processes
@@ -189,7 +182,7 @@ def test_no_block_of_the_first_steps_is_left_out(page):
         assert "dance.gan.attach(" in text
     known = blocks(page, "python", "sh", "diff", "text", "{toctree}")
     assert [text for text in blocks(page) if text not in known] == []
-    if page not in ("README.md", "docs/index.md"):
+    if page != "README.md":
         lines = [words for text in blocks(page, "sh") for words in commands(text)]
         launched = [read_scripts(page)[words[-1]] for words in lines if kind_of(words) == "launch"]
         assert launched == blocks(page, "python")
@@ -286,7 +279,8 @@ def test_the_page_of_environment_variables_lists_those_of_the_source():
     own = {*re.findall(r'"(DANCE_[A-Z_]+)"', source)}
     reads = r'(?:environ(?:\.get|\.setdefault|\.pop)?[\[(]|getenv\(|from_environment\()"([A-Z_]+)"'
     read = {*re.findall(reads, source), *re.findall(r'"([A-Z_]+)" (?:not )?in os\.environ', source)}
-    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs" / "environment.md").read_text(), re.MULTILINE)
-    listed = {*re.findall(r"`(\w+)`", " ".join(rows))}
+    page = (ROOT / "docs" / "environment.md").read_text()
+    without_meanings = re.sub(r" \| .*", "", page)
+    listed = {*re.findall(r"`([A-Z_]+)`", without_meanings)}
     through_libraries = {"GLOO_SOCKET_IFNAME", "HTTPS_PROXY", "NO_PROXY", "HF_HUB_OFFLINE", "TMPDIR"}
-    assert listed == own | read | through_libraries, "docs/environment.md needs a row for each variable"
+    assert listed == own | read | through_libraries, "docs/environment.md must name each variable"

@@ -1,15 +1,14 @@
-"""`LocalSGD` against the plain algorithm that the manual prints, and what it keeps out of a plain run."""
+"""`LocalSGD` against the plain algorithm, and what it keeps out of a plain run."""
 
 from __future__ import annotations
 
 import copy
-import re
 from itertools import product
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from plain_local_sgd import PlainLocalSGD
 from processes import run_once, run_ranks
 from torch import nn
 from torch.nn.utils import parameters_to_vector
@@ -20,14 +19,6 @@ pytestmark = pytest.mark.processes
 
 OUTER = {"averaging": averaging, "diloco": diloco}
 CASES = [*product(("int8", "int4", "sign"), OUTER)]
-
-
-def plain_algorithm() -> Any:
-    page = (Path(__file__).parents[2] / "docs" / "local_sgd.md").read_text()
-    (block,) = (each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "class Plain" in each)
-    names: dict[str, Any] = {}
-    exec(block, names)
-    return names["PlainLocalSGD"]
 
 
 def trained(kind: Any, rank: int, codec: str, outer: str) -> torch.Tensor:
@@ -44,7 +35,7 @@ def trained(kind: Any, rank: int, codec: str, outer: str) -> torch.Tensor:
 
 
 def _differences(rank: int, world: int) -> dict[Any, Any]:
-    kinds = plain_algorithm(), LocalSGD
+    kinds = PlainLocalSGD, LocalSGD
     found: dict[Any, Any] = {c: torch.ne(*(trained(k, rank, *c) for k in kinds)).sum().item() for c in CASES}
     return found | {
         "copies": _lost_in_copies(),

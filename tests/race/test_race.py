@@ -234,23 +234,22 @@ def block(words: str, page: Path = RACE_PAGE) -> str:
     return str(found)
 
 
-def follow_guide(rank: int, quickstart: str, local_sgd: str) -> tuple[Any, int, int]:
-    """What DDP has learned, and the bytes of local SGD, sent and uncompressed."""
-    names: dict[str, Any] = {}
-    exec(quickstart.replace('dist.init_process_group("gloo")', ""), names)  # the test bed has done so
+def follow_guide(rank: int, local_sgd: str) -> tuple[Any, int, int]:
+    """What local SGD has learned, and its bytes, sent and uncompressed."""
+    torch.manual_seed(rank)
     model = torch.nn.Linear(1000, 100)
-    names.update(model=model, optimizer=torch.optim.AdamW(model.parameters()))
-    names.update(batches=40 * [(names["x"], names["y"])], loss=torch.nn.functional.cross_entropy)
+    batch = torch.randn(32, 1000), torch.randint(100, (32,))
+    names: dict[str, Any] = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+    names.update(batches=40 * [batch], loss=torch.nn.functional.cross_entropy)
     exec(local_sgd, names)
     local = names["local"]
-    return names["ddp"].module.weight.detach().numpy(), local.bytes_sent, local.raw_bytes
+    return model.weight.detach().numpy(), local.bytes_sent, local.raw_bytes
 
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_the_ways_of_the_guide_run() -> None:
-    quickstart = block("dance.attach(", DOCS / "quickstart.md")
-    ranks = run_ranks(follow_guide, 4, quickstart, block("import LocalSGD", DOCS / "local_sgd.md"))
+def test_the_loop_of_the_guide_runs() -> None:
+    ranks = run_ranks(follow_guide, 4, block("import LocalSGD", DOCS / "local_sgd.md"))
     for weight, sent, raw in ranks:
         np.testing.assert_array_equal(weight, ranks[0][0])
         assert 0 < sent < raw
