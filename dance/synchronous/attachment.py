@@ -109,6 +109,12 @@ def check_arguments(model: nn.Module, optimizers: Sequence[object], members: obj
             "attach: SyncBatchNorm is tied to one process group, and cannot survive a lost node; pass the "
             "plain model, with its BatchNorm layers"
         )
+    for optimizer in optimizers:
+        if hasattr(optimizer, "consolidate_state_dict") and getattr(optimizer, "world_size", None) != 1:
+            raise ValueError(
+                f"attach: {type(optimizer).__name__} is sharded, so a lost node would take a part of its "
+                "state along; pass the optimizer that it wraps, or leave members out"
+            )
     for name, param in model.named_parameters():
         if nn.parameter.is_lazy(param):
             raise ValueError(f"attach: {name} has no size yet; call the model once before attach")

@@ -52,8 +52,12 @@ class Launcher:
 
     def renew_store(self) -> None:
         here, there = self._context.Pipe()
-        self._fork(_serve, there)
+        self._store = self._fork(_serve, there)
         self._port = here.recv()
+
+    def kill_store(self) -> None:
+        self._store.kill()
+        self._store.join()
 
     def start(self, script: Callable[..., Any], nodes: Any, world: int, **options: Any) -> None:
         """Calls ``script(node, **options)`` in a new process for each of the ``nodes``."""

@@ -79,11 +79,16 @@ def make_calls(rank, folder):
     dist.gather_object("x" * rank, at_root, 1)
     dist.scatter_object_list(scattered, ["a", "bb", "ccc"], 2)
     pair = dist.new_group([1, 2], backend="gloo" if torch.__version__ >= "2.13" else None)
+    reduced, direct_sum = row.clone(), row.clone()
+    dist.reduce(reduced, 1)
+    assert rank == 1 or folder == "gloo" or reduced.equal(row)  # gloo may leave a partial sum
+    dist.group.WORLD.allreduce([direct_sum]).wait()
     Path(f"{folder}{rank}").touch()
     dist.barrier()
     return [
         len(list(Path().glob(f"{folder}[0-9]"))),
-        [values.tolist() for values in (gathered, exchanged, share_of_sum, flat)],
+        [values.tolist() for values in (gathered, exchanged, share_of_sum, flat, direct_sum)],
+        reduced.tolist() if rank == 1 else None,
         [add_up(rank + 2, op=op) for op in (dist.ReduceOp.SUM, dist.ReduceOp.PRODUCT, dist.ReduceOp.MIN)],
         (at_root, scattered, gather({"rank": [rank] * rank}), share(rank), share("y" * rank, 2)),
         gather(rank, pair) if rank else None,
@@ -135,6 +140,9 @@ def use_libraries(rank):
     assert add_up(rank + 1, group=init_device_mesh("cpu", (2,)).get_group()) == 3
     assert gather(bytes([rank]) * 9_000_000) == [bytes([each]) * 9_000_000 for each in range(2)]
     assert save_and_load(f"own{rank}") == "abcd"
+    saved = dance.elastic.Checkpoints("saved", net=script.net)
+    saved.save(1)
+    assert saved.resume() == 1
     with pytest.raises(ValueError, match="another thread"):
         dcp.async_save({}, checkpoint_id="later")
     unattached = nn.parallel.DistributedDataParallel(nn.Linear(600, 600))
@@ -145,6 +153,26 @@ def use_libraries(rank):
 @slow
 def test_metrics_meshes_large_objects_and_own_folders():
     direct(run_machines, use_libraries, (1, 1), {})
+
+
+def call_compiled(rank):
+    @torch.compile(backend="aot_eager", fullgraph=True)
+    def combine(row):
+        parts, total, own_share = [torch.empty(2), torch.empty(2)], row.clone(), torch.empty(1)
+        dist.all_gather(parts, row)
+        dist.all_reduce(total)
+        dist.reduce_scatter_tensor(own_share, row)
+        return torch.cat([*parts, total, own_share])
+
+    Script(rank)
+    return combine(torch.tensor([1.0, 2.0]) * 10**rank).tolist()
+
+
+@slow
+def test_compiled_collectives():
+    assert direct(run_machines, call_compiled, (1, 1), {}) == [
+        [1, 2, 10, 20, 11, 22, own] for own in (11, 22)
+    ]
 
 
 def make_groups_under_older_torch(rank):
@@ -309,9 +337,15 @@ def test_ranks_agree_on_a_machine_that_has_just_returned():
 
 
 def make_impossible_calls(rank):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
     script = Script(rank)
     with pytest.raises(ValueError, match="get_world_size"):
         dist.all_gather([torch.zeros(1)], torch.ones(1))
+    sharded = ZeroRedundancyOptimizer(script.net.parameters(), torch.optim.AdamW)
+    for attach in (dance.attach, dance.synchronous.attach):
+        with pytest.raises(ValueError, match="ZeroRedundancyOptimizer is sharded"):
+            attach(script.net, sharded, members=script.members)
     for _ in dance.synchronous.attach(script.net, script.optimizer, members=script.members).steps(1):
         script.learn()
         dist.barrier()
@@ -320,5 +354,5 @@ def make_impossible_calls(rank):
 
 
 @slow
-def test_a_short_list_and_a_sum_under_another_method_are_refused():
+def test_what_members_cannot_serve_is_refused():
     direct(run_machines, make_impossible_calls, (1, 1), {})

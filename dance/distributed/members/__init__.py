@@ -21,6 +21,8 @@ objects        lets any rank stand in for the source of a broadcast of objects
 checkpointing  the ranks that torch.distributed.checkpoint sees
 board          exchanges their data through the store
 presence       which ranks may still make a call
+pulse          shows that a rank runs, even while it holds the GIL
+siblings       what the ranks of one machine know of each other without the store
 progress       how far a rank has come in its script
 
 Terms:

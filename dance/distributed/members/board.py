@@ -3,7 +3,8 @@
 The calls at one `Position` take *turns*. Each rank appends its entry to the key of the turn. A rank that
 awaits no further entry closes the turn. The store orders these writes, so all ranks read the same outcome.
 
-The turns before the loop stay in the store, where a returning machine reads them.
+The turns before the loop stay in the store, where a returning machine reads them. Their format must stay
+as it is, because the versions of dance are compared only afterwards.
 """
 
 from __future__ import annotations
@@ -13,36 +14,45 @@ import logging
 import threading
 import time
 import zlib
+from base64 import b64decode, b64encode
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from dance.distributed.members.presence import Presence, Verdict, parse_signs
+from dance.distributed.backends import read_appended
+from dance.distributed.members.presence import Presence, Sign, Verdict, parse_signs
 from dance.distributed.members.progress import Position
 from dance.distributed.torch_internals import Store
+from dance.errors import PeerError
 
 BARRIER = "barrier"
 _LOG = logging.getLogger("dance.members")
 _CHUNK_NBYTES = 1 << 22  # a TCPStore limits the size of a value
+_INLINE_NBYTES = 1 << 12
+_QUICK_POLLS = 3  # of a turn alone, before each read of the signs, which takes two round trips
 _KEPT_CALLS = 4  # of a group, whose data the other ranks may still be reading
 _MIN_POLL_S = 0.001
-_MAX_POLL_S = 0.5
+_MAX_POLL_S = 0.25
 _STALL_S = 1.0
 _REPORT_S = 60.0
 _T = TypeVar("_T")
 
 
 class _Entry(NamedTuple):
-    """A rank's call, whose data is under ``keys``. Without a name it closes the turn."""
+    """A rank's call, whose data is ``inline`` or under ``keys``. Without a name it closes the turn."""
 
     rank: int
     node: int
     name: str = ""
     keys: Sequence[str] = ()
     nodes: Sequence[int] = ()  # that train, as far as the rank knows
+    inline: str = ""  # in Base64
+
+    def to_line(self) -> str:
+        return json.dumps(self if self.inline else self[:-1]) + "\n"
 
 
 @dataclass(frozen=True)
@@ -62,6 +72,8 @@ class Board:
 
     Attributes:
         num_skipped: The calls of this rank that a live rank has not made.
+        needs_siblings: Whether a barrier raises PeerError if another rank of this machine has failed.
+        on_result: Called with the name and the result of each exchange.
         on_stall: Called during a long wait, since the awaited ranks may need this one to regroup.
         time_wait: Returns the context of each exchange.
     """
@@ -69,6 +81,8 @@ class Board:
     def __init__(self, presence: Presence) -> None:
         self.presence = presence
         self.num_skipped = 0
+        self.needs_siblings = True
+        self.on_result: Callable[[str, Mapping[int, bytes]], None] = lambda _name, _parts: None
         self.on_stall: Callable[[], None] = lambda: None
         self.time_wait: Callable[[], AbstractContextManager[None]] = nullcontext
         self._placement = presence.placement
@@ -78,6 +92,7 @@ class Board:
         self._position = Position()
         self._num_turns: Counter[str] = Counter()  # at that position, by series
         self._num_calls = 0
+        self._signs: Mapping[int, Sign] = {}  # as last read
         self._kept_keys: defaultdict[str, deque[tuple[str, Sequence[str]]]] = defaultdict(deque)
         self._old_turn_keys: list[str] = []  # a late rank needs them until the others have moved
         self._warnings: set[str] = set()
@@ -93,18 +108,44 @@ class Board:
                 "dance.attach(model, optimizer, members=members); use that, or let each rank compute the "
                 "value by itself"
             )
+        holds_machine = name == BARRIER and set(ranks).issuperset(self._placement.ranks)
         with self._lock, self.time_wait():
+            if holds_machine:
+                self.presence.siblings.enter_barrier(self._progress.position)
             try:
                 if not self._progress.has_left:
                     parts = self._exchange(name, ranks, data) or parts
             except _StoreError:
                 self._warn_once("the store does not answer, so collectives have only the values of this rank")
+            if holds_machine:  # the store may be gone, or other machines may have closed the turn
+                parts |= {
+                    rank: b"" for rank in self._placement.ranks if rank in parts or self._await_sibling(rank)
+                }
         if missing := [rank for rank in ranks if rank not in parts]:
             self._warn_once(
                 f"{name.split()[0]} goes on without ranks {missing}, which are absent or do not make this "
                 "call; all ranks should make the same calls"
             )
+        self.on_result(name, parts)
         return parts
+
+    def _await_sibling(self, rank: int) -> bool:
+        """Returns whether a rank of this machine has entered the barrier, once it has or never will."""
+        siblings = self.presence.siblings
+        start_s = time.monotonic()
+        while True:
+            is_alive = siblings.is_alive(rank)
+            has_gone_on = siblings.has_gone_past(rank, self._progress.position)
+            if siblings.has_entered(rank):
+                return True
+            if has_gone_on or not (is_alive or self.needs_siblings):
+                return False
+            if not is_alive:
+                raise PeerError(
+                    f"members: rank {rank} of this machine has failed before the barrier; start all ranks "
+                    "of the machine again"
+                )
+            self._pause(start_s, BARRIER, [rank])
 
     def _exchange(self, name: str, ranks: Sequence[int], data: bytes) -> dict[int, bytes]:
         self.presence.await_launch()
@@ -141,11 +182,10 @@ class Board:
         while True:
             key = self._make_turn_key(series, self._num_turns[series])
             self._num_turns[series] += 1
-            self._append(key, entry)
-            turn = self._await_turn(key, ranks, entry.name)
+            turn = self._await_turn(key, ranks, entry.name, line=entry.to_line())
             if turn is None:
-                self._append(key, _Entry(entry.rank, entry.node))
-                turn = self._await_turn(key, ranks, entry.name) or _Turn([entry])
+                closing_line = _Entry(entry.rank, entry.node).to_line()
+                turn = self._await_turn(key, ranks, entry.name, line=closing_line) or _Turn([entry])
             if turn.name == entry.name:
                 self._keep(series, key, entry)
                 return turn
@@ -166,31 +206,47 @@ class Board:
         return None
 
     def _await_turn(
-        self, key: str, ranks: Collection[int], name: str, unawaited: Collection[int] = ()
+        self, key: str, ranks: Collection[int], name: str, *, line: str = "", unawaited: Collection[int] = ()
     ) -> _Turn | None:
-        """Returns a turn that is complete or closed; None if it is neither, and no further rank will come."""
+        """Appends ``line``, and returns the turn once it is complete or closed; None if no rank will come."""
         start_s = time.monotonic()
+        text = self._request(partial(_append_and_read, key=key, line=line))
+        num_quick_polls = 1
         while True:
-            text, *sign_texts = self._request(partial(_read, keys=[key], existing_keys=self.presence.keys))
-            written = [_Entry(*json.loads(line)) for line in text.splitlines()]
+            written = [_Entry(*json.loads(each)) for each in text.splitlines()]
             nodes = self._find_nodes(written)
             entries, is_closed = _select_entries(written, ranks, nodes)
-            signs = parse_signs(sign_texts)
+            is_over = is_closed or len(entries) == len(ranks)
             # A rank that only reads the turn also waits for the others to close it.
             open_ranks = [rank for rank in ranks if rank not in (unawaited or entries)]
-            verdicts = {rank: self.presence.judge(rank, signs, nodes) for rank in open_ranks}
-            if is_closed or len(entries) == len(ranks):
-                chosen = _choose_call(list(entries.values()))
-                return _Turn(chosen, len(chosen) < len(entries) or Verdict.GONE_ON in verdicts.values())
-            awaited = [rank for rank, verdict in verdicts.items() if verdict is Verdict.AWAITED]
-            if not awaited:
-                return None
-            waited_s = time.monotonic() - start_s
-            if waited_s > _STALL_S:
-                self.on_stall()
-            if waited_s > _REPORT_S:
-                self._warn_once(f"{name.split()[0]} has waited a minute for ranks {awaited}")
-            time.sleep(min(max(_MIN_POLL_S, waited_s / 10), _MAX_POLL_S))
+            awaited = [rank for rank in open_ranks if self.presence.is_expected(rank, self._signs, nodes)]
+            if num_quick_polls == 0 or not awaited:  # the signs are fresh, or do not matter
+                verdicts = {rank: self.presence.judge(rank, self._signs, nodes) for rank in open_ranks}
+                if is_over:
+                    chosen = _choose_call(list(entries.values()))
+                    return _Turn(chosen, len(chosen) < len(entries) or Verdict.GONE_ON in verdicts.values())
+                awaited = [rank for rank, verdict in verdicts.items() if verdict is Verdict.AWAITED]
+                if not awaited:
+                    return None
+            self._pause(start_s, name, awaited)
+            if is_over or num_quick_polls == _QUICK_POLLS:
+                text, *sign_texts = self._request(
+                    partial(_read, keys=[key], existing_keys=self.presence.keys)
+                )
+                self._signs = parse_signs(sign_texts)
+                num_quick_polls = 0
+            else:
+                text = self._request(partial(read_appended, key=key))
+                num_quick_polls += 1
+
+    def _pause(self, start_s: float, name: str, awaited: Sequence[int]) -> None:
+        waited_s = time.monotonic() - start_s
+        busy_ranks = [rank for rank in awaited if self.presence.is_busy(rank, self._signs)]
+        if waited_s > _STALL_S and not busy_ranks:
+            self.on_stall()
+        if waited_s > _REPORT_S:
+            self._warn_once(f"{name.split()[0]} has waited a minute for ranks {awaited}")
+        time.sleep(min(max(_MIN_POLL_S, waited_s / 20), _MAX_POLL_S))
 
     def _find_nodes(self, written: Sequence[_Entry]) -> set[int]:
         """Returns the nodes that train. Another may have admitted one since this rank began its step."""
@@ -210,10 +266,10 @@ class Board:
 
     # ------------------------------------------------------------------------------------------------- store
 
-    def _append(self, key: str, entry: _Entry) -> None:
-        self._request(partial(_append_line, key=key, line=json.dumps(entry)))
-
     def _upload(self, name: str, data: bytes) -> _Entry:
+        entry = _Entry(self._placement.rank, self._placement.node, name, [], sorted(self._progress.nodes))
+        if not data or (len(data) <= _INLINE_NBYTES and not self._position.is_before_loop):
+            return entry._replace(inline=b64encode(data).decode())
         self._num_calls += 1
         prefix = f"data/{self.presence.start_id}/{self._placement.rank}/{self._num_calls}"
         starts = {f"{prefix}/{start}": start for start in range(0, len(data), _CHUNK_NBYTES)}
@@ -223,16 +279,15 @@ class Board:
                 store.set(key, data[start : start + _CHUNK_NBYTES])  # type: ignore[arg-type]
             store.check([prefix])  # writes have no answer that would show their arrival
 
-        if data:
-            self._request(write)
-        nodes = sorted(self._progress.nodes)
-        return _Entry(self._placement.rank, self._placement.node, name, list(starts), nodes)
+        self._request(write)
+        return entry._replace(keys=list(starts))
 
     def _download(self, entries: Sequence[_Entry]) -> dict[int, bytes]:
         """Returns the data of ``entries`` by rank, except what has been deleted."""
         keys = [key for entry in entries for key in entry.keys]
         chunks = dict(zip(keys, self._request(partial(_read, keys=keys)), strict=True)) if keys else {}
         chunks_by_rank = {entry.rank: [chunks[key] for key in entry.keys] for entry in entries}
+        chunks_by_rank |= {entry.rank: [b64decode(entry.inline)] for entry in entries if entry.inline}
         return {rank: b"".join(parts) for rank, parts in chunks_by_rank.items() if all(parts)}
 
     def _request(self, request: Callable[[Store], _T]) -> _T:
@@ -271,9 +326,10 @@ def _choose_call(entries: Sequence[_Entry]) -> list[_Entry]:
     return [entry for entry in ordered if entry.name == ordered[0].name]
 
 
-def _append_line(store: Store, key: str, line: str) -> None:
-    store.append(key, line + "\n")  # type: ignore[attr-defined]
-    store.check([key])
+def _append_and_read(store: Store, key: str, line: str) -> bytes:
+    """Takes one round trip."""
+    store.append(key, line)  # type: ignore[attr-defined]
+    return read_appended(store, key)
 
 
 def _read(store: Store, keys: Sequence[str], existing_keys: Sequence[str] = ()) -> list[bytes]:

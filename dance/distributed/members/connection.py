@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import TypeVar
 
 from dance.distributed.backends import read_appended
+from dance.distributed.members.pulse import Target
 from dance.distributed.sockets import keep_alive
 from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
@@ -62,6 +63,11 @@ class Meeting:
     def reopen(self) -> Meeting:
         """Returns the meeting at the restarted store."""
         return Meeting(self._open_client(again=True), self._timeout_s)
+
+    def locate(self, key: str) -> Target | None:
+        """Returns where another process finds ``key``; None unless the store is a TCPStore."""
+        root = self.root
+        return Target(root.host, root.port, f"{self._prefix}/{key}") if isinstance(root, TCPStore) else None
 
     def _open_client(self, again: bool) -> Store:
         root = self.root

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
+import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -23,6 +24,7 @@ from dance.base.rendezvous import serve_store
 from dance.base.site_names import NEW_GROUP_RANKS, get_site_names, get_withdrawn_ranks
 from dance.distributed import lifetime
 from dance.distributed.members.seat import Group
+from dance.distributed.members.siblings import Siblings
 from dance.distributed.model_tensors import group_by_size
 from dance.distributed.pieces import copy_each, unflatten_like
 from dance.distributed.torch_internals import Store, TCPStore
@@ -91,22 +93,25 @@ class Machine:
         self._gpu_group: dist.ProcessGroup | None = None
 
     @classmethod
-    def meet(cls, placement: Placement) -> Machine:
+    def meet(cls, placement: Placement) -> tuple[Machine, Siblings]:
         """Returns once all ranks of this machine have called it. It needs no other machine."""
         size = len(placement.ranks)
         if size == 1:
-            return cls()
+            return cls(), Siblings(_open_file(), placement.rank, placement.ranks)
         # An abstract socket ends with its process, so a restarted machine finds nothing of its last start.
         run = f"{os.environ['MASTER_ADDR']} {os.environ['MASTER_PORT']} {placement.node}"
         name = f"\0dance-machine-{hashlib.sha256(run.encode()).hexdigest()[:24]}"
+        is_delegate = placement.rank == placement.ranks[0]
         try:
-            store = _host_store(name, size) if placement.rank == placement.ranks[0] else _join_store(name)
+            store, descriptor = _host_store(name, size) if is_delegate else _join_store(name)
         except OSError as error:
             raise PeerError(
                 f"members: the {size} ranks of node {placement.node} have not met ({error}); start all of "
                 "them together and only once, on one machine"
             ) from error
-        return cls(placement.rank, placement.ranks, store)
+        return cls(placement.rank, placement.ranks, store), Siblings(
+            descriptor, placement.rank, placement.ranks
+        )
 
     @property
     def is_delegate(self) -> bool:
@@ -223,24 +228,32 @@ def _fill_buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
         yield from group_by_size(alike, _BUCKET_NBYTES)
 
 
-def _host_store(name: str, size: int) -> Store:
-    """Starts a store on loopback, and tells the other ranks its port."""
+def _open_file() -> int:
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
+
+
+def _host_store(name: str, size: int) -> tuple[Store, int]:
+    """Starts a store on loopback, and gives the other ranks its port and the descriptor of a new file."""
     with socket.socket(socket.AF_UNIX) as door:
         door.bind(name)
         door.listen(size)
         door.settimeout(_MEETING.seconds)
         store = serve_store(socket.create_server(("127.0.0.1", 0)))
+        descriptor = _open_file()
         for _ in range(size - 1):
             with door.accept()[0] as peer:
-                peer.sendall(str(store.port).encode())
-    return store
+                socket.send_fds(peer, [str(store.port).encode()], [descriptor])
+    return store, descriptor
 
 
-def _join_store(name: str) -> Store:
+def _join_store(name: str) -> tuple[Store, int]:
     deadline_s = time.monotonic() + _MEETING.seconds
     while time.monotonic() < deadline_s:
         with socket.socket(socket.AF_UNIX) as door:
-            if door.connect_ex(name) == 0 and (port := door.recv(8)):
-                return TCPStore("127.0.0.1", int(port), is_master=False, timeout=_MEETING)
+            if door.connect_ex(name) == 0:
+                port, descriptors, _, _ = socket.recv_fds(door, 8, 1)
+                if descriptors:
+                    return TCPStore("127.0.0.1", int(port), is_master=False, timeout=_MEETING), descriptors[0]
         time.sleep(_POLL_S)
     raise TimeoutError("its first rank has not come")

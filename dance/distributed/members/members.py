@@ -133,7 +133,7 @@ class Members:
         slurm.export_torchrun_variables()
         check_launcher_variables()
         placement = Placement.from_env()
-        machine = Machine.meet(placement)
+        machine, siblings = Machine.meet(placement)
         store = host.join(placement.rank)
         members: Members = _Follower(placement.node)
         if machine.is_delegate:
@@ -141,7 +141,12 @@ class Members:
         members.machine = machine
         members.progress = Progress(placement.nodes)
         start_id = machine.draw_start_id()  # only now, since the members refuse a node that is running
-        init_world(Board(Presence(store, placement, members.progress, start_id, timeout_s)))
+        presence = Presence(
+            store, placement, members.progress, siblings, start_id=start_id, timeout_s=timeout_s
+        )
+        if machine.is_delegate:
+            presence.list_waiting_nodes = members.waiting
+        init_world(Board(presence))
         return members
 
     @property

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit
 import json
+import sys
 import threading
 import time
 from collections import deque
@@ -21,6 +22,8 @@ from typing import NamedTuple, TypeVar
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.machine import Placement
 from dance.distributed.members.progress import Position, Progress
+from dance.distributed.members.pulse import Pulse
+from dance.distributed.members.siblings import Siblings
 from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import Store
 
@@ -44,7 +47,11 @@ class Verdict(Enum):
 
 
 class Sign(NamedTuple):
-    """What a rank writes about itself. ``start_id`` and ``ranks`` are those of its machine."""
+    """What a rank writes about itself. ``start_id`` and ``ranks`` are those of its machine.
+
+    ``pulse`` has a key of its own. The other fields must stay as they are, so that unequal versions get as
+    far as `dance.attach`, which compares them.
+    """
 
     launch: int
     node: int
@@ -54,13 +61,14 @@ class Sign(NamedTuple):
     position: Position
     is_returning: bool
     has_left: bool
+    pulse: str = ""
 
 
 class Client:
     """One thread's connection to the store, at which the ``keys`` exist. It follows a restarted store."""
 
     def __init__(self, meeting: Meeting, keys: Sequence[str]) -> None:
-        self._meeting = meeting
+        self.meeting = meeting
         self._keys = keys
         self._store: Store | None = None
 
@@ -71,30 +79,56 @@ class Client:
                 with suppress(RuntimeError):
                     return request(self._store)
             self._store = None
-            if self._meeting.is_gone:
-                self._meeting = self._meeting.reopen()
-            self._store = self._meeting.connect(again=True)
+            if self.meeting.is_gone:
+                self.meeting = self.meeting.reopen()
+            self._store = self.meeting.connect(again=True)
             for key in self._keys:
                 self._store.append(key, "")  # type: ignore[attr-defined]
             return request(self._store)
+
+
+class _Silences:
+    """For how long each rank has shown the same beat."""
+
+    def __init__(self) -> None:
+        self._last_seen: dict[int, tuple[object, float]] = {}
+
+    def measure_s(self, rank: int, beat: object) -> float:
+        now_s = time.monotonic()
+        if rank not in self._last_seen or self._last_seen[rank][0] != beat:
+            self._last_seen[rank] = (beat, now_s)
+        return now_s - self._last_seen[rank][1]
+
+    def forget(self, rank: int) -> None:
+        self._last_seen.pop(rank, None)
 
 
 class Presence:
     """Writes the sign of this rank in a thread, and judges those of the others.
 
     Attributes:
-        keys: Those of the signs, by rank.
+        keys: Those of the signs by rank, and then those of the pulses.
+        list_waiting_nodes: Returns the nodes that wait for a group of the members.
         garbage: Keys that the thread deletes, since each takes a round trip.
     """
 
     def __init__(
-        self, store: Store, placement: Placement, progress: Progress, start_id: str, timeout_s: float
+        self,
+        store: Store,
+        placement: Placement,
+        progress: Progress,
+        siblings: Siblings,
+        *,
+        start_id: str,
+        timeout_s: float,
     ) -> None:
         self.placement = placement
         self.progress = progress
+        self.siblings = siblings
+        self.list_waiting_nodes: Callable[[], Collection[int]] = tuple
         self.start_id = start_id
         self.launch = 1
-        self.keys = [f"ranks/{rank}" for rank in range(placement.world_size)]
+        self.keys = [f"{kind}/{rank}" for kind in ("ranks", "pulse") for rank in range(placement.world_size)]
         self.garbage: deque[str] = deque()
         self._meeting = Meeting(store, timeout_s)
         self._timeout_s = timeout_s
@@ -102,7 +136,11 @@ class Presence:
         self._has_restarted = False
         self._is_hurried = False
         self._beat = 0
-        self._last_seen: dict[int, tuple[object, float]] = {}  # by rank: its latest beat, and since when
+        self._silences = _Silences()
+        self._thread_silences = _Silences()  # which a pulse does not end
+        self._first_outside_beats: dict[tuple[int, str], int] = {}  # by rank and start
+        self._pulse = Pulse(start_id, self._interval_s)
+        self._send_pulse(self._meeting)
         self._is_ready = threading.Event()
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._keep_signing, name="dance-presence", daemon=True)
@@ -126,6 +164,8 @@ class Presence:
 
     def close(self) -> None:
         atexit.unregister(self.close)
+        if not hasattr(sys, "last_value"):  # an uncaught exception sets it
+            self.siblings.leave()
         self.progress.has_left = True
         self._is_closed.set()
         self._thread.join(self._timeout_s)
@@ -135,26 +175,38 @@ class Presence:
     def judge(self, rank: int, signs: Mapping[int, Sign], nodes: Collection[int]) -> Verdict:
         """Only the ranks of ``nodes`` can be awaited."""
         position = self.progress.position
-        if not self._is_expected(rank, signs, nodes):
-            self._last_seen.pop(rank, None)
+        if not self.is_expected(rank, signs, nodes):
+            self._silences.forget(rank)
             return Verdict.ABSENT
         sign = signs.get(rank)
-        is_sibling = rank in self.placement.ranks
+        if rank in self.placement.ranks:
+            return self._judge_sibling(rank, sign)
         if sign is None:
             return self._judge_silence(rank, None, _START_S if position.is_before_loop else self._timeout_s)
-        if sign.launch != self.launch or (is_sibling and sign.start_id != self.start_id):
+        if sign.launch != self.launch:
             return self._judge_silence(rank, sign.start_id, _RESTART_TIMEOUTS * self._timeout_s)
         if sign.has_left or sign.position > position:
             return Verdict.GONE_ON
-        if not is_sibling and position.is_before_loop and sign.is_returning:
+        if position.is_before_loop and sign.is_returning:
             return Verdict.ABSENT
         # Either that sign is about to be replaced, or the rank waits to be admitted to the run.
         is_outside = sign.is_returning or (sign.position.is_before_loop and not position.is_before_loop)
-        beat = None if is_outside and not is_sibling else sign.beat
+        beat: object = (sign.beat, sign.pulse)
+        if is_outside and self._first_outside_beats.setdefault((rank, sign.start_id), sign.beat) != sign.beat:
+            beat = None
         return self._judge_silence(rank, (sign.start_id, beat), self._timeout_s)
 
-    def _is_expected(self, rank: int, signs: Mapping[int, Sign], nodes: Collection[int]) -> bool:
+    def _judge_sibling(self, rank: int, sign: Sign | None) -> Verdict:
+        has_left = sign is not None and sign.start_id == self.start_id and sign.has_left
+        if has_left or self.siblings.has_gone_past(rank, self.progress.position):
+            return Verdict.GONE_ON
+        return Verdict.AWAITED if self.siblings.is_alive(rank) else Verdict.ABSENT
+
+    def is_expected(self, rank: int, signs: Mapping[int, Sign], nodes: Collection[int]) -> bool:
+        """Returns whether ``rank`` may belong to one of ``nodes``. Old ``signs`` will do."""
         unseen_nodes = set(nodes)
+        if self.progress.position == Position():  # dance 0.8 goes on to `attach` without a sign
+            unseen_nodes.difference_update(self.list_waiting_nodes())
         for sign in signs.values():
             if sign.launch == self.launch:
                 if rank in sign.ranks:
@@ -163,10 +215,13 @@ class Presence:
         return bool(unseen_nodes)  # it may belong to a machine that has not started yet
 
     def _judge_silence(self, rank: int, beat: object, limit_s: float) -> Verdict:
-        now_s = time.monotonic()
-        if rank not in self._last_seen or self._last_seen[rank][0] != beat:
-            self._last_seen[rank] = (beat, now_s)
-        return Verdict.AWAITED if now_s - self._last_seen[rank][1] < limit_s else Verdict.ABSENT
+        return Verdict.AWAITED if self._silences.measure_s(rank, beat) < limit_s else Verdict.ABSENT
+
+    def is_busy(self, rank: int, signs: Mapping[int, Sign]) -> bool:
+        """Returns whether the threads of an awaited rank are silent, so that a new group might lack it."""
+        if rank not in signs or rank in self.placement.ranks:
+            return False
+        return self._thread_silences.measure_s(rank, signs[rank].beat) > 2.0 * self._interval_s
 
     # ----------------------------------------------------------------------------------------------- signing
 
@@ -180,9 +235,15 @@ class Presence:
         while not has_left:
             position = self.progress.position
             has_left = self.progress.has_left
+            self.siblings.tell_position(position)
             with suppress(RuntimeError):
                 client.call(self._sign)
+            self._send_pulse(client.meeting)
             self._pause(client, position)
+
+    def _send_pulse(self, meeting: Meeting) -> None:
+        is_needed = len(self.placement.ranks) < self.placement.world_size and not self.progress.has_left
+        self._pulse.send_to(meeting.locate(f"pulse/{self.placement.rank}") if is_needed else None)
 
     def _pause(self, client: Client, signed_position: Position) -> None:
         due_s = time.monotonic() + self._interval_s
@@ -240,7 +301,7 @@ class Presence:
             is_returning=self.is_returning,
             has_left=self.progress.has_left,
         )
-        text = json.dumps(sign, separators=(",", ":"))
+        text = json.dumps(sign[:-1], separators=(",", ":"))
         store.set(self.keys[self.placement.rank], text)
         store.set(BEATS_KEY, f"{self.start_id} {self._beat}")
         launch, hurried_launch = store.multi_get([_LAUNCH_KEY, _HURRY_KEY])
@@ -250,5 +311,14 @@ class Presence:
 
 def parse_signs(texts: Sequence[bytes]) -> dict[int, Sign]:
     """Returns the signs in the values of `Presence.keys`, by rank."""
-    signs = {rank: Sign(*json.loads(text)) for rank, text in enumerate(texts) if text}
-    return {rank: sign._replace(position=Position(*sign.position)) for rank, sign in signs.items()}
+    world_size = len(texts) // 2
+    signs = {}
+    for rank, text in enumerate(texts[:world_size]):
+        if text:
+            sign = Sign(*json.loads(text))
+            pulse = texts[world_size + rank].decode()
+            is_same_start = pulse.startswith(sign.start_id)
+            signs[rank] = sign._replace(
+                position=Position(*sign.position), pulse=pulse if is_same_start else ""
+            )
+    return signs

@@ -6,6 +6,8 @@ loop, the rounds of the run carry the most frequent collectives. All others go t
 
 from __future__ import annotations
 
+import inspect
+import traceback
 from collections.abc import Sequence
 from typing import Any, NoReturn, Protocol
 
@@ -106,7 +108,7 @@ class World(dist.ProcessGroup):
         for values in tensors:
             if rounds := self._find_rounds(values, op):
                 rounds.all_reduce(values, op, self.size())
-            elif self.size() == 1 or self.serves_trainer or is_called_by("torch.distributed."):
+            elif self.size() == 1 or self.serves_trainer or not _is_called_by_reducer():
                 fill(values, self.operations.reduce(values, op))
             else:
                 raise ValueError(
@@ -115,7 +117,12 @@ class World(dist.ProcessGroup):
                 )
         return _make_ended_work(tensors)
 
-    reduce = allreduce_coalesced = allreduce  # type: ignore[assignment]
+    allreduce_coalesced = allreduce  # type: ignore[assignment]
+
+    def reduce(self, tensors: _Tensors, opts: Any) -> dist.Work:  # type: ignore[override]
+        is_root = self.rank() == opts.rootRank
+        self.allreduce(tensors if is_root else [values.clone() for values in tensors], opts)
+        return _make_ended_work(tensors)
 
     def reduce_scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any) -> dist.Work:  # type: ignore[override]
         for output, parts in zip(outputs, inputs, strict=True):
@@ -127,6 +134,15 @@ class World(dist.ProcessGroup):
         return self.reduce_scatter([output], [values.flatten().tensor_split(self.size())], opts)
 
     _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
+
+    def reduce_scatter_single_coalesced(
+        self, outputs: _Tensors, inputs: _Tensors, opts: Any = None
+    ) -> dist.Work:
+        for output, values in zip(outputs, inputs, strict=True):
+            self.reduce_scatter_single(output, values, opts)
+        return _make_ended_work(outputs)
+
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
 
     # ------------------------------------------------------------------------------------------------ copies
 
@@ -160,6 +176,15 @@ class World(dist.ProcessGroup):
         return _make_ended_work([output])
 
     _allgather_base = all_gather_single  # type: ignore[assignment]
+
+    def all_gather_single_coalesced(
+        self, outputs: _Tensors, inputs: _Tensors, opts: object = None
+    ) -> dist.Work:
+        for output, values in zip(outputs, inputs, strict=True):
+            self.all_gather_single(output, values)
+        return _make_ended_work(outputs)
+
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
 
     def gather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: object = None) -> dist.Work:  # type: ignore[override]
         return self.allgather(outputs or [[]], inputs)
@@ -198,14 +223,10 @@ class World(dist.ProcessGroup):
 
     recv = recv_anysource = send
 
-    def allgather_into_tensor_coalesced(self, *_args: object, **_kwargs: object) -> NoReturn:
+    def allgather_coalesced(self, *_args: object, **_kwargs: object) -> NoReturn:
         raise ValueError(
-            "members: coalesced and functional gathers are not implemented, since every rank holds the whole "
-            "model; call dist.all_gather or dist.reduce_scatter"
+            "members: all_gather_coalesced is not implemented; call dist.all_gather for each tensor"
         )
-
-    all_gather_single_coalesced = allgather_coalesced = allgather_into_tensor_coalesced
-    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced = allgather_into_tensor_coalesced
 
 
 class _LoneStore(Store):
@@ -258,6 +279,15 @@ def _create_world(options: Any, board: Board) -> World:
 def _is_ddp_being_built() -> bool:
     """DDP's constructor compares and broadcasts the weights, which `dance.attach` does in its place."""
     return is_called_by("torch.nn.parallel.distributed.__init__")
+
+
+def _is_called_by_reducer() -> bool:
+    """DDP sends gradients straight from autograd's engine, whose thread for a GPU has no Python frame."""
+    modules = (
+        frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe())
+    )
+    caller = next((module for module in modules if module != __name__), None)
+    return caller is None or caller.startswith(("torch.autograd", "torch.nn.parallel"))
 
 
 def _concatenate(tensors: _Tensors) -> Tensor:

@@ -307,6 +307,11 @@ class Recovery:
                 "with the same ones"
             )
         refused_nodes = [node for node, settings in roster.settings.items() if settings != run_settings]
+        for node in refused_nodes:
+            version = roster.settings[node].get("version", UNSTATED_VERSION)
+            if version != run_version:
+                error = make_version_error(f"{version} at node {node}, {run_version} here", "node")
+                _LOG.warning("dance: node %d cannot join, because %s", node, error)
         if refused_nodes:
             self._lost |= dict.fromkeys(refused_nodes, "its settings differ")
             raise PeerError(f"node {refused_nodes[0]} has other settings and cannot join")

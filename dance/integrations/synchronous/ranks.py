@@ -77,6 +77,7 @@ class Ranks:
         check_whole_model(accelerator)
         make_single_process(accelerator, index)
         self.world.serves_trainer = True
+        self.world.board.needs_siblings = False  # a main process may wait for ranks that have ended
         self.keep_saving()
 
     @property
