@@ -43,6 +43,10 @@ NO_GLOO = (
     "collective: the group has no gloo, and links are measured by its messages; make the group with "
     "init_process_group('cpu:gloo,cuda:nccl')"
 )
+_NO_CONNECTIONS = (
+    "dance.distributed: the groups of Members.per_machine() have no connections for compressed messages; "
+    "pass codec='none', or call torch.distributed"
+)
 
 
 class Backend(NamedTuple):
@@ -65,7 +69,8 @@ class GroupState:
         self.has_gloo = has_gloo(group)
         self._has_nccl = has_nccl(group)
         self.device = _CPU  # for small tensors that torch's own collectives reduce
-        if not self.has_gloo:
+        self.is_of_members = "cpu:dance" in dist.get_backend_config(group)  # it has no connections
+        if not (self.has_gloo or self.is_of_members):
             if not torch.cuda.is_available():
                 raise ValueError(
                     f"dance.distributed: the group's backends are {dist.get_backend_config(group)!r}, none "
@@ -74,7 +79,7 @@ class GroupState:
                 )
             self.device = torch.device("cuda", torch.cuda.current_device())
         self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it
-        self._has_checked_version = False
+        self._has_checked_version = self.is_of_members
         self.side_stream = SideStream()
         # For calls in the group's thread, whose kernels must not queue behind the inputs of later calls.
         self.worker_stream = SideStream()
@@ -95,7 +100,7 @@ class GroupState:
     @property
     def wire(self) -> Wire:
         if self._wire is None:
-            raise ValueError(NO_GLOO)
+            raise ValueError(_NO_CONNECTIONS if self.is_of_members else NO_GLOO)
         return self._wire
 
     @cached_property
@@ -140,6 +145,8 @@ class GroupState:
 
         Raises ValueError for ``codecs`` that the group cannot move.
         """
+        if self.is_of_members:
+            raise ValueError(_NO_CONNECTIONS)
         on_gpu = device.type == "cuda" and self._has_nccl and self._kernels_work(device)
         unsized = [codec for codec in codecs if not codec.fixed_size and not isinstance(codec, Lossless)]
         if self.has_gloo and (unsized or not on_gpu):

@@ -22,6 +22,7 @@ from dance.base.packing import pack, unpack
 from dance.base.snapshot import AllRanks, HasRankState, rank_and_world, unwrap_snapshot
 from dance.base.store import gather_checkpoint_parts, hash_bytes
 from dance.distributed.group import get_group_and_state
+from dance.distributed.members import find_world
 from dance.distributed.optimizer_states import load_state, save_state
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.elastic.files import STORE, Manifest, StateFile, fetch_states, read_manifests, write_states
@@ -389,8 +390,11 @@ class Checkpoints:
         return self._elastic_part is not None and not self._elastic_part.members.machine.is_delegate
 
     def _get_rank_and_world(self) -> tuple[int, int]:
-        """Returns the rank and the world size. An elastic node saves alone, as rank 0 of 1."""
-        return rank_and_world() if self._elastic_part is None else (0, 1)
+        """Returns the rank and the world size. An elastic node or trainer saves alone, as rank 0 of 1."""
+        world = find_world()
+        if self._elastic_part is not None or (world is not None and world.serves_trainer):
+            return 0, 1
+        return rank_and_world()
 
     def _all_gather(self, message: _Message) -> list[_Message]:
         """Returns the messages of all ranks, in order of rank. They travel as JSON."""
@@ -398,7 +402,8 @@ class Checkpoints:
         if world == 1:
             return [message]
         _, group_state = get_group_and_state(None)
-        messages = gather_settings(message, GroupGather(None, group_state.device))
+        gather = _gather_on_cpu if group_state.is_of_members else GroupGather(None, group_state.device)
+        messages = gather_settings(message, gather)
         if messages is None:  # all are equal
             return [message] * world
         return cast("list[_Message]", messages)
@@ -429,6 +434,12 @@ def _check_parts(parts: Mapping[str, object]) -> None:
                 f"Checkpoints: expected {name} to be an object with state_dict and load_state_dict or a "
                 f"torch.Generator, under another name than {_RANDOM!r}, got {type(part).__name__}"
             )
+
+
+def _gather_on_cpu(values: torch.Tensor) -> torch.Tensor:
+    rows = values.repeat(torch.distributed.get_world_size(), 1)
+    torch.distributed.all_gather(list(rows), values)
+    return rows
 
 
 def _make_run_id() -> str:

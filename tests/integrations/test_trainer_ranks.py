@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from trainer_nodes import direct, run_machines
 from trainers import arguments, weights
 
 import dance
+import dance.distributed as dd
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 KEPT_OBJECTS = []  # plain DDP can deadlock if it is freed after its group
@@ -111,6 +113,31 @@ def with_habits_of_single_processes(rank):
 @pytest.mark.released
 def test_whole_loaders_and_calls_at_some_ranks_keep_their_results():
     direct(run_machines, with_habits_of_single_processes, (2, 1), {})
+
+
+def count_and_save(rank, shards):
+    logging.basicConfig(filename=f"said{rank}", level=logging.INFO, force=True)
+    accelerator, attached, loader, learn = prepare(shards=shards)
+    for batch in attached.batches(loader, 1):
+        learn(batch)
+    num_batches = torch.tensor(float(len(list(loader))))
+    accelerator.check_trigger()
+    assert "2 times. To count" not in Path(f"said{rank}").read_text()
+    dd.all_reduce(num_batches, codec="int8")
+    assert dd.stats()["calls"] == 1
+    for codec in ("int8", "auto"):
+        with pytest.raises(ValueError, match="pass codec='none'"):
+            dd.all_reduce(torch.ones(1 << 18), codec=codec)
+    if rank == 1:
+        saved = dance.elastic.Checkpoints("saved", model=nn.Linear(1, 1))
+        saved.save(3)
+        assert saved.resume() == 3
+    return num_batches.item(), "2 times. To count" in Path(f"said{rank}").read_text()
+
+
+@pytest.mark.parametrize(("shards", "expected"), [(True, (6, False)), (False, (12, True))])
+def test_dance_works_in_its_default_group_and_reports_repeated_examples(shards, expected):
+    assert direct(run_machines, count_and_save, (1, 1), {"shards": shards}) == [expected] * 2
 
 
 def make_trainer(under_ddp, callback, max_steps=-1, connect_ranks=None, **options):

@@ -12,6 +12,7 @@ from accelerate import Accelerator
 from accelerate.utils import DistributedType, send_to_device
 from torch import nn
 
+from dance.distributed.members.operations import is_called_by
 from dance.integrations import report
 from dance.integrations.patching import check_library
 from dance.integrations.synchronous import checkpoints
@@ -51,6 +52,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
         self._accelerator = accelerator
         self._ranks = Ranks(accelerator, options)
         self._shards_loaders = False
+        self._has_read_whole_loader = False
         self._whole_loaders: dict[int, Iterable[Any]] = {}  # by the id of their prepared shard
         self._number = options.members.node
         self._has_looped = False
@@ -86,7 +88,13 @@ class _AcceleratorAttachment(SynchronousAttachment):
                 f"dist.get_rank() is {ranks.world.rank()} here, as under DDP. To save at each machine, test "
                 "accelerator.is_local_main_process, or pass connect_ranks=False to dance.attach"
             )
+        if accelerator.use_distributed and accelerator.is_local_main_process:
+            report.say(
+                "with members prepare adds no DDP wrapper; in place of model.module, write "
+                "accelerator.unwrap_model(model)"
+            )
         ranks.connect(self.patches)
+        self.patches.set(ranks.world.board, "on_result", self._report_repeats)
         self.patches.set(
             accelerator, "on_main_process", accelerator.on_local_main_process
         )  # each machine saves
@@ -127,6 +135,22 @@ class _AcceleratorAttachment(SynchronousAttachment):
     def _begin_loader(self) -> None:
         """Results from a whole loader are complete, and a gather or a sum would repeat them."""
         self._ranks.is_local = not self._shards_loaders
+        self._has_read_whole_loader = not (self._shards_loaders or self._settings.own_data)
+
+    def _report_repeats(self, name: str, parts: Mapping[int, bytes]) -> None:
+        """Only the script knows whether such a result is wrong: it may divide it by the number of ranks."""
+        if not (self._has_read_whole_loader and name.startswith(("all_reduce SUM", "gather"))):
+            return
+        are_copies = len(parts) > 1 and len(set(parts.values())) == 1
+        if not (self._ranks.is_local or are_copies) or is_called_by("accelerate.accelerator.check_trigger"):
+            return
+        collective = name.split()[0]
+        if self.notices.is_first(collective):
+            report.say(
+                f"each rank has read a whole loader, so this {collective} counts any results of that loader "
+                f"{self._ranks.launched.num_processes} times. To count each example once, call "
+                "attached.shard_loaders() before prepare, or pass connect_ranks=False to dance.attach"
+            )
 
     def _join_when_prepared(self) -> None:
         accelerator = self._accelerator
