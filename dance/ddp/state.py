@@ -500,7 +500,7 @@ class CompressionState(HasRankState):
         with zero residuals. The state of a policy is dropped if there is none now.
 
         Raises ValueError, with nothing changed, if the snapshot is of another model, has lost residuals, or
-        is of another world size and not of rank 0 (see `reshard`). Without a DDP module to compare with,
+        is of a rank that the group no longer has (see `reshard`). Without a DDP module to compare with,
         `attach` raises it later.
         """
         rank_states = state.get("ranks") if isinstance(state, Mapping) else None
