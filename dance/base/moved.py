@@ -117,7 +117,13 @@ class _MovedModuleFinder(MetaPathFinder, Loader):
         """Replaces the empty module that Python has created for the old name with the real one."""
         assert module.__spec__ is not None
         assert module.__spec__.origin is not None
-        sys.modules[module.__name__] = importlib.import_module(module.__spec__.origin)
+        moved = importlib.import_module(module.__spec__.origin)
+        sys.modules[module.__name__] = moved
+        # Importing a submodule by its old path would bind it in place of a function of the same name.
+        for name, value in list(vars(moved).items()):
+            submodule = sys.modules.get(f"{moved.__name__}.{name}")
+            if submodule is not None and submodule is not value:
+                sys.modules[f"{module.__name__}.{name}"] = submodule
 
 
 def install() -> None:

@@ -20,6 +20,15 @@ def test_an_old_path_imports_the_same_module(old: str) -> None:
     assert import_module(old) is import_module(MOVED_MODULES[old])
 
 
+@pytest.mark.parametrize(
+    "old", ["metrics.usefulness", "by_hand.show", "by_hand.private", "by_hand.gaussians"]
+)
+def test_an_old_path_hides_no_function_of_its_name(old: str) -> None:
+    package, name = old.split(".")
+    assert import_module(f"dance.gan.{old}") is import_module(f"dance.gan.builtin.{old}")
+    assert callable(getattr(import_module(f"dance.gan.{package}"), name))
+
+
 def test_stubs_show_type_checkers_the_same_modules() -> None:
     """A type checker reads `dance-stubs` for `import dance.old`, and dance/__init__.py for `dance.old`."""
     stubs = {path.stem: path.read_text() for path in (ROOT / "dance-stubs").glob("*.pyi")}
