@@ -147,7 +147,7 @@ CALLS = {
 }
 
 
-def train(rank, make_critic, distance=3.0, how="call", without=()):
+def train(rank, make_critic, distance=3.0, how="call", without=(), exports=False):
     """Returns the warnings about comparisons."""
     torch.manual_seed(0)
     g, d = mlp(4, 8, 2), make_critic()
@@ -162,6 +162,8 @@ def train(rank, make_critic, distance=3.0, how="call", without=()):
             descend(d_adam, d_loss(score(batch), score(fake.detach())))
             descend(g_adam, -score(fake).mean())
             assert not any(layer._forward_pre_hooks or layer._forward_hooks for layer in d.modules())
+            if exports and gan.step == 5:
+                torch.export.export(nn.Sequential(nn.Linear(2, 2)), (batch,), strict=True)
     gan.close()
     return [str(each.message) for each in caught if "compares samples" in str(each.message)]
 
@@ -196,6 +198,12 @@ def test_nothing_is_said_without_a_collapse_or_a_probe(name):
 def test_a_compiled_discriminator_is_found_and_keeps_its_graph():
     first, _ = run_ranks(train, 2, make_with_layer, 3.0, "compiled")
     assert len(first) == 1
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_another_module_can_be_exported_while_the_sites_are_compared():
+    run_ranks(train, 2, make_with_layer, 0.0, "call", (), True)
 
 
 def share_a_buffer(rank, _world):

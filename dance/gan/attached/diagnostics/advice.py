@@ -18,7 +18,7 @@ from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG, EpochAndStep
 from dance.gan.attached.base.rules import AVERAGE_EVERY, MEAN_CODEC, Choice
 from dance.gan.attached.coding.headers import refine_kind
-from dance.gan.attached.diagnostics.module_hooks import add_global_forward_hook
+from dance.gan.attached.diagnostics.module_hooks import GlobalForwardHook
 from dance.plan import plan
 
 _RING_NEIGHBOURS = 2
@@ -138,7 +138,7 @@ class ModelParallelTrafficMeter:
         self._last_inputs: list[Tensor] = []
         self._patches = PatchSet()
         # A hook on the generator itself would be copied and pickled with it.
-        add_global_forward_hook(self._patches, self._count_call)
+        GlobalForwardHook(self._patches, self._count_call)
 
     def close(self) -> None:
         """Stops counting."""

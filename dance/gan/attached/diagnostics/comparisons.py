@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from dance.base.patching import PatchSet
 from dance.gan.attached.base.role import LOG
 from dance.gan.attached.diagnostics.comparison_probe import RecordedCall, find_comparison
-from dance.gan.attached.diagnostics.module_hooks import add_global_forward_hook
+from dance.gan.attached.diagnostics.module_hooks import GlobalForwardHook
 from dance.gan.attached.diagnostics.sample_moments import SampleMoments, do_sites_differ
 from dance.step_hooks import WeakHook
 
@@ -56,6 +56,8 @@ class ComparisonWatch:
         self._inputs: list[Tensor] = []  # of the module that compares, in this step
         self._moments = SampleMoments()
         self._watched: set[int] = set()  # the ids of modules; the hook also sees unhashable ones
+        self._max_inputs = 0  # of a step: as many as the first has had
+        self._hook: GlobalForwardHook | None = None
         self._patches = PatchSet()
 
     def begin_step(self, batch: Tensor | None) -> None:
@@ -67,9 +69,12 @@ class ComparisonWatch:
             for network in self._networks:
                 self._watched.update(id(part) for part in network.modules() if _has_weights(part))
             self._add_hook()
+        elif self._hook is not None and self._watched:
+            self._hook.resume()
 
     def end_step(self) -> None:
         self._in_step = False
+        self._pause_hook()
         if self._is_over:
             return
         if self._last_step is not None:
@@ -89,8 +94,12 @@ class ComparisonWatch:
 
     def _add_hook(self) -> None:
         """A hook on the networks themselves would be copied, pickled and scripted with them."""
-        add_global_forward_hook(self._patches, _EagerHook(self._after_call))
+        self._hook = GlobalForwardHook(self._patches, _EagerHook(self._after_call))
         self._patches.ignore_warnings(r"Using `torch\.compile\(module\)` when there are global hooks")
+
+    def _pause_hook(self) -> None:
+        if self._hook is not None:
+            self._hook.pause()
 
     def _after_call(
         self, module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object], _output: object
@@ -102,6 +111,8 @@ class ComparisonWatch:
             self._record_call(module, call)
         elif (samples := call.find_samples()) is not None:
             self._inputs.append(samples.clone())
+            if len(self._inputs) == self._max_inputs:
+                self._pause_hook()
 
     def _record_call(self, module: nn.Module, call: RecordedCall) -> None:
         """Replaces the calls of the module's parts, which have ended before its own."""
@@ -155,6 +166,7 @@ class ComparisonWatch:
         for source, samples in enumerate([self._batch, *self._inputs]):
             if samples is not None and samples.numel() > 0:
                 self._moments.add(source, samples)
+        self._max_inputs = self._max_inputs or len(self._inputs)
         self._inputs = []
 
     # ------------------------------------------------------------------------------------------------- rider
