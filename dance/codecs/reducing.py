@@ -68,9 +68,9 @@ def reduce(
     if type(packets) is not list or not packets or not all(type(packet) is Packet for packet in packets):
         check_packets(packets)  # slower, and also accepts other sequences
     seed = check_options("reduce", seed, nonfinite)  # returns the seed as a plain int
-    # The kernel cannot read lossless packets, so it gets uncompressed copies of them.
-    packets = [expand_lossless(packet) if type(packet.codec) is Lossless else packet for packet in packets]
-    reduction = _prepare_reduction(packets, mean, is_encoded=codec is not None)
+    packets = _expand_lossless(packets)
+    weight = float(np.float32(1.0 / len(packets))) if mean else 1.0
+    reduction = _prepare_reduction(packets, weight, is_encoded=codec is not None)
     if codec is not None:
         return _encode_sum(reduction, packets, codec, residual, seed, nonfinite, out)
     if residual is not None:
@@ -91,12 +91,25 @@ def reduce(
     return kind.result(out_owner) if out is None else out
 
 
-def _prepare_reduction(packets: Sequence[Packet], mean: bool, *, is_encoded: bool) -> _native.Reduction:
+def encode_weighted_sum(
+    packets: Sequence[Packet], weight: float, *, codec: Codec, out: Packet, seed: int, residual: Array
+) -> None:
+    """Does `reduce` into the packet ``out``, and multiplies each of ``packets`` by ``weight``."""
+    packets = _expand_lossless(packets)
+    reduction = _prepare_reduction(packets, weight, is_encoded=True)
+    _encode_sum(reduction, packets, codec, residual, seed, "raise", out)
+
+
+def _expand_lossless(packets: Sequence[Packet]) -> list[Packet]:
+    """The kernel cannot read lossless packets, so it gets uncompressed copies of them."""
+    return [expand_lossless(packet) if type(packet.codec) is Lossless else packet for packet in packets]
+
+
+def _prepare_reduction(packets: Sequence[Packet], weight: float, *, is_encoded: bool) -> _native.Reduction:
     """Returns the core's description of the sum of ``packets``, which still lacks a destination."""
     first_packet = packets[0]
     numel = first_packet.numel
     device = first_packet._device
-    weight = float(np.float32(1.0 / len(packets))) if mean else 1.0
     stream = None
     stream_address = 0
     if device != CPU:

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, ClassVar
 
 import torch
 
-from dance.codecs import DTYPES, SPARSE, Codec, Lossless, Uncompressed, coding
+from dance.codecs import DTYPES, SPARSE, Codec, Lossless, Threshold, Uncompressed, coding
 from dance.codecs.packet import Packet, derive_seed
-from dance.distributed.pieces import Pieces, divide_exactly
+from dance.codecs.reducing import encode_weighted_sum
+from dance.distributed.pieces import Pieces, divide_exactly, divided, find_headroom
 from dance.errors import NonFiniteError
 from dance.plan import Span
 
@@ -56,6 +57,11 @@ class EncodeBuffer:
         """Whether the elements exist only in spans, so that ``values`` is a placeholder."""
         return type(self).read is not EncodeBuffer.read
 
+    @property
+    def is_wrapped(self) -> bool:
+        """Whether `wrap_share` may send something else than a share."""
+        return type(self).wrap_share is not EncodeBuffer.wrap_share
+
     def wrap_share(self, share: EncodeBuffer) -> EncodeBuffer:
         """Returns the buffer to send for ``share``, a part of this one in a hierarchical all-reduce.
 
@@ -85,8 +91,8 @@ class EncodeBuffer:
             result.data.copy_(values)
         self.store(span, result)
 
-    def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
-        """Takes the sum of ``packets`` as the result of ``span``; ``divisor`` is 1 or the number of ranks."""
+    def store_sum(self, span: Span, packets: Sequence[Packet], divisor: float) -> None:
+        """Stores the sum of ``packets`` over ``divisor``, which for several packets is 1 or their number."""
         out = self.get_output(span)
         if len(packets) == 1:
             coding.decode(packets[0], out=out, weight=1.0 / divisor)
@@ -102,13 +108,15 @@ class EncodeBuffer:
         if type(self.codec) is not Lossless:
             coding.reduce(packets, mean=mean, out=out)
             return out
-        with torch.inference_mode(out.is_inference()):
-            total = coding.decode(packets[0]).float()
-            for packet in packets[1:]:
-                total += coding.decode(packet)
-            if mean:
-                divide_exactly(total, len(packets))
-            return out.copy_(total)
+        return _add_in_torch(packets, out, len(packets) if mean else 1)
+
+    def find_headroom(self, num_addends: int) -> int:
+        """Returns the power of two by which a sum is divided before it is encoded, if it is to be a mean."""
+        if isinstance(self.codec, Threshold):  # it would select other elements
+            return 1
+        if type(self.codec) is Lossless and self.values.dtype != torch.float16:  # it keeps subnormal numbers
+            return 1
+        return find_headroom(num_addends)
 
     def store_gathered(self, vectors: Sequence[torch.Tensor]) -> None:
         """Takes the decoded vectors of all ranks, in order, if this buffer `gathers` its single span."""
@@ -170,17 +178,23 @@ class EncodeBuffer:
             self.store_residual(span, residual, packet)
         self.encode_s += time.perf_counter() - start_s
 
-    def encode_sum(self, packets: Sequence[Packet], span: Span, packet: Packet, seed: int) -> None:
-        """Encodes the sum of ``packets``, the elements of ``span`` of all ranks. The residual of ``span`` is
-        added, and then holds the error of this encode.
+    def encode_sum(
+        self, packets: Sequence[Packet], span: Span, packet: Packet, seed: int, headroom: int
+    ) -> None:
+        """Encodes the sum of ``packets``, the elements of ``span`` of all ranks, divided by ``headroom``.
+
+        The residual of ``span`` is added, and then holds the error of this encode, in units of the sum.
         """
         if self.keeps_all_bits():
-            total = self.add(packets, self.values.new_empty(span[1] - span[0]))
+            total = _add_in_torch(packets, self.values.new_empty(span[1] - span[0]), headroom)
             coding.encode(total, self.codec, out=packet)
             return
         residual = self.get_residual(span)
         try:
-            coding.reduce(packets, codec=self.codec, out=packet, seed=seed, residual=residual)
+            with divided([residual], headroom):
+                encode_weighted_sum(
+                    packets, 1 / headroom, codec=self.codec, out=packet, seed=seed, residual=residual
+                )
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
         if residual is not None:
@@ -233,6 +247,17 @@ class ScatteredBuffer(EncodeBuffer):
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         self.pieces.scatter(span, result)
+
+
+def _add_in_torch(packets: Sequence[Packet], out: torch.Tensor, divisor: int) -> torch.Tensor:
+    """Writes the float32 sum of ``packets`` over ``divisor`` to ``out``, and returns that."""
+    with torch.inference_mode(out.is_inference()):
+        total = coding.decode(packets[0]).float()
+        for packet in packets[1:]:
+            total += coding.decode(packet)
+        if divisor > 1:
+            divide_exactly(total, divisor)
+        return out.copy_(total)
 
 
 def make_placeholder(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:

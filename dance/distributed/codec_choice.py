@@ -16,7 +16,7 @@ from dance.distributed.group import GroupState
 from dance.distributed.request import FLOATS, Bundle, CodecLike, Request, is_policy, join_bundles
 
 if TYPE_CHECKING:
-    from dance.distributed.policies import Choice
+    from dance.distributed.policies import Choice, RepeatedChoice
 
 _DEFAULT_CODEC = to_codec("int8")
 
@@ -61,6 +61,21 @@ def choose_codecs(
     from dance.distributed import policies  # here, so that calls without a policy do not load them
 
     return policies.ask(request, state, joined, with_policy, num_shares)
+
+
+def asks_policy(request: Request, state: GroupState) -> bool:
+    """Returns whether the only input of ``request`` names a policy, and is worth compressing."""
+    [bundle] = request.inputs
+    return is_policy(bundle.codec) and not _explain_uncompressed(request, [], [bundle], state.world)
+
+
+def plan_repeated_choice(request: Request, state: GroupState) -> RepeatedChoice | None:
+    """Returns what chooses for repetitions of a request that `asks_policy`, if its policy allows that."""
+    from dance.distributed import policies  # here, so that calls without a policy do not load them
+
+    codec = request.inputs[0].codec
+    policy = policies.get_auto(state, feedback=False) if isinstance(codec, str) else codec
+    return policies.plan_repeated_choice(policy, request, state)
 
 
 def _resolve_codec(bundle: Bundle, request: Request, state: GroupState) -> CodecLike:

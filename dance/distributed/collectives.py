@@ -38,7 +38,7 @@ def all_reduce(
 
     Args:
         tensor: A float32, float16 or bfloat16 tensor with any strides, on the CPU or a GPU.
-        op: SUM or AVG; the average is taken after decoding. Other ops and dtypes need the codec "none" or a
+        op: SUM or AVG; the sum of a mean does not overflow. Other ops and dtypes need the codec "none" or a
             policy, and are sent uncompressed.
         group: The process group; None is the default group. Or the sites, one in each row, as a 2-D
             `DeviceMesh` or as lists of ranks.

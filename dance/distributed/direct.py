@@ -15,9 +15,9 @@ import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.bypass import bypass
-from dance.distributed.gloo.exact import ExactReduction, find_combine, view_as_bytes
-from dance.distributed.gloo.wire import Wire
+from dance.distributed.gloo.exact import Combine, ExactReduction, HalfMean, find_combine, view_as_bytes
 from dance.distributed.group import get_state
+from dance.distributed.pieces import divide_in_any_mode, find_headroom
 from dance.distributed.request import Request
 from dance.distributed.settings_check import has_nccl
 from dance.distributed.streams import Stopwatch
@@ -34,7 +34,7 @@ _RING_NBYTES = 1 << 25  # larger tensors always take the ring, which needs no co
 
 
 class Direct(Transport):
-    """Starts torch's collective on the only buffer, and returns torch's handle. AVG is left as a sum."""
+    """Starts torch's collective on the only buffer, and returns torch's handle."""
 
     encodes = False
 
@@ -62,20 +62,17 @@ class Direct(Transport):
         """Starts the collective and returns its handle; it avoids gloo's ring between distant ranks."""
         group = self._group
         op = dist.ReduceOp.SUM if request.mean else request.op  # gloo has no AVG
-        wire = None
-        if 0 < max(x.nbytes, out.nbytes) <= _RING_NBYTES:
-            wire = self._find_distant_wire(x)
-        if wire is not None:
+        if request.mean and group.size() > 1:
+            if x.dtype == torch.float16 and self._is_over_gloo(x):
+                return self._start_in_messages(HalfMean, torch.add, request, x, out)
+            x = self._make_headroom(x, in_place=request.collective == "all_reduce")
+        if 0 < max(x.nbytes, out.nbytes) <= _RING_NBYTES and self._is_distant(x):
             if request.collective == "all_gather":
                 return gather_at_once(out, x, group, request.timeout_s)
             # `combine` applies `op` to two tensors. If there is none, gloo executes the call below.
             combine = None if op is None else find_combine(op, x.dtype)
             if combine is not None:
-                work = Work(self.stats, [out])
-                timeout_s = request.timeout_s or get_timeout(group).total_seconds()
-                reduction = ExactReduction(wire, x, out, combine, work, timeout_s)
-                reduction.start(wait=not (request.async_op and x.is_cpu))
-                return work
+                return self._start_in_messages(ExactReduction, combine, request, x, out)
         if request.timeout_s:
             return self._start_with_timeout(request, op, x, out)
         match request.collective:
@@ -92,6 +89,30 @@ class Direct(Transport):
         return dist.all_to_all_single(
             out, x, output_split_sizes, input_split_sizes, group=group, async_op=True
         )
+
+    def _make_headroom(self, x: torch.Tensor, *, in_place: bool) -> torch.Tensor:
+        """Returns an addend of a mean whose sum cannot overflow, and sets the `divisor` that remains."""
+        world = self._group.size()
+        headroom = find_headroom(world)
+        self.divisor = world / headroom
+        if not in_place:
+            return x / headroom
+        divide_in_any_mode(x, headroom)
+        return x
+
+    def _start_in_messages(
+        self,
+        kind: type[ExactReduction],
+        combine: Combine,
+        request: Request,
+        x: torch.Tensor,
+        out: torch.Tensor,
+    ) -> Work:
+        work = Work(self.stats, [out])
+        timeout_s = request.timeout_s or get_timeout(self._group).total_seconds()
+        reduction = kind(get_state(self._group).wire, x, out, combine, work, timeout_s)
+        reduction.start(wait=not (request.async_op and x.is_cpu))
+        return work
 
     def _start_with_timeout(
         self, request: Request, op: object, x: torch.Tensor, out: torch.Tensor
@@ -110,11 +131,12 @@ class Direct(Transport):
                 return start([_make_sendable(x)], rootRank=request.source)
         return start(out, x, _split_sizes(request.recv_spans), _split_sizes(request.send_spans))
 
-    def _find_distant_wire(self, x: torch.Tensor) -> Wire | None:
-        """Returns the wire of the group if gloo would carry ``x`` between distant ranks."""
-        state = get_state(self._group)
-        over_gloo = state.has_gloo and (x.is_cpu or not has_nccl(self._group))
-        return state.wire if over_gloo and state.wire.is_distant else None
+    def _is_over_gloo(self, x: torch.Tensor) -> bool:
+        return get_state(self._group).has_gloo and (x.is_cpu or not has_nccl(self._group))
+
+    def _is_distant(self, x: torch.Tensor) -> bool:
+        """Returns whether gloo would carry ``x`` between distant ranks."""
+        return self._is_over_gloo(x) and get_state(self._group).wire.is_distant
 
     def _count_bytes(self, request: Request, x: torch.Tensor) -> tuple[int, int]:
         """Returns the bytes that this rank sends and receives, which torch does not report."""

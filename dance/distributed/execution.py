@@ -103,6 +103,7 @@ class Execution:
         self.bundles, reason, self._choices = choose_codecs(request, state, num_shares)
         self._has_synced_policies = False
         self._outlives_group = False  # whether the call must complete even if the program destroys the group
+        self._divisor = 1.0  # of the result of a direct call
         self.is_typical = True
         is_uncompressed = bool(reason) or all(bundle.uncompressed for bundle in self.bundles)
         self.is_direct = request.allows_direct and is_uncompressed
@@ -267,6 +268,7 @@ class Execution:
         def start() -> Pending:
             pending = transport.run(request, [EncodeBuffer(EXACT, flat_input.values)], result.values)
             assert pending is not None
+            self._divisor = transport.divisor
             return pending
 
         if transport.is_enqueued:
@@ -289,8 +291,7 @@ class Execution:
 
     def _store_direct_result(self, pending: Waitable, result: FlatBuffer) -> None:
         pending.wait()  # with NCCL the stream waits, not the host
-        if self.request.mean and self._levels is None:  # a two-level transport has divided already
-            result.divide(self.state.world)
+        result.divide(self._divisor)
         result.copy_back()
 
     def _end_direct(self, result: FlatBuffer, start_s: float, pending: Waitable) -> None:

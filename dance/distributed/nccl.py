@@ -165,10 +165,11 @@ class Nccl(Transport):
     def _all_reduce(self, buffers: Sequence[EncodeBuffer], request: Request) -> None:
         """Reduces in shards if `two_shot` selects that; otherwise every rank sums the packets of all."""
         are_sharded = [sums_in_shards(buffer, self.world, request) for buffer in buffers]
+        divisor = self.world if request.mean else 1
         messages = []
         for buffer, is_sharded in zip(buffers, are_sharded, strict=True):
             buffer.correct_momentum()
-            messages.append(self._sum_shard(buffer) if is_sharded else self._encode_for_all(buffer))
+            messages.append(self._sum_shard(buffer, divisor) if is_sharded else self._encode_for_all(buffer))
         gathered: Sequence[Sequence[torch.Tensor]]
         if len(buffers) == 1:
             gathered = [self._gather_payloads(buffers[0], messages[0])]
@@ -176,12 +177,12 @@ class Nccl(Transport):
             gathered = self._gather_with_flags(buffers, messages)
         for buffer, is_sharded, payloads in zip(buffers, are_sharded, gathered, strict=True):
             if is_sharded:
-                decode_sums(buffer, payloads, 1.0 / self.world if request.mean else 1.0)
+                decode_sums(buffer, payloads, buffer.find_headroom(divisor) / divisor)
             else:
                 buffer.add(wrap_gathered(buffer, payloads), buffer.values, mean=request.mean)
 
-    def _sum_shard(self, buffer: EncodeBuffer) -> Message:
-        """Each rank sums one shard, and returns that sum for all others."""
+    def _sum_shard(self, buffer: EncodeBuffer, divisor: int) -> Message:
+        """Each rank sums one shard, and returns that sum for all others, with headroom for ``divisor``."""
         if adds_again(buffer.codec, self.world):  # a sparse codec divides its bytes between both hops
             buffer.codec = for_two_hops(buffer.codec, self.world)
         spans = shards(buffer.values.numel(), self.world)
@@ -190,7 +191,8 @@ class Nccl(Transport):
         sum_packet = wrap_in_packet(buffer, count_elements(shard), memory)
         if count_elements(shard):
             packets = self._collect_shard(buffer, spans, feedback=False)
-            buffer.encode_sum(packets, shard, sum_packet, buffer.packet_seed("sum", self.rank))
+            seed = buffer.packet_seed("sum", self.rank)
+            buffer.encode_sum(packets, shard, sum_packet, seed, buffer.find_headroom(divisor))
             self._flags.append(kernel_flags(sum_packet))
         else:
             self._exchange_spans(buffer, dict(enumerate(spans)), {})

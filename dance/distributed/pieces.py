@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
 
 import torch
@@ -51,11 +53,9 @@ class FlatBuffer:
         if self._event is not None:
             self._event.synchronize()
 
-    def divide(self, divisor: int) -> None:
+    def divide(self, divisor: float) -> None:
         """Divides ``values`` in place, on any thread."""
-        if divisor != 1:
-            with torch.inference_mode(self.values.is_inference()):
-                divide_exactly(self.values, divisor)
+        divide_in_any_mode(self.values, divisor)
 
     def copy_back(self) -> torch.cuda.Event | None:
         """Writes ``values`` to the tensors; returns the event of a copy from the host to a GPU."""
@@ -88,9 +88,37 @@ class FlatBuffer:
         return [part.view(tensor.shape) for part, tensor in zip(parts, self._tensors, strict=True)]
 
 
-def divide_exactly(values: torch.Tensor, divisor: int) -> None:
+def find_headroom(num_addends: int) -> int:
+    """Returns the power of two by which addends must be divided so that their sum cannot overflow.
+
+    That division rounds only subnormal numbers, so a mean keeps the bits of the sum over the count.
+    """
+    return 1 << (num_addends - 1).bit_length()
+
+
+def divide_in_any_mode(values: torch.Tensor, divisor: float) -> None:
+    """Does `divide_exactly`, also to an inference tensor; the divisor 1 costs nothing."""
+    if divisor != 1:
+        with torch.inference_mode(values.is_inference()):
+            divide_exactly(values, divisor)
+
+
+@contextmanager
+def divided(tensors: Sequence[torch.Tensor | None], headroom: int) -> Iterator[None]:
+    """Divides ``tensors`` in place by a power of two, and undoes that after the block."""
+    present = [tensor for tensor in tensors if tensor is not None]
+    for tensor in present:
+        divide_in_any_mode(tensor, headroom)
+    try:
+        yield
+    finally:
+        for tensor in present:
+            divide_in_any_mode(tensor, 1 / headroom)
+
+
+def divide_exactly(values: torch.Tensor, divisor: float) -> None:
     """Divides in place, with the same bits on any device. CUDA would multiply by a number's reciprocal."""
-    is_power_of_two = divisor & (divisor - 1) == 0  # then the reciprocal is exact
+    is_power_of_two = math.log2(divisor).is_integer()  # then the reciprocal is exact
     if values.is_cuda and not is_power_of_two:
         values.div_(torch.full((), divisor, dtype=torch.float32, device=values.device))
     else:

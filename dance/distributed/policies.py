@@ -29,6 +29,9 @@ from dance.policy.per_layer import for_tensor
 
 _EARLY_CALLS = 3  # whose measurements reach the policy without delay
 _GPU_CALLS = 8  # calls by which the host may run ahead of a GPU without waiting for measurements
+# So many repeated calls in a row, each this much slower than the last measured one, suggest a slower link.
+_SLOW_CALLS = 3
+_SLOW_FACTOR = 2.0
 
 
 def resolve(policy: str | Policy, key: str, state: GroupState, *, feedback: bool) -> Codec | Policy:
@@ -104,9 +107,18 @@ def _choose_codec(
     if policy not in state.agreements:
         state.agreements[policy] = Agreement(policy)
     call_number = state.agreements[policy].begin()
+    send = _describe_send(bundle, request, state, num_shares, call_number)
+    codec = policy.choose(send)
+    request.check_codec(codec)
+    return Choice(policy, send, codec, state.path())
+
+
+def _describe_send(
+    bundle: Bundle, request: Request, state: GroupState, num_shares: int, call_number: int
+) -> Send:
     # The choice must be the same at all ranks, so it assumes the device on which all of them can encode.
     common_device = state.choose_backend(request.first_tensor.device).common_device
-    send = Send(
+    return Send(
         kind=request.collective,
         target=bundle.keys[0] or "",  # the key of an unnamed tensor is None
         round=call_number,
@@ -117,9 +129,6 @@ def _choose_codec(
         device=common_device.type,
         two_hops=request.two_hops,
     )
-    codec = policy.choose(send)
-    request.check_codec(codec)
-    return Choice(policy, send, codec, state.path())
 
 
 def _compute_byte_shares(
@@ -166,6 +175,41 @@ class Choice:
             state.totals.count_agreement()
 
 
+class RepeatedChoice:
+    """Asks ``policy`` for each repetition of ``request``, in the fast path of `repeats`.
+
+    The policy sees the same calls as through `ask`, so the ranks need not take the same path.
+    """
+
+    def __init__(self, policy: Auto, request: Request, state: GroupState) -> None:
+        self._policy = policy
+        self._agreement: Agreement = state.agreements[policy]
+        self._send = _describe_send(request.inputs[0], request, state, num_shares=1, call_number=0)
+        self._measured_s = math.inf
+        self._num_slow_calls = 0
+        self.must_measure = True
+        """Whether the present call must time its messages, which makes it slower."""
+
+    def choose(self) -> Choice:
+        send = self._send.with_round(self._agreement.begin())
+        codec = self._policy.choose(send)
+        self.must_measure = self._policy.shares(send.round) or self._num_slow_calls >= _SLOW_CALLS
+        return Choice(self._policy, send, codec, path=None)
+
+    def report(self, choice: Choice, stats: CallStats) -> None:
+        """Keeps the cost of a call for the next exchange of measurements."""
+        self._agreement.unreported.append((choice, stats))
+        if self.must_measure:
+            self._measured_s = stats.seconds
+        is_slow = stats.seconds > _SLOW_FACTOR * self._measured_s
+        self._num_slow_calls = self._num_slow_calls + 1 if is_slow else 0
+
+
+def plan_repeated_choice(policy: object, request: Request, state: GroupState) -> RepeatedChoice | None:
+    """Returns None for any policy but `Auto`: others may need the outcome of each call at once."""
+    return RepeatedChoice(policy, request, state) if type(policy) is Auto else None
+
+
 @dataclass
 class _PendingExchange:
     """Measurements of all ranks that are on their way, for the policy to get at call ``due_call``."""
@@ -195,6 +239,8 @@ class Agreement:
         self._pending: deque[_PendingExchange] = deque()
         self._calls = 0
         self._round = 0
+        self.unreported: list[tuple[Choice, CallStats]] = []
+        """Repeated calls since the last exchange. Reporting them together is several times faster."""
 
     def begin(self) -> int:
         """Passes due measurements to the policy; returns the number of this call, based on the policy's own
@@ -219,6 +265,8 @@ class Agreement:
         """
         if not self._policy.shares(self._round):
             return False
+        if self.unreported:
+            self._report_repeated_calls(get_state(group).path())
         if isinstance(self._policy, Policy):  # any object with its other methods may serve as one
             self._policy.observe_link(GroupLink(group).read() if over_gloo else None)
         host_measurements = np.array(self._policy.figures(), dtype=np.float64)
@@ -238,6 +286,12 @@ class Agreement:
             get_watchdog(group).watch_collective(work)
         self._pending.append(_PendingExchange(due_call, None if rows.is_cuda else work, Download(rows)))
         return True
+
+    def _report_repeated_calls(self, path: PathEstimate | None) -> None:
+        for choice, stats in self.unreported:
+            choice.path = path
+            choice.report(stats)
+        self.unreported.clear()
 
 
 def _start_exchange(measurements: torch.Tensor, group: dist.ProcessGroup) -> tuple[dist.Work, torch.Tensor]:

@@ -27,12 +27,14 @@ class Transport:
         encodes: Whether buffers are encoded. Otherwise their values are sent as they are.
         works_in_spans: Whether it touches inputs and outputs a span at a time, in bounded memory.
         stopwatch: Times the stages of a call that is enqueued. None if the call waits for its messages.
+        divisor: By this the caller must divide the result, after the handle of `run` has completed.
         observer: Is told each of torch's collectives that an enqueued call makes, with its tensors.
     """
 
     stats: CallStats
     encodes = True
     works_in_spans = False
+    divisor = 1.0
     stopwatch: Stopwatch | None = None
     observer: Callable[[partial[Any], Sequence[torch.Tensor]], None] | None = None
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import zip_longest
@@ -28,6 +28,7 @@ from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.gloo.broadcasts import broadcast_parts
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.lifetime import interrupt
+from dance.distributed.pieces import divide_in_any_mode, divided, find_headroom
 from dance.distributed.request import Request
 from dance.distributed.settings_check import has_gloo
 from dance.distributed.temporaries import concatenate, convert, new_temporary
@@ -93,10 +94,19 @@ class Share(EncodeBuffer):
     def get_residual(self, span: Span) -> torch.Tensor | None:
         return None if self.errors is None else self.errors[span[0] : span[1]]
 
+    def list_state(self) -> list[torch.Tensor | None]:
+        """Returns the vectors of the error feedback."""
+        if self.residual is not None and self.residual.momentum:
+            return [self.errors, self.residual.velocity]
+        return [self.errors]
+
 
 @dataclass
 class TwoLevelCall:
-    """One collective at one rank, on ``vectors``; ``buffers`` encode them, unless ``inner`` is direct."""
+    """One collective at one rank, on ``vectors``; ``buffers`` encode them, unless ``inner`` is direct.
+
+    The sums of a mean are divided by a *headroom*, so that they cannot overflow.
+    """
 
     levels: Hierarchy
     request: Request
@@ -115,6 +125,23 @@ class TwoLevelCall:
     def _is_on_host(self) -> bool:
         """Whether gloo moves the vectors within the site."""
         return self.vectors[0].is_cpu and not self.inner.is_enqueued
+
+    @property
+    def _averages_on_lanes(self) -> bool:
+        """Whether the lanes take means, and not sums: tiny float16 would not survive more headroom."""
+        return self.request.mean and not self.buffers and self.vectors[0].dtype == torch.float16
+
+    def _find_headroom(self, buffer: EncodeBuffer | None) -> int:
+        if not self.request.mean:
+            return 1
+        if buffer is not None:
+            return 1 if buffer.is_wrapped else buffer.find_headroom(self.levels.world)
+        return find_headroom(self.levels.num_lanes if self._averages_on_lanes else self.levels.world)
+
+    def _complete_mean(self, total: torch.Tensor, buffer: EncodeBuffer | None) -> None:
+        if self.request.mean:
+            lane_divisor = len(self.levels.sites) if self._averages_on_lanes else 1
+            divide_in_any_mode(total, self.levels.world / (lane_divisor * self._find_headroom(buffer)))
 
     def run(self, out: torch.Tensor) -> None:
         """Executes the call. Errors on any lane are raised at all ranks of the site."""
@@ -158,9 +185,8 @@ class TwoLevelCall:
         one_span_per_lane = [[[span] for span in spans] for spans in spans_by_vector]
         totals = self._reduce(one_span_per_lane, out_numel=None)
         self.finish_within_site(totals, spans_by_vector)
-        for vector, total in zip(self.vectors, totals, strict=True):
-            if self.request.mean:
-                total.div_(self.levels.world)
+        for vector, buffer, total in zip_longest(self.vectors, self.buffers, totals):
+            self._complete_mean(total, buffer)
             vector.copy_(total)
 
     def lane_spans(self) -> list[Sequence[Span]]:
@@ -187,8 +213,7 @@ class TwoLevelCall:
             spans_by_lane.append([(rank * numel, (rank + 1) * numel) for rank in receivers])
         [total] = self._reduce([spans_by_lane], out_numel=numel)
         self.finish_within_site(vectors=(), spans=())  # only shares the errors
-        if self.request.mean:
-            total.div_(levels.world)
+        self._complete_mean(total, self.buffers[0] if self.buffers else None)
         out.copy_(total)
 
     def _all_gather(self, out: torch.Tensor) -> None:
@@ -262,7 +287,10 @@ class TwoLevelCall:
                 shares[index] = _make_share(buffer, parts[index], spans[index][lane], lane)
         # A buffer may send something else in place of its share, such as low-rank factors of it.
         send_buffers = [share.whole.wrap_share(share) for share in shares.values()]
-        self._run_on_lane(lane, parts[0], send_buffers, out)
+        with ExitStack() as stack:
+            for share in shares.values():
+                stack.enter_context(divided(share.list_state(), self._find_headroom(share.whole)))
+            self._run_on_lane(lane, parts[0], send_buffers, out)
         for index, share in shares.items():
             _store_share_state(share, spans[index][lane])
         return out
@@ -275,9 +303,10 @@ class TwoLevelCall:
         total = convert(vector, torch.float32 if is_half else vector.dtype, copy=not in_place)
         if buffer is not None:
             self._hand_over_residuals(buffer, total, spans)
+        divide_in_any_mode(total, self._find_headroom(buffer))
         self._run_within_site([(dist.all_reduce, total)])
         if self.buffers and self.request.mean and vector.dtype == torch.float16:
-            return total  # the mean of float16 values is finite where their sum is not
+            return total  # after that division, float16 would lose tiny values
         return convert(total, vector.dtype)
 
     def _hand_over_residuals(self, buffer: EncodeBuffer, total: torch.Tensor, spans: SpansByLane) -> None:
@@ -312,7 +341,7 @@ class TwoLevelCall:
         if self.request.source is not None:
             source_site, _ = self.levels.locate_rank(self.request.source)
         # The division for a mean and the error for non-finite inputs follow after all lanes have run.
-        op = dist.ReduceOp.SUM if self.request.mean else self.request.op
+        op = dist.ReduceOp.SUM if self.request.mean and not self._averages_on_lanes else self.request.op
         request = replace(self.request, op=op, source=source_site, nonfinite="zero")
         try:
             transport = self.inner.with_group(self.levels.lanes[lane])
@@ -320,6 +349,7 @@ class TwoLevelCall:
             work = transport.run(request, inputs, out)
             if work is not None:
                 work.wait()
+                divide_in_any_mode(out, transport.divisor)
             if self._reads_packets and self.inner.stats.nonfinite:
                 self._nonfinite = True
         except Exception as error:

@@ -271,7 +271,7 @@ class Segment(EncodeBuffer):
         if residual is not None:
             self.store_residual(span, residual, packet)
 
-    def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
+    def store_sum(self, span: Span, packets: Sequence[Packet], divisor: float) -> None:
         """Does `store` with the sum of ``packets`` over ``divisor``, in one pass if possible."""
         is_plain_step = self._means is None and self._momenta is None and not self._dropped_residuals
         if not self._is_fused or not is_plain_step:

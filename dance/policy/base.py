@@ -67,6 +67,12 @@ class Send:
             if not hasattr(value, "__index__") or value < minimum:
                 raise ValueError(f"Send: expected {name} to be a number of at least {minimum}, got {value!r}")
 
+    def with_round(self, number: int) -> Send:
+        """Returns the same send in another round, in a fraction of the time of `dataclasses.replace`."""
+        send = object.__new__(Send)
+        vars(send).update(vars(self), round=number)
+        return send
+
     @property
     def is_collective(self) -> bool:
         return self.world > 1

@@ -15,11 +15,12 @@ from processes import HANGS_S, run_ranks
 
 import dance
 import dance.distributed as dd
+from dance.distributed.execution import submit
 from dance.distributed.gloo.call import WireCall
 from dance.distributed.gloo.messages import Outgoing
 from dance.distributed.group import get_group_and_state
 from dance.errors import FrameError, NonFiniteError, PeerError
-from dance.policy import Policy
+from dance.policy import Auto, Policy
 
 pytestmark = pytest.mark.processes
 NUMEL = 20000
@@ -178,6 +179,33 @@ def _mixed_paths(rank: int, world: int) -> None:
 
 def test_two_ranks_need_not_take_the_same_path() -> None:
     run_ranks(_mixed_paths, 2, 2)
+
+
+def _auto_on_both_paths(rank: int, world: int) -> list[list[tuple[int, str]]]:
+    """Rank 0 repeats its calls, and rank 1 only two in three."""
+    policies = [Auto(), Auto(["none"]), Auto(["int8"])]
+    for policy in policies:
+        group = _group()
+        with patch("dance.distributed.collectives.submit", wraps=submit) as long_path:
+            for step in range(100):
+                inputs = torch.randn(world, NUMEL << step % 2, generator=torch.Generator().manual_seed(step))
+                x = inputs[rank].clone()
+                if work := dd.all_reduce(x, group=group, codec=policy, async_op=rank == 1 and step % 3 == 0):
+                    work.wait()
+                assert (x - inputs.sum(0)).norm() < 0.02 * x.norm()
+        assert rank == 1 or long_path.call_count == 2
+        assert policy.round == dd.stats(group)["calls"] == 100
+        assert policy.link_estimate() is not None
+    for _ in range(40):  # an exchange of measurements is due after one of these
+        with pytest.raises(NonFiniteError):
+            dd.all_reduce(torch.full((NUMEL, 1 + rank), torch.nan)[:, 0], group=group, codec=policy)
+    return [[(decision.round, decision.codec) for decision in policy.log] for policy in policies]
+
+
+@pytest.mark.parametrize("world", [2, 3])
+def test_auto_repeats_its_calls_and_decides_alike_on_both_paths(world: int) -> None:
+    logs = run_ranks(_auto_on_both_paths, world, world)
+    assert logs == [logs[0]] * world
 
 
 def _work(rank: int, world: int) -> None:

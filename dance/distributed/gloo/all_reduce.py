@@ -218,7 +218,8 @@ class AllReduce:
         for position, (buffer_index, span) in enumerate(part.chunks):
             buffer = self._buffers[buffer_index]
             seed = buffer.packet_seed("sum", span[0])
-            buffer.encode_sum(self._collect_addends(index, position), span, sums[position], seed)
+            headroom = buffer.find_headroom(self._divisor)
+            buffer.encode_sum(self._collect_addends(index, position), span, sums[position], seed, headroom)
         self._flag_nonfinite(part, self._stager.download(sums, message))
         self._call.decode_times_s.append(time.perf_counter() - start_s)
         self._call.sender.send(message, self._send_order, _SUM_PHASE, index)
@@ -238,5 +239,7 @@ class AllReduce:
         start_s = time.perf_counter()
         for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
             if packet is not None:
-                self._buffers[buffer_index].store_sum(span, [self._stager.upload(packet)], self._divisor)
+                buffer = self._buffers[buffer_index]
+                divisor = self._divisor / buffer.find_headroom(self._divisor)
+                buffer.store_sum(span, [self._stager.upload(packet)], divisor)
         self._call.decode_times_s.append(time.perf_counter() - start_s)

@@ -12,7 +12,7 @@ time that a sender spends computing first is not counted.
 
 Announcing costs a round trip. So a small message that repeats an earlier one, and is the only one of its
 phase, is sent whole (`OpeningBuffer`). It cannot be timed, so every 16th is still announced, and all are in a
-call that a policy learns from, or that has windows, as those of training methods that tune themselves do.
+call that a policy measures, or that has windows, as those of training methods that tune themselves do.
 
 Reductions and all-gathers are eager instead, if the group is distant, or if they are large and nothing learns
 from their time: all receives are posted at the start, and a payload follows its header at once. Its tag

@@ -21,6 +21,7 @@ from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import FLOATS
 from dance.distributed.work import Work, capture_exception
 from dance.errors import PeerError
+from dance.plan import CHUNK_NUMEL
 
 Combine = Callable[..., torch.Tensor]
 
@@ -120,16 +121,19 @@ class ExactReduction:
 
     def _reduce_shard(self) -> None:
         self._wait(phase=0)
+        shard = self._shards[self._wire.rank]
+        self._combine_parts(shard)
+        if self._is_sharded:
+            for peer in self._wire.peers:
+                self._post("send", shard, peer, phase=1)
+
+    def _combine_parts(self, shard: torch.Tensor) -> None:
         rank = self._wire.rank
         world = self._wire.world
-        shard = self._shards[rank]
         total = self._parts[(rank - 1) % world]
         for distance in range(2, world):
             self._combine(self._parts[(rank - distance) % world], total, out=total)
         self._combine(shard, total, out=shard)
-        if self._is_sharded:
-            for peer in self._wire.peers:
-                self._post("send", shard, peer, phase=1)
 
     def _collect(self) -> None:
         self._wait(phase=1)
@@ -147,3 +151,18 @@ class ExactReduction:
         collective = self._work.stats().collective
         for transfer, peer in self._transfers[phase]:
             self._wire.wait(transfer, time.monotonic() + self._timeout_s, collective, "exchange with", peer)
+
+
+class HalfMean(ExactReduction):
+    """A mean of float16 that is added up in float32, also between near ranks.
+
+    In gloo's ring the sum of large values would overflow, and tiny ones would vanish if divided first.
+    """
+
+    def _combine_parts(self, shard: torch.Tensor) -> None:
+        for start in range(0, len(shard), CHUNK_NUMEL):
+            chunk = slice(start, start + CHUNK_NUMEL)
+            total = shard[chunk].float()
+            for part in self._parts.values():
+                total += part[chunk]
+            shard[chunk] = total.div_(self._wire.world)
