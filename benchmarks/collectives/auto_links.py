@@ -1,13 +1,12 @@
 """Auto against every fixed candidate: on steady links, on links that step, and on traces.
 
-    python -m benchmarks.collectives.auto_links    about 10 minutes, as root, on an idle machine
+    python -m benchmarks.collectives.auto_links    about 6 minutes, as root, on an idle machine
 
-Steady links: in every round auto and each candidate run one all_reduce, in an order drawn anew. Links that
-change: each candidate does the same number of all_reduces while the same trace is replayed from its start;
-auto does so twice, at the beginning and at the end. Traces: five, synthetic or of a folder, drawn with a
-seed, one from each of its subfolders and then from all; a tensor is as large as what passes in 0.1 s at the
-trace's mean rate. Different candidates are best on different links. Writes
-benchmarks/results/auto_links.json, and its tables and a picture beside it, as .md and .png.
+Steady links: in every round auto, torch and each candidate run one all_reduce, in an order drawn anew.
+Links that change: each candidate does the same number of all_reduces while the same trace is replayed from
+its start; auto does so twice, at the beginning and at the end. Traces: five, synthetic or of a folder, drawn
+with a seed, one from each of its subfolders and then from all; a tensor is as large as what passes in 0.1 s
+at the trace's mean rate. Writes benchmarks/results/auto_links.json, with its tables and a picture beside it.
 """
 
 from __future__ import annotations
@@ -21,23 +20,23 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.collectives import auto_tables, tables
-from benchmarks.collectives.auto_tables import AUTO, STEPPING
+from benchmarks.collectives.auto_tables import AUTO, STEPPING, TORCH
 from benchmarks.findings import RESULTS, Findings, findings, say
 from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.replay import Replay, parse_steps
 from benchmarks.testbed.trial import LOOPBACK, Parent, at_rank, bed_of, trial
 from dance.bandwidth import Trace, parse_trace, read_trace
-from dance.codecs import Codec
-from dance.policy import Auto, Figures, Send
+from dance.policy import Auto
 
 MODULE = "benchmarks.collectives.auto_links"
 _MI = 1 << 20
 # link: (float32 elements, rounds) of each case. Where a call is short, it takes many to tell 3 % from noise.
 _STEADY = {
-    LOOPBACK: ((16 * _MI, 30), (_MI // 16, 200)),
-    "1gbit": ((8 * _MI, 15),),
-    "100mbit": ((_MI, 12),),
-    "10mbit": ((_MI // 2, 5),),
+    LOOPBACK: ((16 * _MI, 40), (_MI, 400), (_MI // 16, 600)),
+    "10gbit": ((_MI, 300),),
+    "1gbit": ((_MI, 120),),
+    "100mbit": ((_MI, 15),),
+    "10mbit": ((_MI // 8, 10),),
 }
 # steps: float32 elements, calls. In each step there is room for 20 calls of auto and more.
 STEPS = {
@@ -45,7 +44,7 @@ STEPS = {
     "10mbit@3s,100mbit@3s": (_MI // 16, 300),
     "10gbit@2s,100mbit@2s": (_MI // 4, 300),
 }
-_TRACE_CALL_S, _TRACE_CALLS = 0.1, 50
+_TRACE_CALL_S, _TRACE_CALLS = 0.1, 25
 _TRACE_START_S = 30.0  # the mean rate is that of the trace's beginning, which is what will be replayed
 _NUM_TRACES = 5
 _FLOOR_SHARE = 0.02  # of the mean rate: what outages are raised to
@@ -57,9 +56,9 @@ class Config:
 
     rates: tuple[str, ...] = tuple(_STEADY)
     """Steady links: loopback, or rates such as 1gbit."""
-    ranks: tuple[int, ...] = (2, 4)
+    ranks: tuple[int, ...] = (2,)
     """Group sizes on steady links; links that change have the first."""
-    candidates: tuple[str, ...] = ("none", "bf16", "fp16", "int8")
+    candidates: tuple[str, ...] = ("none", "bf16", "int8")
     """Fixed codecs to compare with: those that auto chooses from without error feedback."""
     traces: Path | None = None
     """A folder with at least five measured traces (dance.bandwidth.read_trace); None: five synthetic ones."""
@@ -187,52 +186,39 @@ def measure(work: dict[str, Any], parent: Parent) -> None:
         _measure_varying(work, parent)
 
 
-class _Noted(Auto):
-    """Auto that keeps what it chose; ``news``: ranks have agreed on something since that was reset."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.chosen: list[Codec] = []
-        self.news = False
-
-    def choose(self, send: Send) -> Codec:
-        self.chosen.append(super().choose(send))
-        return self.chosen[-1]
-
-    def agree(self, figures: Figures) -> None:
-        super().agree(figures)
-        self.news = True
-
-
 class _Caller:
-    """All-reduces with one codec, or with an Auto of its own."""
+    """All-reduces with torch, with one codec, or with an Auto of its own."""
 
-    def __init__(self, name: str) -> None:
-        self.auto = _Noted() if name == AUTO else None
+    def __init__(self, name: str, *, notes_rate: bool = False) -> None:
+        self._notes_rate = notes_rate
+        self.auto = Auto() if name == AUTO else None
         self._codec = name if self.auto is None else self.auto
         self._believed_mbps: list[float | None] = []  # of the link, after each call
-        self._believes_mbps: float | None = None
+        self._codecs: list[str] = []
 
     def __call__(self, t: Any) -> float:
         """Returns the seconds of the call alone: what is noted of it is the benchmark's, not auto's."""
+        import torch.distributed as dist
+
         import dance.distributed as dd
 
         start = time.perf_counter()
-        dd.all_reduce(t, codec=self._codec, min_bytes=0)
+        if self._codec == TORCH:
+            dist.all_reduce(t)
+        else:
+            dd.all_reduce(t, codec=self._codec, min_bytes=0)
         seconds = time.perf_counter() - start
         if self.auto is not None:
-            if self.auto.news:
-                self.auto.news = False
-                estimate = self.auto.link_estimate()
-                self._believes_mbps = None if estimate is None else round(estimate.rate_mbps, 4)
-            self._believed_mbps.append(self._believes_mbps)
+            estimate = self.auto.link_estimate() if self._notes_rate else None
+            self._believed_mbps.append(None if estimate is None else round(estimate.rate_mbps, 4))
+            self._codecs.append(self.auto.log[-1].codec)
         return seconds
 
     def told(self) -> dict[str, Any]:
         """What auto chose and believed, call by call."""
         if self.auto is None:
             return {}
-        return {"codecs": [str(codec) for codec in self.auto.chosen], "believed_mbps": self._believed_mbps}
+        return {"codecs": self._codecs, "believed_mbps": self._believed_mbps}
 
 
 def _measure_steady(work: dict[str, Any], parent: Parent) -> None:
@@ -241,7 +227,7 @@ def _measure_steady(work: dict[str, Any], parent: Parent) -> None:
 
     x = torch.randn(work["numel"], generator=torch.Generator().manual_seed(dist.get_rank()))
     t = x.clone()
-    names = [AUTO, *work["candidates"]]
+    names = [AUTO, TORCH, *work["candidates"]]
     callers = {name: _Caller(name) for name in names}
     seconds = torch.zeros(len(names), work["rounds"], dtype=torch.float64)
     for name in work["candidates"]:  # connections; auto's first call is its own
@@ -254,7 +240,7 @@ def _measure_steady(work: dict[str, Any], parent: Parent) -> None:
             seconds[k, number] = callers[names[k]](t)
     dist.all_reduce(seconds, dist.ReduceOp.MAX)
     for k, name in enumerate(names):
-        record = {"codec": name, "numel": work["numel"], "seconds": seconds[k].tolist()}
+        record = {"codec": name, "numel": work["numel"], "seconds": seconds[k].round(decimals=6).tolist()}
         parent.tell(record | callers[name].told())
 
 
@@ -267,7 +253,7 @@ def _measure_varying(work: dict[str, Any], parent: Parent) -> None:
     for name in work["candidates"]:  # connections
         _Caller(name)(t[: 1 << 14])
     for name in (AUTO, *reversed(work["candidates"]), AUTO):
-        caller = _Caller(name)
+        caller = _Caller(name, notes_rate=True)
         starts = []
         parent.ask({"codec": name})
         dist.barrier()

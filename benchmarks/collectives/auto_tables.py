@@ -11,6 +11,7 @@ from benchmarks.findings import Findings, heading
 from benchmarks.markdown import seconds_of, table
 
 AUTO = "auto"
+TORCH = "torch"
 STEPPING = "100mbit@3s,10mbit@5s,100mbit@3s"  # with the traces, the set of links whose total is published
 _SETTLED_BY = 3  # call; earlier ones do not count in ratios
 _SETTLED_WITHIN = 20  # calls after a change
@@ -35,7 +36,8 @@ def auto_links(found: Findings) -> str:
         about = f"the link that steps ({STEPPING}) and the traces"
         parts.append(f"## The set, {ranks} ranks\n\n{_totals(chosen, about)}")
         about = "all links and sizes above, steady ones included, auto's first calls too"
-        parts.append(f"## All links, {ranks} ranks\n\n{_totals(found.of(ranks=ranks), about)}")
+        everywhere = [record for record in found.of(ranks=ranks) if record["codec"] != TORCH]
+        parts.append(f"## All links, {ranks} ranks\n\n{_totals(everywhere, about)}")
         parts.append(f"## Calls until auto believed a new rate\n\n{_settling(varying)}")
     return "\n\n".join(parts)
 
@@ -53,10 +55,11 @@ def _steady(records: Sequence[dict[str, Any]]) -> str:
         "best fixed",
         "time of auto / best (quartiles)",
     ]
-    shown = table([*columns, "auto / none"], rows, left=3)
+    shown = table([*columns, "of the sums", "auto / torch"], rows, left=3)
     note = (
         "From call: since when auto keeps its codec; a single call with another one is a trial. Ratios are "
-        f"of neighbours in time, from call {_SETTLED_BY} on."
+        f"of neighbours in time, from call {_SETTLED_BY} on. The sums have all calls, with the first ones, "
+        "trials and exchanges of measurements."
     )
     return f"{shown}\n\n{note}"
 
@@ -66,9 +69,8 @@ def _steady_row(records: Sequence[dict[str, Any]]) -> list[str]:
     auto = fixed.pop(AUTO)
     medians = {codec: statistics.median(record["seconds"]) for codec, record in fixed.items()}
     best = min(medians, key=medians.__getitem__)
-    to_best, to_none = (
-        settled_ratios(auto, fixed[codec]) if codec in fixed else [] for codec in (best, "none")
-    )
+    to_best = settled_ratios(auto, fixed[best])
+    least_sum_s = min(sum(record["seconds"]) for record in fixed.values())
     codecs = held(auto["codecs"])
     return [
         auto["link"],
@@ -79,7 +81,8 @@ def _steady_row(records: Sequence[dict[str, Any]]) -> list[str]:
         seconds_of(statistics.median(auto["seconds"])),
         f"{best}, {seconds_of(medians[best])}",
         f"{statistics.median(to_best):.3f} ({', '.join(f'{q:.2f}' for q in quartiles(to_best))})",
-        f"{statistics.median(to_none):.3f}" if to_none else "",
+        f"{sum(auto['seconds']) / least_sum_s:.3f}",
+        f"{statistics.median(settled_ratios(auto, fixed[TORCH])):.3f}",
     ]
 
 

@@ -17,8 +17,25 @@ from typing import Any, Literal
 
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, link_cost, packet_nbytes, shape_of
-from dance.policy.candidates import CandidateCodecs, Lists, link_uncertainty, make_explanation, relative_error
+from dance.policy.base import (
+    ALONE,
+    Cost,
+    Explanation,
+    Send,
+    decision_key,
+    link_cost,
+    packet_nbytes,
+    sent_nbytes,
+    shape_of,
+)
+from dance.policy.candidates import (
+    CALL_S,
+    CandidateCodecs,
+    Lists,
+    link_uncertainty,
+    make_explanation,
+    relative_error,
+)
 from dance.policy.consensus import ConsensusPolicy
 
 _HEADROOM = 0.8  # a less lossy codec must leave a fifth of the budget, so that noise does not cause changes
@@ -37,6 +54,8 @@ _TRIAL_SHARE = 0.01  # share of the time that trials may take
 _TRIAL_FACTOR = 1.5  # no first trial for a candidate whose best case is slower by this factor
 _BEST_CASE_WEIGHT = 0.75  # a trial's expected time is this much of its best case, and the rest as predicted
 _MIN_TRIAL_COST = 0.05  # share of a call that a trial is assumed to cost at least
+_RETRIAL_CALLS = 8  # the wait before a codec of fewer bytes is tried again; each trial doubles it ...
+_MAX_RETRIAL_DOUBLINGS = 5  # ... so many times
 # BBR throttles each connection briefly every ten seconds. Among many, that often stalls messages larger than
 # those of int8, by this share of the latency on average; medians do not show it.
 _STALL_SHARE = 0.3
@@ -131,6 +150,9 @@ class Auto(ConsensusPolicy):
         state.agreed = num_agreed
         previous_codec = state.codec
         selection = self._select_and_record(send, state, self._model.regime)
+        if selection.distrusts_history:
+            self._history.forget_cost(send, selection.codec)
+            self._model.distrust(send, selection.codec)
         if not selection.trial:
             self._settled[cache_key] = selection.codec
         self._record_choice(send, selection.codec, changed=selection.codec != previous_codec)
@@ -193,6 +215,11 @@ class Auto(ConsensusPolicy):
             measured=self._model.count_measurements(send, codec),
             direct=isinstance(codec, Uncompressed),
             handicap_s=self._compute_handicap_s(send, codec),
+            num_bytes=sent_nbytes(codec, send),
+            coding_s=(cost.encode_s or 0.0) + (cost.decode_s or 0.0),
+            wire_s=cost.wire_s or 0.0,
+            is_warm=self._model.is_direct_warm,
+            latency_s=self._model.latency_s(send),
         )
 
     def _compute_handicap_s(self, send: Send, codec: Codec) -> float:
@@ -259,6 +286,33 @@ class Candidate:
     """True for codec none, for which torch's own collective is called."""
     handicap_s: float = 0.0
     """Counts as further time when candidates are compared with each other."""
+    num_bytes: int = 0
+    coding_s: float = 0.0
+    wire_s: float = 0.0
+    is_warm: bool = False
+    """Whether even a first measurement of codec none shows its usual time."""
+    latency_s: float = 0.0
+    """The round trips between distant ranks."""
+
+    @property
+    def parts_s(self) -> float:
+        """The seconds without what calls took beyond their coding and their transfer."""
+        return self.coding_s + self.wire_s + self.handicap_s
+
+    @property
+    def is_cold(self) -> bool:
+        return self.direct and self.measured == 1 and not self.is_warm
+
+    def is_dominated_by(self, other: Candidate) -> bool:
+        """Returns whether only noise could make this codec seem faster than ``other``."""
+        is_comparable = not self.direct and not other.direct and other.num_bytes < self.num_bytes
+        return is_comparable and other.parts_s < (1.0 - _MIN_GAIN) * self.parts_s
+
+    def infer_s(self, other: Candidate) -> float:
+        """Returns the seconds that follow from those of ``other``, if its bytes have taken all they can."""
+        wire_s = max(0.0, other.seconds - other.handicap_s - other.latency_s - other.coding_s)
+        fixed_s = CALL_S + self.handicap_s + self.latency_s + self.coding_s
+        return fixed_s + wire_s * self.num_bytes / other.num_bytes
 
     def add_handicap(self) -> Candidate:
         """Returns a candidate whose times include the handicap."""
@@ -269,7 +323,7 @@ class Candidate:
     @property
     def warm_s(self) -> float:
         """The predicted seconds; those of a single, cold measurement are reduced."""
-        return self.seconds * (_COLD_SHARE if self.direct and self.measured == 1 else 1.0)
+        return self.seconds * (_COLD_SHARE if self.is_cold else 1.0)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -279,6 +333,8 @@ class Selection:
     codec: Codec
     reason: str
     trial: bool = False
+    distrusts_history: bool = False
+    """Whether the trial replaces the earlier measurements of the codec."""
 
 
 @dataclass(kw_only=True)
@@ -355,12 +411,15 @@ def select_least_time(candidates: Sequence[Candidate], state: DecisionState, reg
     First calls are cold, so at the start a codec must save a fifth compared with none.
     """
     candidates = [candidate.add_handicap() for candidate in candidates]
-    winner = min(candidates, key=lambda candidate: candidate.warm_s)
     incumbent = _find_incumbent(candidates, state)
+    candidates = [
+        each for each in candidates if each is incumbent or not any(map(each.is_dominated_by, candidates))
+    ]
+    winner = min(candidates, key=lambda candidate: candidate.warm_s)
     reason = "the least time"
     if incumbent is not None and incumbent is not winner and state.at > SETTLING_CALLS:
         is_dwelling = state.at - state.since < _DWELL_CALLS and state.regime == regime
-        if winner.direct and winner.measured == 1:
+        if winner.is_cold:
             is_dwelling = False  # a first trial of none counts at once
         min_gain = _DWELL_GAIN if is_dwelling else _MIN_GAIN
         if winner.warm_s > (1.0 - min_gain) * incumbent.warm_s:
@@ -402,7 +461,8 @@ def _select_trial(
         if candidate.codec == winner.codec or (num_trials >= _MAX_TRIALS and not is_cheap):
             continue
         is_untried_direct = candidate.direct and not candidate.measured and not num_trials
-        if is_untried_direct and candidate.least_s < _TRIAL_FACTOR * winner.seconds:
+        hoped_s = candidate.seconds if candidate.is_warm else candidate.least_s
+        if is_untried_direct and hoped_s < _TRIAL_FACTOR * winner.seconds:
             return _make_first_trial(candidate)
         expected_s = (1.0 - _BEST_CASE_WEIGHT) * candidate.seconds + _BEST_CASE_WEIGHT * candidate.least_s
         extra_s = max(expected_s - winner.seconds, _MIN_TRIAL_COST * winner.seconds)
@@ -410,7 +470,27 @@ def _select_trial(
         if is_promising and extra_s <= budget_s:
             reason = f"tried: {_TRIAL_SHARE:.0%} of the time pays for trials"
             return Selection(codec=candidate.codec, reason=reason, trial=True)
-    return None
+    return _select_retrial(candidates, state, winner)
+
+
+def _select_retrial(
+    candidates: Sequence[Candidate], state: DecisionState, winner: Candidate
+) -> Selection | None:
+    """Selects a codec that should beat ``winner`` by its bytes, although it was measured to be slower.
+
+    It may have been measured while the machine was busy, and nothing else would ever correct that.
+    """
+    num_doublings = min(sum(state.trials.values()), _MAX_RETRIAL_DOUBLINGS)
+    if state.at - state.tried_at < _RETRIAL_CALLS << num_doublings:
+        return None
+    smaller = [candidate for candidate in candidates if candidate.num_bytes < winner.num_bytes]
+    hopefuls = [each for each in smaller if each.infer_s(winner) < (1.0 - _MIN_GAIN) * winner.seconds]
+    if not hopefuls:
+        return None
+    challenger = min(hopefuls, key=lambda each: (state.trials.get(each.codec, 0), each.num_bytes))
+    return Selection(
+        codec=challenger.codec, reason="tried again: it sends fewer bytes", trial=True, distrusts_history=True
+    )
 
 
 def _make_first_trial(candidate: Candidate) -> Selection:

@@ -25,10 +25,10 @@ from dance.policy.base import (
     sent_nbytes,
 )
 
-# Least lossy first. Codec none is always a candidate.
-CANDIDATES = ("none", "fp16", "int8:block=256", "sign:block=256", "topk:ratio=0.01")
+# Least lossy first. Codec none is always a candidate. fp16 is not: it destroys large and tiny values.
+CANDIDATES = ("none", "bf16", "int8:block=256", "sign:block=256", "topk:ratio=0.01")
 # For collectives: the codecs that training tolerates without error feedback, and with it.
-WITHOUT_FEEDBACK = ("none", "fp16", "bf16", "int8:block=256")
+WITHOUT_FEEDBACK = ("none", "bf16", "int8:block=256")
 WITH_FEEDBACK = (*WITHOUT_FEEDBACK, "int4:block=256", "eden:bits=3", "sign:block=256", "topk:ratio=0.01")
 EXACT = ("none", "lossless")  # for max_error=0
 # Largest relative error of one encoding, without and with feedback (int8: 0.7 %, int4: 13 %, eden:bits=3:

@@ -63,7 +63,7 @@ _LENGTH = _MINUS_DIGEST + 1
 _DIGEST_NBYTES = 6  # exact in a float64
 _LEARNING_CALLS = 3  # measurements are exchanged after each of the first calls of a shape ...
 _PATIENCE_CALLS = 16  # ... and up to this one if their outcomes arrive late
-_EXCHANGE_S = 3e-4  # estimated time of an exchange and a new decision, without the wire
+_EXCHANGE_S = 1e-3  # estimated time of an exchange and a new decision, without the wire
 _EXCHANGE_SHARE = 0.01  # share of the calls' time that exchanges may take
 # Calls between exchanges while nothing is unexpected.
 _MIN_INTERVAL = 8
@@ -133,6 +133,11 @@ class CallHistory(Copyable):
             self._calls[slot] = (send, codec)
             self._figures[:, slot] = _MISSING
         self._latest = send
+
+    def forget_cost(self, send: Send, codec: Codec) -> None:
+        """Drops the seconds of earlier calls like ``send`` with ``codec``."""
+        with self._lock:
+            self._seconds.get((shape_of(send), codec), deque()).clear()
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
         """Adds a call's outcome at this rank, unless the call was agreed on or dropped meanwhile."""

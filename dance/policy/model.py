@@ -125,6 +125,12 @@ class GroupModel:
         """The transport with the latest measurement."""
         return max(self._transports.values(), key=lambda transport: transport.at)
 
+    @property
+    def is_direct_warm(self) -> bool:
+        """Whether direct calls were measured before a change of the link; the next is then not cold."""
+        direct = self._transports[_DIRECT]
+        return self.regime > 0 and direct.is_measured and not direct.cold
+
     def latency_s(self, send: Send) -> float:
         """Returns the time of a call between distant ranks that no codec saves; 0 between near ones."""
         if self.path is None or not self.path.is_distant:
@@ -137,6 +143,12 @@ class GroupModel:
         """Returns the number of measurements of this shape and codec since the link changed."""
         correction = self._corrections.get((shape_of(send), codec))
         return correction.count if correction is not None and correction.regime == self.regime else 0
+
+    def distrust(self, send: Send, codec: Codec) -> None:
+        """Lets the next measurement of this shape and codec replace the earlier ones, like a cold one."""
+        correction = self._corrections.get((shape_of(send), codec))
+        if correction is not None:
+            correction.count = 1
 
     def cost(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost | None:
         """Returns the predicted cost of a call, None while the link is not measured.
@@ -276,7 +288,8 @@ class GroupModel:
         speed = self._get_speed(latest.send, latest.codec)
         coding_s = call_plan.encoded * speed.encode_s + call_plan.decoded * speed.decode_s
         self._transports[direct].coding_s = coding_s / max(1, call_plan.phases)
-        self._update_correction(latest)
+        cost_s = median(call.cost_s for call in calls[-_MEDIAN_COUNT:])
+        self._update_correction(replace(latest, cost_s=cost_s))
         return surprise
 
     def _compute_surprise(self, direct: bool, num_bytes: int, seconds: float) -> float:

@@ -56,7 +56,7 @@ def test_the_candidates_are_those_of_auto() -> None:
     names = [
         [each.name for each in calibrate(CalibrateConfig(feedback=f, **tiny)).codecs] for f in (False, True)
     ]
-    assert names == [["none", "fp16", "bf16", "int8"], ["none", "fp16", "bf16", "int8", "int4", "eden"]]
+    assert names == [["none", "bf16", "int8"], ["none", "bf16", "int8", "int4", "eden"]]
 
 
 @pytest.mark.parametrize(

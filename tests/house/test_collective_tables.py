@@ -110,7 +110,6 @@ def test_what_a_benchmark_notes_of_auto_is_no_time_of_auto() -> None:
         assert [record["total_s"] for record in told] == [0.0] * 4
         for record in (told[0], told[-1]):
             assert len(record["believed_mbps"]) == len(record["codecs"]) == 6
-            assert record["believed_mbps"][0] is None
             assert record["believed_mbps"][-1] == 7.0
 
 

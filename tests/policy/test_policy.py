@@ -33,14 +33,14 @@ def send(round_: int = 0, *rates: float, budget_s: float | None = 1.0, kind: str
     ("rate_mbps", "expected"),
     [
         (1000.0, "none"),
-        (20.0, "fp16"),
+        (20.0, "bf16"),
         (10.0, "int8:block=256"),
         (2.0, "sign:block=256"),
         (1.0, "topk:ratio=0.01"),
     ],
 )
 def test_auto_takes_the_least_lossy_that_is_in_time(rate_mbps: float, expected: str) -> None:
-    # 1M elements: none 32 Mbit, fp16 16, int8 8.1, sign 1.1, top-1 % 0.64; budget 1 s.
+    # 1M elements: none 32 Mbit, bf16 16, int8 8.1, sign 1.1, top-1 % 0.64; budget 1 s.
     policy = Auto()
     assert str(policy.choose(send(0, rate_mbps))) == expected
 
@@ -60,10 +60,10 @@ def test_auto_goes_down_at_once_and_up_with_patience() -> None:
     policy = Auto(dwell_rounds=20, headroom=0.8)
     assert str(policy.choose(send(0))) == "topk:ratio=0.01"  # unmeasured: the smallest
     assert str(policy.choose(send(1, 100.0))) == "none"  # the first measurement counts at once
-    assert str(policy.choose(send(2, 20.0))) == "fp16"
-    assert str(policy.choose(send(3, 100.0))) == "fp16"
-    assert str(policy.choose(send(21, 100.0))) == "fp16"
-    assert str(policy.choose(send(22, 33.0))) == "fp16"  # none fits, but without room to spare
+    assert str(policy.choose(send(2, 20.0))) == "bf16"
+    assert str(policy.choose(send(3, 100.0))) == "bf16"
+    assert str(policy.choose(send(21, 100.0))) == "bf16"
+    assert str(policy.choose(send(22, 33.0))) == "bf16"  # none fits, but without room to spare
     assert str(policy.choose(send(23, 100.0))) == "none"
     assert str(policy.choose(send(24, 2.0))) == "sign:block=256"
 
@@ -142,7 +142,7 @@ def test_a_log_can_be_replayed() -> None:
     assert [(decision.round, decision.codec) for decision in policy.log] == [
         (0, "topk:ratio=0.01"),
         (1, "none"),
-        (2, "fp16"),
+        (2, "bf16"),
         (3, "sign:block=256"),
     ]
     assert [(each.round, each.codec) for each in replay.log] == [
@@ -163,7 +163,7 @@ def test_a_log_of_several_links_is_replayed_link_by_link() -> None:
         for target, rate in (("1", 1000.0), ("2", 20.0 if k < 30 else 500.0), ("3,4", 2.0)):
             chosen[k, target] = policy.choose(to(target, k, rate))
     assert [str(chosen[59, target]) for target in ("1", "2", "3,4")] == ["none", "none", "sign:block=256"]
-    assert str(chosen[0, "2"]) == "fp16"
+    assert str(chosen[0, "2"]) == "bf16"
     assert len(policy.log) == 4
     again = Auto()
     again.load_state_dict(json.loads(json.dumps(policy.state_dict())))

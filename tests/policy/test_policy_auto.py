@@ -15,7 +15,7 @@ from dance.codecs import Codec
 from dance.codecs.speed import Speed
 from dance.policy import WITH_FEEDBACK, WITHOUT_FEEDBACK, Auto, Fixed, Outcome, Policy, Send
 
-ALLOWED = {False: WITHOUT_FEEDBACK, True: WITH_FEEDBACK[:6]}  # with feedback: up to eden:bits=3
+ALLOWED = {False: WITHOUT_FEEDBACK, True: WITH_FEEDBACK[:5]}  # with feedback: up to eden:bits=3
 
 
 @pytest.fixture(autouse=True)
@@ -66,6 +66,20 @@ def test_noise_stalls_and_late_ranks_do_not_confuse_it(seed: int) -> None:
 
     auto_s, fixed_s = totals_s(run)
     assert auto_s <= 1.15 * min(fixed_s)
+
+
+class BusyAtFirst(World):
+    """In the first calls, compressed messages are ten times as slow as the link."""
+
+    def call(self, send: Send, codec: Codec) -> list[Outcome]:
+        self.wire_mbps = 500.0 if send.round < 10 else 2.4e4
+        return super().call(send, codec)
+
+
+def test_a_codec_that_was_measured_on_a_busy_machine_is_tried_again() -> None:
+    done = drive(BusyAtFirst(trace=steady(5e3)), Auto, 1 << 20, calls=200)
+    assert done.names[:50].count("none") > 10
+    assert done.names[-50:].count("int8") >= 48
 
 
 def test_follows_the_link_and_beats_every_fixed_codec() -> None:
@@ -136,7 +150,7 @@ def test_it_takes_no_codec_beyond_the_bound_on_the_error() -> None:
 
 def test_least_error_within_a_time_budget() -> None:
     # 1M elements over 4 ranks at 100 Mbit/s: none 6.3 MB, 16-bit 3.15 MB, int8 1.6 MB.
-    for budget_s, expected in ((0.7, "none"), (0.4, "fp16"), (0.2, "int8"), (0.01, "int8")):
+    for budget_s, expected in ((0.7, "none"), (0.4, "bf16"), (0.2, "int8"), (0.01, "int8")):
         done = drive(
             World(trace=steady(100.0), world=4),
             lambda budget_s=budget_s: Auto(budget_s=budget_s),  # type: ignore[misc]
@@ -218,7 +232,7 @@ def test_a_link_that_is_believed_in_explains_before_any_call() -> None:
     policy.believe(rate_mbps=10.0, latency_s=1e-3)
     send = Send(kind="all_reduce", round=1, numel=1 << 20, world=4)
     rows = policy.explain(send).rows
-    assert [row.cost is not None for row in rows] == [True] * 4
+    assert [row.cost is not None for row in rows] == [True] * 3
     assert rows[0].cost is not None
     assert rows[0].cost.wire_s == pytest.approx(2 * 1e-3 + rows[0].num_bytes * 8e-7, rel=0.02)
     estimate = policy.link_estimate()

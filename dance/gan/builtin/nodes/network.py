@@ -47,7 +47,7 @@ _ROUND_MS = 100.0  # the time budget of a round, unless the config sets one
 # Candidates of "auto" by kind of message, least lossy first. Images do not tolerate sign; gossip through a
 # hub does not tolerate 1 % top-k (it ends in NaN); a model that replaces another, or half of it, tolerates
 # nothing coarser than int8; with error feedback a gradient tolerates int4 and a difference of models sign.
-_FINE_CODECS = ("none", "fp16", "int8")
+_FINE_CODECS = ("none", "bf16", "int8")
 _CANDIDATES = {
     "image": (*_FINE_CODECS, "int4"),
     "feedback": (*_FINE_CODECS, "sign:block=image"),
