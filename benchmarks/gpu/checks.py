@@ -1,4 +1,4 @@
-"""Runs the checks of `lowrank` and of training for the report.
+"""Runs the checks of `lowrank`, of the image codec and of training for the report.
 
 Each has a process of its own, since a faulty kernel leaves its process without a usable GPU.
 """
@@ -51,6 +51,8 @@ def list_checks(num_gpus: int) -> list[Check]:
         Check("`lowrank` has the CPU's bits, with and without TF32", bits),
         Check("`dance.attach` trains", [*training, "attach"]),
         Check("a synchronous GAN trains", [*training, "gan"]),
+        Check("the image codec has the CPU's bits", [sys.executable, "-m", "benchmarks.gpu.image_bits"]),
+        Check("a pipelined AC-GAN trains on images", [*training, "ac-gan"]),
         Check(
             "a machine of two ranks trains",
             [*training, "machine"],

@@ -1,22 +1,25 @@
 """Trains small models at two ranks, in the ways that the manual recommends; exits with 1 if one fails.
 
-    torchrun --standalone --nproc-per-node 2 -m benchmarks.gpu.training {attach,gan,machine} [--device cuda]
+    torchrun --standalone --nproc-per-node 2 -m benchmarks.gpu.training NAME [--device cuda]
 
     attach    DDP under `dance.attach`; over NCCL with two GPUs, and over gloo if the ranks share one
     gan       `dance.gan.attach` with the method "synchronous"
+    ac-gan    the same with a pipelined AC-GAN on matched images, with and without autocast
     machine   one machine under `dance.Members.per_machine()`, whose NCCL group needs two GPUs
 
-The ranks must end with equal bits. Each has data in features of its own, so its error falls only if its
-gradients have arrived.
+Replicas must end with equal bits. Each rank has data of its own, so its error falls only if its gradients
+have arrived.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 import torch
 import torch.distributed as dist
@@ -30,6 +33,8 @@ _WIDTH = 256
 _FEATURES = 8  # of each rank
 _BATCH_SIZE = 64
 _STEPS = 50
+_IMAGE_SHAPE = (3, 32, 32)
+_IMAGE_MEAN = 0.5
 _MAX_ERROR = 0.7  # relative to the error before training; right runs end below 0.4
 
 
@@ -38,7 +43,7 @@ class Outcome:
     """The flat ``weights`` after training with ``codec``, and this rank's ``error`` relative to the first."""
 
     codec: str
-    weights: torch.Tensor
+    weights: torch.Tensor | None  # None if the ranks are no replicas
     error: float
 
 
@@ -84,6 +89,41 @@ def train_gan(device: torch.device) -> Iterator[Outcome]:
         yield Outcome(codec, _flatten(generator, discriminator), min(errors) / errors[0])
 
 
+def train_ac_gan(device: torch.device) -> Iterator[Outcome]:
+    yield Outcome("auto, pipeline auto", None, _fit_images(device, "auto", uses_autocast=False))
+    yield Outcome("auto, pipeline 2, autocast", None, _fit_images(device, 2, uses_autocast=True))
+
+
+def _fit_images(device: torch.device, pipeline: int | Literal["auto"], *, uses_autocast: bool) -> float:
+    """Returns the least error of the samples' mean, relative to the first.
+
+    The hub has no data, so it learns only from the feedback of the site.
+    """
+    numel = math.prod(_IMAGE_SHAPE)
+    generator = nn.Sequential(_make_network(_FEATURES, numel), nn.Unflatten(1, _IMAGE_SHAPE)).to(device)
+    discriminator = nn.Sequential(nn.Flatten(), _make_network(numel, 1)).to(device)
+    g_optimizer = torch.optim.Adam(generator.parameters(), 1e-3, (0.5, 0.999))
+    d_optimizer = torch.optim.Adam(discriminator.parameters(), 1e-4, (0.5, 0.999))
+    gan = dance.gan.attach(
+        generator, discriminator, g_optimizer, d_optimizer, method="ac-gan", pipeline=pipeline
+    )
+    loader = list(_IMAGE_MEAN + 0.2 * torch.randn(_STEPS, 8, *_IMAGE_SHAPE))
+    errors = []
+    with torch.autocast(device.type, torch.float16, enabled=uses_autocast, cache_enabled=False):
+        for batch, fake in gan.samples(
+            loader, inputs=lambda batch: gan.randn(len(batch), _FEATURES).to(device)
+        ):
+            real = gan.match(batch.to(device), max_error=0.03)  # a bound keeps the image codec on a fast link
+            d_losses = softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))
+            _descend(d_optimizer, d_losses.mean())
+            _descend(g_optimizer, softplus(-discriminator(fake)).mean())
+            errors.append(abs(_IMAGE_MEAN - fake.float().mean().item()))
+    gan.close()
+    error = torch.tensor(min(errors) / errors[0] if errors else math.nan).to(device)
+    dist.broadcast(error, 1)
+    return error.item()
+
+
 def _make_network(num_inputs: int, num_outputs: int) -> nn.Module:
     torch.manual_seed(dist.get_rank())
     return nn.Sequential(nn.Linear(num_inputs, _WIDTH), nn.LeakyReLU(0.2), nn.Linear(_WIDTH, num_outputs))
@@ -124,13 +164,18 @@ def _flatten(*models: nn.Module) -> torch.Tensor:
 
 def find_problem(outcome: Outcome) -> str | None:
     """Returns what is wrong at this rank, if anything is. All ranks call it."""
-    first_weights = outcome.weights.clone()
-    dist.broadcast(first_weights, 0)
+    is_in_step = outcome.weights is None or _equals_rank_zero(outcome.weights)
     if not outcome.error < _MAX_ERROR:
         return f"its error has only gone from 1 to {outcome.error:.2f}"
-    if not torch.equal(first_weights, outcome.weights):
+    if not is_in_step:
         return "its weights differ from those of rank 0"
     return None
+
+
+def _equals_rank_zero(weights: torch.Tensor) -> bool:
+    first_weights = weights.clone()
+    dist.broadcast(first_weights, 0)
+    return torch.equal(first_weights, weights)
 
 
 def judge(name: str, outcomes: Iterable[Outcome]) -> bool:
@@ -151,7 +196,7 @@ def judge(name: str, outcomes: Iterable[Outcome]) -> bool:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser("benchmarks.gpu.training", description=__doc__.splitlines()[0])
-    parser.add_argument("name", choices=["attach", "gan", "machine"])
+    parser.add_argument("name", choices=["attach", "gan", "ac-gan", "machine"])
     parser.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
     options = parser.parse_args(arguments)
     device = torch.device(options.device)
@@ -163,7 +208,8 @@ def main(arguments: Sequence[str]) -> int:
     else:
         has_two_gpus = device.type == "cuda" and torch.cuda.device_count() > 1
         dist.init_process_group("nccl" if has_two_gpus else "gloo")
-        outcomes = train_ddp(device) if options.name == "attach" else train_gan(device)
+        train = {"attach": train_ddp, "gan": train_gan, "ac-gan": train_ac_gan}[options.name]
+        outcomes = train(device)
     has_passed = judge(options.name, outcomes)
     dist.barrier()  # torchrun would end the other rank before its verdict
     dist.destroy_process_group()

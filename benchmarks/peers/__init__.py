@@ -16,6 +16,7 @@ import importlib.metadata
 import importlib.util
 import logging
 import shutil
+import sys
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -140,9 +141,15 @@ def prepared(
             FAILURES[f"{one.name}: {one.codec} {one.operation}"] = _reason(error)
             continue
         decoded = None if step.decoded is None else _decoding(one, step)
-        work = TimedCall(call=step.call, before=before)
+        work = TimedCall(call=step.call, before=before, waits=step.waits)
         found.append(Ready(name=one.name, work=work, nbytes=step.nbytes, decoded=decoded))
     return found
+
+
+def release_gpu_memory() -> None:
+    """Returns the memory that CuPy has kept from earlier rows, and that torch could not use."""
+    if get_pool := getattr(sys.modules.get("cupy"), "get_default_memory_pool", None):
+        get_pool().free_all_blocks()
 
 
 def _comparable(codec: Any) -> bool:

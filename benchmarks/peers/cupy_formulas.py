@@ -99,7 +99,7 @@ def _argpartition(a: Arrays, feedback: bool) -> Step:
         t[sent[0][0]] = sent[0][1]
         return scratch
 
-    return Step(call=call, nbytes=8 * k, decoded=decoded)
+    return Step(call=call, nbytes=8 * k, decoded=decoded, waits=True)  # in unravel_index
 
 
 for _operation in ("encode", "encode_feedback"):

@@ -18,6 +18,8 @@ class Step:
     call: Callable[[], object]
     nbytes: float | None = None
     decoded: Callable[[], Any] | None = None
+    waits: bool = False
+    """Whether the call waits for the GPU outside of torch, so that no CUDA graph may capture it."""
 
 
 @dataclass(frozen=True, kw_only=True)

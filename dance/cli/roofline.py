@@ -39,12 +39,14 @@ class TimedCall:
 
     ``turns`` is the number of operations in one call; times are those of one operation. A call that
     allocates pinned memory must not be captured: up to torch 2.10 that fails, and damages the allocator.
+    Nor must one that ``waits`` for the GPU in another library, which torch cannot detect.
     """
 
     call: Callable[[], object]
     before: Callable[[], object] | None = None
     turns: int = 1
     pins_memory: bool = False
+    waits: bool = False
 
     @staticmethod
     def in_turn(works: Sequence[TimedCall]) -> TimedCall:
@@ -57,6 +59,7 @@ class TimedCall:
             before=partial(_call_all, before_steps) if before_steps else None,
             turns=len(works),
             pins_memory=any(work.pins_memory for work in works),
+            waits=any(work.waits for work in works),
         )
 
 
@@ -163,6 +166,7 @@ class CudaMachine:
         if clock_khz and bus_bits:
             self.peak_gb_s = 2e-6 * clock_khz * bus_bits / 8  # two transfers per cycle
         self.l2_nbytes: int = device.L2_cache_size
+        self.capture_problem: str | None = None  # why the last call of `recorded` returned None
 
     def array(self, values: Any, dtype: str = "float32") -> Any:
         return self.torch.from_numpy(values).cuda().to(getattr(self.torch, dtype), copy=True)
@@ -210,10 +214,11 @@ class CudaMachine:
     def recorded(self, work: TimedCall, calls: int) -> Callable[[], float] | None:
         """Returns a function that replays up to ``calls`` calls from a CUDA graph: the seconds per call.
 
-        The `before` step is also replayed alone, and subtracted. None if the work cannot be captured because
-        it synchronizes with the GPU or pins memory.
+        The `before` step is also replayed alone, and subtracted. None if the work cannot be captured.
         """
-        if work.pins_memory:
+        self.capture_problem = None
+        if work.pins_memory or work.waits:
+            self.capture_problem = "it waits for the GPU" if work.waits else "it pins memory"
             return None
         calls = max(1, min(calls, _GRAPH_CALLS // work.turns))
         steps = [work.call] if work.before is None else [work.before, work.call]
@@ -221,7 +226,8 @@ class CudaMachine:
             self._run_without_waiting(steps)
             graph = self._capture_graph(steps * calls)
             before_graph = None if work.before is None else self._capture_graph([work.before] * calls)
-        except Exception:  # Each library raises its own errors.
+        except Exception as error:  # Each library raises its own errors.
+            self.capture_problem = str(error).partition("\n")[0] or repr(error)
             return None
 
         def measure_seconds() -> float:
@@ -248,18 +254,17 @@ class CudaMachine:
     def _capture_graph(self, steps: Sequence[Callable[[], object]]) -> Any:
         """Captures the steps in a CUDA graph on a side stream, also those of CuPy, and replays it once."""
         graph = self.torch.cuda.CUDAGraph()
-        cupy = sys.modules.get("cupy")
-        cupy_stream = (
-            nullcontext() if cupy is None else cupy.cuda.ExternalStream(self._side_stream.cuda_stream)
-        )
         self._side_stream.wait_stream(self.torch.cuda.current_stream())
         # The stream is set here as well, because a failed capture would not restore it.
-        with cupy_stream, self.torch.cuda.stream(self._side_stream):
-            for step in dict.fromkeys(steps):  # warm-up: libraries initialise on a stream's first call
-                step()
-            with self.torch.cuda.graph(graph, stream=self._side_stream):
-                for step in steps:
-                    step()
+        with _use_in_cupy(self._side_stream), self.torch.cuda.stream(self._side_stream):
+            try:
+                # Libraries initialise in a stream's first call, and the second allocates beside its result.
+                _call_all(2 * list(dict.fromkeys(steps)))
+                # The default mode forbids the cudaMalloc with which CuPy fills its pool.
+                with self.torch.cuda.graph(graph, stream=self._side_stream, capture_error_mode="relaxed"):
+                    _call_all(steps)
+            finally:
+                self._side_stream.synchronize()  # after a failure, eager calls use the same arrays
         graph.replay()
         return graph
 
@@ -282,6 +287,26 @@ class CudaMachine:
 
 
 Machine: TypeAlias = CpuMachine | CudaMachine
+
+
+def _use_in_cupy(stream: Any) -> Any:
+    """Returns a context in which CuPy, if it is loaded, works in torch's ``stream``."""
+    cupy = sys.modules.get("cupy")
+    if cupy is None:
+        return nullcontext()
+    if not hasattr(cupy.cuda.Stream, "from_external"):  # before CuPy 14
+        return cupy.cuda.ExternalStream(stream.cuda_stream)
+    return cupy.cuda.Stream.from_external(_ForeignStream(stream.cuda_stream))
+
+
+@dataclass(frozen=True)
+class _ForeignStream:
+    """A stream in the CUDA stream protocol, which older versions of torch lack."""
+
+    cuda_stream: int
+
+    def __cuda_stream__(self) -> tuple[int, int]:
+        return 0, self.cuda_stream  # 0 is the version of the protocol
 
 
 def torch_with_gpu(command: str) -> Any:

@@ -311,7 +311,7 @@ class Packet:
         """Waits for the CUDA kernel and reads its result flags."""
         self._wait_for_encode()
         if isinstance(self.codec, Lossless):  # its size in bytes may need more bits than a count has
-            nonfinite_index, num_bytes = self._flags.tolist()
+            nonfinite_index, num_bytes = self._kind.list_flags(self._flags)
             self._resize_payload(num_bytes)
         else:
             nonfinite_index, count = self._kind.read_flags(self._flags)

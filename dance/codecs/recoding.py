@@ -86,7 +86,7 @@ def recode_lossless(packet: Packet, encode_uncompressed: Callable[[], Packet]) -
         raise nonfinite_error(packet, error.index) from None
     write_lossless(packet, uncompressed._address)
     if uncompressed._flags is not None:
-        packet._flags[:1] = uncompressed._flags[:1]  # copies the non-finite index without waiting
+        packet._kind.assign(packet._flags[:1], uncompressed._flags[:1])  # the non-finite index; no wait
         packet._raises_nonfinite = True
     return packet
 

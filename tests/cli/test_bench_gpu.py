@@ -23,6 +23,7 @@ import dance
 from benchmarks.gpu import report as gpu_report
 from dance import cli
 from dance.cli import bench, measuring
+from dance.cli.roofline import TimedCall
 from dance.codecs import _native
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -173,7 +174,36 @@ def test_calls_that_wait_are_marked_eager_and_never_captured():
     assert timing["threshold", "torch mask and nonzero"] == "eager"
     marked = [line for line in table.splitlines() if line.rstrip().endswith(" eager")]
     assert len(marked) == [*timing.values()].count("eager")
+    assert all(bool(row["eager_reason"]) == (row["timing"] == "eager") for row in report["results"])
+    assert "graph: timed by replays" in table
     assert observed()["failed captures"] == 0
+
+
+def capture_foreign_calls(_):
+    simulated_gpu.start(simulated_gpu.build())
+    machine = bench.CudaMachine()
+    was_captured = []
+    work = TimedCall(call=lambda: was_captured.append(simulated_gpu.CAPTURES.is_underway))
+    waiting = TimedCall.in_turn([work, TimedCall(call=work.call, waits=True)])
+    assert machine.recorded(waiting, 1) is None
+    assert (machine.capture_problem, was_captured) == ("it waits for the GPU", [])
+
+    cupy = mock.MagicMock()
+    del cupy.cuda.ExternalStream
+    with (
+        mock.patch.dict("sys.modules", cupy=cupy),
+        mock.patch("torch.cuda.graph", wraps=torch.cuda.graph) as graph,
+    ):
+        assert machine.recorded(work, 1) is not None
+    assert machine.capture_problem is None
+    assert graph.call_args.kwargs["capture_error_mode"] == "relaxed"
+    [stream] = cupy.cuda.Stream.from_external.call_args.args
+    assert stream.__cuda_stream__() == (0, graph.call_args.kwargs["stream"].cuda_stream)
+
+
+def test_a_peer_may_allocate_in_a_capture_and_is_not_captured_if_it_waits():
+    simulated_gpu.require()
+    run_ranks(capture_foreign_calls, 1)
 
 
 def test_lowrank_is_timed_eagerly_because_it_pins_memory():
@@ -349,7 +379,7 @@ def test_the_notebook_writes_a_whole_page_although_a_check_fails(tmp_path, monke
     assert page in printed
     assert str(tmp_path) not in page
     results = [check["result"] for check in figures["checks"]]
-    assert results == ["passed", "passed", "passed", "passed", "failed"], printed
+    assert results == ["passed"] * 6 + ["failed"], printed
     assert "ERROR SUMMARY: 1 error" in page
     assert figures["different"] == []
     assert figures["compared"] == 2 * 3 * 6 * sum(len(kind.examples) for kind in dance.codecs.CODECS)

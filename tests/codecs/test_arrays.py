@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -436,3 +437,22 @@ def test_arrays_that_never_change_have_their_states_in_numpy(momentum: float) ->
         x = (torch.from_numpy(wave()) + step).bfloat16()
         assert feedback.encode(Constant(x)).to_bytes() == expected.encode(x).to_bytes()
     assert type(feedback.residual()) is np.ndarray
+
+
+def test_cupy_copies_and_records_events_on_the_device_of_the_array() -> None:
+    """CuPy takes streams and events from the current device, whatever that of the array is."""
+    cupy = mock.MagicMock()
+    cupy.array.tolist.return_value = [0, 0]
+    cupy.stream.is_capturing = cupy.earlier.is_capturing
+    kind = CupyKind(cupy)
+    calls = {
+        "asnumpy": lambda: kind.to_host(cupy.array),
+        "array.tolist": lambda: kind.read_flags(cupy.array),
+        "earlier.record": lambda: kind.follow(cupy.stream, cupy.earlier, cupy.array),
+    }
+    for name, call in calls.items():
+        cupy.reset_mock()
+        call()
+        first, *inner, last = [entry[0] for entry in cupy.mock_calls]
+        assert (first, last) == ("array.device.__enter__", "array.device.__exit__")
+        assert name in inner

@@ -249,7 +249,7 @@ def _set_sync_debug_mode(mode: Any) -> None:
 
 
 @contextmanager
-def _capture(graph: _Graph, pool: Any = None, stream: Any = None) -> Iterator[None]:
+def _capture(graph: _Graph, pool: Any = None, stream: Any = None, **_: str) -> Iterator[None]:
     _synchronize()  # as torch does
     waits, start_s = host_waits(), time.perf_counter()
     CAPTURES.is_underway = True

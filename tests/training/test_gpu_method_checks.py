@@ -15,8 +15,9 @@ import torch
 from processes import run_once, run_ranks
 from trainer_nodes import direct, run_machines
 
-from benchmarks.gpu import checks, lowrank_bits, training
+from benchmarks.gpu import checks, image_bits, lowrank_bits, training
 from dance.distributed.members.machine import Machine
+from dance.gan.attached.coding.cosine import CosineCodec
 from dance.lowrank.products import BatchedProducts
 
 pytestmark = [pytest.mark.processes, pytest.mark.benchmarks]
@@ -126,6 +127,35 @@ def test_weights_that_differ_in_one_bit_are_found():
     simulated_gpu.require()
     problems = [problem for _, problem, _ in run_once(train_on_gpus, 2)]
     assert problems == [None, "its weights differ from those of rank 0"]
+
+
+def compare_images(_):
+    simulated_gpu.start(simulated_gpu.build())
+    right_code, _ = run_main(image_bits)
+    with mock.patch.object(CosineCodec, "round", lambda _, images: images + images.is_cuda):
+        wrong_code, _ = run_main(image_bits)
+    return right_code, wrong_code, simulated_gpu.faults()
+
+
+@slow
+def test_images_have_the_bits_of_the_cpu_and_a_difference_is_found():
+    simulated_gpu.require()
+    assert run_ranks(compare_images, 1) == [(0, 1, [])]
+
+
+def train_ac_gan_on_gpus(rank):
+    simulated_ranks.start(default_device=False)
+    with mock.patch.object(CosineCodec, "encode", autospec=True, side_effect=CosineCodec.encode) as encode:
+        problems = [training.find_problem(each) for each in training.train_ac_gan(simulated_ranks.GPU)]
+    dtypes = {call.args[1].dtype for call in encode.call_args_list if call.args[1].is_cuda}
+    assert rank or dtypes == {torch.float32, torch.float16}, dtypes
+    return problems, simulated_gpu.faults()
+
+
+@slow
+def test_the_pipelined_ac_gan_trains_through_the_image_codec_on_simulated_gpus():
+    simulated_gpu.require()
+    assert run_ranks(train_ac_gan_on_gpus, 2) == [([None, None], [])] * 2
 
 
 def train_machine(_, device, loses_sums=False):

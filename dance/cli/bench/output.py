@@ -19,7 +19,8 @@ from dance.cli.bench.results import Measurement, Measurements
 _COLUMNS = ("GB/s", "x bare pass", "min..max", "B/elem.", "error")
 _GPU_COLUMNS = ("eager GB/s", "marks")
 _MARKS = {
-    "eager": "no CUDA graph can hold the call, which waits or pins memory; its time includes the host",
+    "graph": "timed by replays of a CUDA graph",
+    "eager": "no CUDA graph can hold the call; its time includes the host",
     "cached": "the calls touch less than four times the L2 cache, which may hold their arrays",
     "throttled": "the GPU had lowered its clocks",
 }
@@ -129,9 +130,7 @@ def _explain_missing_peers(config: BenchConfig) -> str:
 
 def marks(result: Measurement) -> list[str]:
     """Returns the words that qualify a row of a GPU; `gpu_notes` explains them."""
-    words = []
-    if result.timing == "eager":
-        words.append("eager")
+    words = [result.timing] if result.timing else []
     if result.may_be_cached:
         words.append("cached")
     if result.clocks is not None and result.clocks.throttled:
@@ -159,14 +158,16 @@ def gpu_notes(run: Measurements) -> list[str]:
 
 
 def _explain_marks(results: list[Measurement]) -> list[str]:
-    """Returns one sentence per mark that occurs, with the reasons for any throttling."""
+    """Returns one sentence per mark that occurs, with the reasons for eager calls and throttling."""
     used_marks = set()
+    eager_reasons = {result.eager_reason for result in results if result.eager_reason}
     throttle_reasons = set()
     for result in results:
         used_marks.update(marks(result))
         if result.clocks is not None and result.clocks.throttled:
             throttle_reasons.update(result.clocks.throttled)
     explanations = dict(_MARKS)
+    explanations["eager"] += f" ({'; '.join(sorted(eager_reasons))})"
     explanations["throttled"] += f" ({', '.join(sorted(throttle_reasons))})"
     return [f"{mark}: {text}." for mark, text in explanations.items() if mark in used_marks]
 

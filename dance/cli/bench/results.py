@@ -31,6 +31,7 @@ class Measurement:
     # The rest is for GPUs.
     eager_s: list[float] = field(default_factory=list)  # with each call launched by the host
     timing: str | None = None  # of rounds_s: "graph", or "eager" if no CUDA graph can hold the call
+    eager_reason: str | None = None  # why no graph can
     cycled_nbytes: int | None = None  # the memory that the calls touch before they return to an array
     may_be_cached: bool = False  # whether that is less than four times the L2 cache
     clocks: Clocks | None = None  # while the case ran
@@ -83,6 +84,7 @@ class Measurement:
             "relative_error": self.relative_error,
             "eager_s": statistics.median(self.eager_s) if self.eager_s else None,
             "timing": self.timing,
+            "eager_reason": self.eager_reason,
             "cycled_nbytes": self.cycled_nbytes,
             "may_be_cached": self.may_be_cached,
             "clocks": None if self.clocks is None else asdict(self.clocks),

@@ -128,6 +128,8 @@ def _measure_size(
 
 def _measure_on_gpu(machine: CudaMachine, bed: Bed, case: Case, peers: Any, rounds: int) -> list[Measurement]:
     """Measures a case on so many sets of arrays that the L2 cache holds none, if they fit into memory."""
+    if peers is not None:
+        peers.release_gpu_memory()
     touched_nbytes = bed.twin(own_arrays=False).touched_nbytes(case)
     beds = _make_cycle(machine, bed, case)
     rows = _prepare_rows(beds, case, peers, "cuda")
@@ -220,6 +222,7 @@ def _time_rows(machine: Machine, rows: Sequence[_Row], rounds: int) -> None:
         schedule.append((result.rounds_s, timer.measure))
         if isinstance(machine, CudaMachine):
             result.timing = "eager" if timer.measure_graph is None else "graph"
+            result.eager_reason = machine.capture_problem
             schedule.append((result.eager_s, timer.measure_eager))
     for _ in range(rounds):
         for times_s, measure_seconds in schedule:

@@ -31,7 +31,13 @@ class CupyKind(Kind):
         return of_library, (CupyKind, "cupy", self._convert)
 
     def _view(self, x: Array) -> Array:
-        return self._cupy.asarray(x) if self._convert else x
+        if not self._convert:
+            return x
+        # On any other device than that of the memory, CuPy would make a copy.
+        address, _ = x.__cuda_array_interface__["data"]
+        device = self._cupy.cuda.runtime.pointerGetAttributes(address).device if address else None
+        with self._cupy.cuda.Device(device):
+            return self._cupy.asarray(x)
 
     def _writable_view(self, y: Array, label: str) -> Array:
         """Returns a view to be written to; ValueError for a read-only array, such as those of JAX."""
@@ -127,7 +133,8 @@ class CupyKind(Kind):
             y.reshape(-1)[self._cupy.asarray(indices)] = 0.0
 
     def to_host(self, payload: Array) -> HostBytes:
-        host: HostBytes = self._cupy.asnumpy(payload)
+        with payload.device:  # CuPy copies in the stream of the current device
+            host: HostBytes = self._cupy.asnumpy(payload)
         return host
 
     def from_host(self, host: HostBytes, device: int) -> Array:
@@ -140,9 +147,14 @@ class CupyKind(Kind):
 
     def follow(self, stream: Stream, earlier: Stream, payload: Array) -> None:
         """Makes ``stream`` wait for the stream ``earlier``, which writes ``payload``."""
-        # A CUDA graph may not wait for work outside of it.
-        if stream != earlier and stream.is_capturing() == earlier.is_capturing():
-            stream.wait_event(earlier.record())  # no record_stream: the caller keeps the payload alive
+        with payload.device:  # an event and the null stream belong to the current device
+            # A CUDA graph may not wait for work outside of it.
+            if stream != earlier and stream.is_capturing() == earlier.is_capturing():
+                stream.wait_event(earlier.record())  # no record_stream: the caller keeps the payload alive
+
+    def list_flags(self, flags: Array) -> list[int]:
+        with flags.device:
+            return super().list_flags(flags)
 
     def new_flags(self, device: int) -> tuple[Array, int]:
         """Returns the two integers in which a kernel reports its result, and their address."""

@@ -116,12 +116,17 @@ class Kind(Protocol):
         """
         raise AssertionError("only CUDA encodes leave flags")
 
+    def list_flags(self, flags: Array) -> list[int]:
+        """Copies the flags of a kernel to the host, in the current stream of their device."""
+        numbers: list[int] = flags.tolist()
+        return numbers
+
     def read_flags(self, flags: Array) -> tuple[int, int]:
         """Returns the first non-finite index or -1, and the number of values, from the flags of a kernel.
 
         Reads on the current stream, and waits for it.
         """
-        first_nonfinite, count = flags.tolist()
+        first_nonfinite, count = self.list_flags(flags)
         if first_nonfinite == NO_INDEX:
             first_nonfinite = ALL_FINITE
         return first_nonfinite, count & _COUNT_MASK
