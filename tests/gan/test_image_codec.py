@@ -216,15 +216,32 @@ def test_masks_stay_exact_in_fewer_bytes():
         assert len(encoding.data) < 0.6 * len(packet.data)
 
 
+def renew(budget, mbps, image_nbytes, step_s=1.0):
+    """Returns the bits after four messages of 40,000 values and 2,500 other bytes."""
+    budget.count_message(4 * (image_nbytes + 2500))
+    budget.count_matched(4 * 40_000, 4 * image_nbytes)
+    assert budget.count_steps(4)
+    budget.renew(mbps, step_s)
+    return budget.bits
+
+
+def test_messages_that_may_fit_a_token_bucket_grow_by_a_tenth_once_the_link_was_slow():
+    budget = Budget()
+    history = [renew(budget, mbps, image_nbytes=5000) for mbps in (0, 100, 100, 0.1, 100, 100)]
+    assert history == [0, 3, 6, 0, 1.1, 1.21]
+
+
+def test_slower_steps_raise_a_budget_only_if_they_last():
+    budget = Budget()
+    history = [renew(budget, 0.8, 20_000, step_s) for step_s in [1.0] + [1.5] * 16]
+    assert history == [(100_000 - 20_000) / 40_000] * 16 + [(150_000 - 20_000) / 40_000]
+
+
 def test_a_budget_rises_gradually_falls_at_once_and_pays_for_the_rest_of_a_message():
     budget = Budget()
     history = []
     for mbps in (100, 100, 100, 0.8, 0.1):
-        budget.count_message(4 * 9000)
-        budget.count_matched(4 * 40_000, 4 * 6500)
-        assert budget.count_steps(4)
-        budget.renew(mbps, step_s=1.0)
-        history.append(budget.bits)
+        history.append(renew(budget, mbps, image_nbytes=20_000))
     assert history == [3, 6, 12, (800_000 / 8 - 8 * 2500) / 40_000, 0]
 
 

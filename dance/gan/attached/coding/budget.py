@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection
 
 # The shares of a step for which messages may fill a site's link, and the hub's. Finer images than the
@@ -10,7 +11,10 @@ _LINK_SHARE = 0.125
 _HUB_SHARE = 0.25
 _MIN_LINK_S = 0.005  # shorter transfers cannot be told from the scheduler's delays
 _WINDOW_STEPS = 4
+_PACE_WINDOWS = 16  # the fastest of so many counts, or a link that stalls the steps would raise all budgets
 # Short messages pass a token bucket at once, so a slow link may look fast until longer ones have tried it.
+BUCKET_NBYTES = 1 << 14
+_BUCKET_GROWTH = 1.1  # of such messages in a window; the meter needs about five to notice a slow link
 _MAX_GROWTH = 2.0
 _FIRST_BITS = 3.0
 _MAX_BITS = 16.0
@@ -36,31 +40,44 @@ class Budget:
 
     def __init__(self) -> None:
         self.bits = 0.0
+        self._nbytes = 0
         self._matched_numel = 0
-        self._other_nbytes = 0
+        self._matched_nbytes = 0
         self._num_steps = 0
+        self._has_met_limit = False  # of the link
+        self._step_times_s: deque[float] = deque(maxlen=_PACE_WINDOWS)
 
     def count_message(self, nbytes: int) -> None:
-        self._other_nbytes += nbytes
+        self._nbytes += nbytes
 
     def count_matched(self, numel: int, nbytes: int) -> None:
         """Counts an image within a message."""
         self._matched_numel += numel
-        self._other_nbytes -= nbytes
+        self._matched_nbytes += nbytes
 
     def count_steps(self, count: int) -> bool:
         """Returns whether `renew` is due."""
         if not self._matched_numel:
-            self._other_nbytes = 0
+            self._nbytes = 0
             return False
         self._num_steps += count
         return self._num_steps >= _WINDOW_STEPS
 
     def renew(self, rate_mbps: float, step_s: float) -> None:
-        link_s = max(_LINK_SHARE * step_s, _MIN_LINK_S) * self._num_steps
-        free_bits = 1e6 * rate_mbps * link_s - 8 * self._other_nbytes
-        most_bits = min(max(_MAX_GROWTH * self.bits, _FIRST_BITS), _MAX_BITS)
-        self.bits = round(min(max(free_bits / self._matched_numel, 0.0), most_bits), 2)
+        self._step_times_s.append(step_s)
+        link_s = max(_LINK_SHARE * min(self._step_times_s), _MIN_LINK_S) * self._num_steps
+        free_bits = 1e6 * rate_mbps * link_s - 8 * (self._nbytes - self._matched_nbytes)
+        affordable_bits = max(free_bits / self._matched_numel, 0.0)
+        most_bits = min(self._find_grown_bits(), _MAX_BITS)
+        self.bits = round(min(affordable_bits, most_bits), 2)
+        self._has_met_limit |= rate_mbps > 0 and affordable_bits < most_bits
+        self._nbytes = 0
         self._matched_numel = 0
-        self._other_nbytes = 0
+        self._matched_nbytes = 0
         self._num_steps = 0
+
+    def _find_grown_bits(self) -> float:
+        if not self._has_met_limit or self._nbytes >= BUCKET_NBYTES * self._num_steps:
+            return max(_MAX_GROWTH * self.bits, _FIRST_BITS)
+        sent_bits = 8 * self._matched_nbytes / self._matched_numel  # the coarsest may exceed the budget
+        return _BUCKET_GROWTH * max(self.bits, sent_bits)

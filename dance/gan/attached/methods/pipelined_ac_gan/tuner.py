@@ -19,6 +19,7 @@ from dance.gan.attached.base import trees
 from dance.gan.attached.base.codec_choice import CodecChoice
 from dance.gan.attached.base.role import MAIN_RANK, Notices
 from dance.gan.attached.base.rules import resolve_method
+from dance.gan.attached.coding.budget import BUCKET_NBYTES
 from dance.gan.attached.coding.headers import refine_kind
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.methods.pipelined_ac_gan.messages import (
@@ -44,9 +45,7 @@ _FIRST_WINDOW_ROUNDS = 4  # is short, because the first lag of 0 is slow on a di
 _WINDOW_ROUNDS = 10  # between two choices; two periods of a script that trains its critic five times
 _PAUSE_ROUNDS = 2  # of a window may have a pause, as for compiling: the forward and the backward pass
 _PAUSE_FACTOR = 2.0  # they count as at most so many times the next longest, which keeps a regular long step
-_MEMORY_ROUNDS = (
-    500  # for which times at another lag stay valid; trying it again then costs 2 % of the rounds
-)
+_MEMORY_ROUNDS = 500  # for which times at another lag stay valid; trying it again costs 2 % of the rounds
 _TRIAL_PAUSE_ROUNDS = 150  # a failed trial slows one window in 15
 _ROUND_TRIP_WINDOWS = 30  # the least round trip of so many is without the pipeline's own queue
 _LAG_COST = 0.25  # the further steps for equal quality, per step of lag; a rough figure from small DCGANs
@@ -56,7 +55,6 @@ _SLOW_LINK_SHARE = 0.5  # of a circuit; from there on the link, and not computin
 # The shares of a step that the bytes of a level may take, and those of the gossip. Finer codecs than the
 # standard ones gain little, so they must cost next to no time.
 _LEVEL_SHARES = (0.1, 0.75, math.inf)
-_BUCKET_NBYTES = 1 << 14  # shorter messages may pass a token bucket at once, so that a slow link looks fast
 _GOSSIP_SHARE = 0.2  # fits beside the three quarters of the standard level
 _RING_NEIGHBOURS = 2
 
@@ -263,14 +261,14 @@ class Tuner:
         return max(self._time_messages(site))
 
     def _fits_bucket(self, site: int) -> bool:
-        return _find_mean_increase(self._windows[site].nbytes_down) < _BUCKET_NBYTES
+        return _find_mean_increase(self._windows[site].nbytes_down) < BUCKET_NBYTES
 
     def _choose_level(self, site: int, step_s: float) -> int:
         loads_s = [sum(self._time_bytes(site, level)) / share for level, share in enumerate(_LEVEL_SHARES)]
         packets_s = sum(self._time_bytes(site, self._site_levels[site]))
         if packets_s > 0:  # images may take far fewer bytes than their packets
             loads_s[STANDARD_LEVEL] *= sum(self._time_messages(site)) / packets_s
-        if self._count_bytes(self._windows[site].numels_down, STANDARD_LEVEL) < _BUCKET_NBYTES:
+        if self._count_bytes(self._windows[site].numels_down, STANDARD_LEVEL) < BUCKET_NBYTES:
             loads_s[0] = math.inf
         return self._level_choices[site].choose(loads_s, step_s, self._num_rounds)
 
