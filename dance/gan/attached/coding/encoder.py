@@ -23,12 +23,11 @@ from dance.gan.attached.coding.choosers import (
 from dance.gan.attached.coding.columns import ColumnCodec, Leaf, encode_all
 from dance.gan.attached.coding.deflate import deflate
 from dance.gan.attached.coding.headers import Encoding
-from dance.gan.attached.coding.images import Shape, has_image_shape
+from dance.gan.attached.coding.images import Shape, has_image_shape, is_source_image
 from dance.gan.attached.coding.matching import Allowance
 from dance.gan.attached.coding.torch_columns import is_compressible
 
 _ERROR_MESSAGES = 16  # one in so many is decoded by its sender, for the statistics
-_MIN_MASK_DIMENSIONS = 3  # a map of classes has no channels
 
 
 @dataclass
@@ -122,9 +121,9 @@ def _add_kind(encoding: Encoding, kind: str) -> Encoding:
 def _is_image(tensor: Tensor, kind: str, codec: Codec) -> bool:
     if not is_compressible(tensor, codec):
         return False
-    if tensor.is_floating_point():
-        return has_image_shape(tensor.shape)
-    return kind == "input" and tensor.dim() >= _MIN_MASK_DIMENSIONS
+    if kind == "input":
+        return is_source_image(tensor)
+    return tensor.is_floating_point() and has_image_shape(tensor.shape)
 
 
 def _note_error(encoding: Encoding, images: Tensor, stream: _Stream) -> None:

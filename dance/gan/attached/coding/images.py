@@ -16,6 +16,7 @@ Floats: TypeAlias = Sequence[float]  # one for each channel
 Shape: TypeAlias = tuple[int, ...]  # of one image, without the batch
 
 BLOCK_SIDE = 8
+_MIN_MASK_DIMENSIONS = 3  # a map of classes has no channels
 _HEIGHT = 3  # reducing this dimension first is fast in every memory format
 _OTHER_DIMENSIONS = (0, 2, 3)  # beside the channels, after that reduction
 _SIMILAR_RATIO = 2.0  # between the scales of colours
@@ -27,6 +28,13 @@ def has_image_shape(shape: Sequence[int]) -> bool:
         return False
     plane = shape[-3:-1] if shape[-1] < BLOCK_SIDE else shape[-2:]
     return min(plane) >= BLOCK_SIDE
+
+
+def is_source_image(tensor: Tensor) -> bool:
+    """Returns whether an input of the generator is a batch of images, or of maps of classes."""
+    if tensor.is_floating_point():
+        return has_image_shape(tensor.shape)
+    return tensor.dim() >= _MIN_MASK_DIMENSIONS
 
 
 def count_channels(shape: Sequence[int]) -> int:
