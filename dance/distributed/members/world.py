@@ -117,7 +117,7 @@ class World(dist.ProcessGroup):
                 )
         return _make_ended_work(tensors)
 
-    allreduce_coalesced = allreduce  # type: ignore[assignment]
+    allreduce_coalesced = allreduce
 
     def reduce(self, tensors: _Tensors, opts: Any) -> dist.Work:  # type: ignore[override]
         is_root = self.rank() == opts.rootRank
@@ -142,7 +142,7 @@ class World(dist.ProcessGroup):
             self.reduce_scatter_single(output, values, opts)
         return _make_ended_work(outputs)
 
-    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced  # type: ignore[assignment]
 
     # ------------------------------------------------------------------------------------------------ copies
 
@@ -184,7 +184,7 @@ class World(dist.ProcessGroup):
             self.all_gather_single(output, values)
         return _make_ended_work(outputs)
 
-    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    allgather_into_tensor_coalesced = all_gather_single_coalesced  # type: ignore[assignment]
 
     def gather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: object = None) -> dist.Work:  # type: ignore[override]
         return self.allgather(outputs or [[]], inputs)

@@ -12,7 +12,7 @@ from accelerate import Accelerator
 from accelerate.utils import DistributedType, send_to_device
 from torch import nn
 
-from dance.distributed.members.operations import is_called_by
+from dance.distributed.members import is_called_by
 from dance.integrations import report
 from dance.integrations.patching import check_library
 from dance.integrations.synchronous import checkpoints
