@@ -16,7 +16,8 @@ from dance.distributed.group import GroupState
 from dance.distributed.request import FLOATS, Bundle, CodecLike, Request, is_policy, join_bundles
 
 if TYPE_CHECKING:
-    from dance.distributed.policies import Choice, RepeatedChoice
+    from dance.distributed.policies import Choice
+    from dance.distributed.policies import RepeatedChoice as RepeatedChoice
 
 _DEFAULT_CODEC = to_codec("int8")
 

@@ -96,7 +96,7 @@ class Direct(Transport):
         headroom = find_headroom(world)
         self.divisor = world / headroom
         if not in_place:
-            return x / headroom
+            return torch.div(x, headroom, out=torch.empty_like(x))
         divide_in_any_mode(x, headroom)
         return x
 

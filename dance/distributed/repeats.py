@@ -36,7 +36,7 @@ from dance.errors import DanceError, PeerError
 from dance.plan import direct_nbytes
 
 if TYPE_CHECKING:
-    from dance.distributed.policies import RepeatedChoice
+    from dance.distributed.codec_choice import RepeatedChoice
 
 _MAX_REPEATS = 1024  # of a group
 _RING_DTYPES = (torch.float32, torch.bfloat16)  # between near ranks, `Direct` only passes these on to gloo

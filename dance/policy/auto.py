@@ -306,7 +306,8 @@ class Candidate:
     def is_dominated_by(self, other: Candidate) -> bool:
         """Returns whether only noise could make this codec seem faster than ``other``."""
         is_comparable = not self.direct and not other.direct and other.num_bytes < self.num_bytes
-        return is_comparable and other.parts_s < (1.0 - _MIN_GAIN) * self.parts_s
+        wins_with_overlap = other.coding_s <= max(self.coding_s, self.wire_s)  # the longer part then counts
+        return is_comparable and wins_with_overlap and other.parts_s < (1.0 - _MIN_GAIN) * self.parts_s
 
     def infer_s(self, other: Candidate) -> float:
         """Returns the seconds that follow from those of ``other``, if its bytes have taken all they can."""
@@ -455,6 +456,7 @@ def _select_trial(
     if state.codec not in (None, winner.codec) and state.measured:
         return None  # one change at a time
     budget_s = _TRIAL_SHARE * (state.at - state.tried_at) * winner.seconds
+    undisturbed_s = min(winner.seconds, CALL_S + winner.parts_s)  # a cold first call takes longer
     for candidate in sorted(candidates, key=lambda candidate: candidate.least_s):
         num_trials = state.trials.get(candidate.codec, 0)
         is_cheap = candidate.direct and candidate.seconds < _CLOSE_FACTOR * winner.seconds
@@ -462,7 +464,7 @@ def _select_trial(
             continue
         is_untried_direct = candidate.direct and not candidate.measured and not num_trials
         hoped_s = candidate.seconds if candidate.is_warm else candidate.least_s
-        if is_untried_direct and hoped_s < _TRIAL_FACTOR * winner.seconds:
+        if is_untried_direct and hoped_s < _TRIAL_FACTOR * undisturbed_s:
             return _make_first_trial(candidate)
         expected_s = (1.0 - _BEST_CASE_WEIGHT) * candidate.seconds + _BEST_CASE_WEIGHT * candidate.least_s
         extra_s = max(expected_s - winner.seconds, _MIN_TRIAL_COST * winner.seconds)

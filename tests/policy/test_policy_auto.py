@@ -69,10 +69,10 @@ def test_noise_stalls_and_late_ranks_do_not_confuse_it(seed: int) -> None:
 
 
 class BusyAtFirst(World):
-    """In the first calls, compressed messages are ten times as slow as the link."""
+    """In the first calls, a compressed call loses 20 ms."""
 
     def call(self, send: Send, codec: Codec) -> list[Outcome]:
-        self.wire_mbps = 500.0 if send.round < 10 else 2.4e4
+        self.call_s = 0.02 if send.round < 20 else 3e-4
         return super().call(send, codec)
 
 
@@ -80,6 +80,10 @@ def test_a_codec_that_was_measured_on_a_busy_machine_is_tried_again() -> None:
     done = drive(BusyAtFirst(trace=steady(5e3)), Auto, 1 << 20, calls=200)
     assert done.names[:50].count("none") > 10
     assert done.names[-50:].count("int8") >= 48
+
+
+def test_a_cold_first_call_on_a_slow_link_causes_no_uncompressed_trial() -> None:
+    assert set(drive(World(trace=steady(100.0)), Auto, 1 << 17, calls=30).names) == {"int8"}
 
 
 def test_follows_the_link_and_beats_every_fixed_codec() -> None:
