@@ -46,7 +46,7 @@ def choose_codecs(
         if not isinstance(codec, Uncompressed):
             request.check_codec(codec)  # raises if it does not suit the dtype or the error feedback
             compressed += bundles
-    reason = _explain_uncompressed(request, compressed, with_policy, state.world)
+    reason = _explain_uncompressed(request, compressed, with_policy, state)
     # A call that goes uncompressed anyway may have any operation, unless it is a reduce-scatter.
     needs_sum = not reason or request.collective == "reduce_scatter"
     if compressed and needs_sum and not request.compressible:
@@ -67,7 +67,7 @@ def choose_codecs(
 def asks_policy(request: Request, state: GroupState) -> bool:
     """Returns whether the only input of ``request`` names a policy, and is worth compressing."""
     [bundle] = request.inputs
-    return is_policy(bundle.codec) and not _explain_uncompressed(request, [], [bundle], state.world)
+    return is_policy(bundle.codec) and not _explain_uncompressed(request, [], [bundle], state)
 
 
 def plan_repeated_choice(request: Request, state: GroupState) -> RepeatedChoice | None:
@@ -97,14 +97,16 @@ def _resolve_codec(bundle: Bundle, request: Request, state: GroupState) -> Codec
 
 
 def _explain_uncompressed(
-    request: Request, compressed: Sequence[Bundle], with_policy: Sequence[Bundle], world: int
+    request: Request, compressed: Sequence[Bundle], with_policy: Sequence[Bundle], state: GroupState
 ) -> str:
     """Returns why the bundles go uncompressed whatever their codecs are, or an empty string."""
     bundles = [*compressed, *with_policy]
     if not bundles or not request.allows_direct:
         return ""
-    if world == 1:
+    if state.world == 1:
         return "one rank"
+    if state.is_of_members:
+        return "members"
     if not request.compressible and not compressed:  # with a named codec that is an error instead
         return "op"
     if request.first_tensor.dtype not in FLOATS:

@@ -51,7 +51,9 @@ def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = N
         group = SitesOver(sites, process_group(group))
     torch_group, state = get_group_and_state(process_group(group))
     request.check()
-    state.check_version(torch_group)
+    if not state.has_checked_version:
+        with state.check_version(torch_group):
+            return submit(request, group)
     levels = find_call_hierarchy(request, group)
     if levels is not None:
         state = levels.state

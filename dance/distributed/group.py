@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import weakref
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId, Request
 from dance.distributed.settings_check import (
     GroupGather,
+    check_version_conflict,
     check_version_in_store,
     gather_first_problem,
     has_gloo,
@@ -79,7 +80,7 @@ class GroupState:
                 )
             self.device = torch.device("cuda", torch.cuda.current_device())
         self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it
-        self._has_checked_version = self.is_of_members
+        self.has_checked_version = self.is_of_members
         self.side_stream = SideStream()
         # For calls in the group's thread, whose kernels must not queue behind the inputs of later calls.
         self.worker_stream = SideStream()
@@ -109,15 +110,21 @@ class GroupState:
         group = self._group()
         return group is not None and agree_on_distance(group)
 
-    def check_version(self, group: dist.ProcessGroup) -> None:
-        """Raises VersionError if a peer has begun its collectives under another version of dance."""
-        if not self._has_checked_version:
-            check_version_in_store(group)
-            self._has_checked_version = True
+    @contextmanager
+    def check_version(self, group: dist.ProcessGroup) -> Iterator[None]:
+        """Surrounds the first collective. Raises VersionError if a peer has another version of dance."""
+        check_version_in_store(group)
+        self.has_checked_version = True
+        try:
+            yield
+        except RuntimeError as error:
+            if "by peer" in str(error):  # it has closed its connection; after a timeout the store may hang
+                check_version_conflict(group)
+            raise
 
     def skip_agreements(self, *, is_distant: bool) -> None:
         """Saves the first call two round trips, if all ranks have compared versions and agreed on this."""
-        self._has_checked_version = True
+        self.has_checked_version = True
         self.wire.is_distant = is_distant
 
     def path(self) -> PathEstimate | None:

@@ -11,6 +11,7 @@ import hashlib
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -29,6 +30,7 @@ from dance.errors import VersionError
 Gather = Callable[[torch.Tensor], torch.Tensor]
 UNSTATED_VERSION = "0.5.0 or earlier"  # of a peer that sends none
 _VERSION_KEY = "dance/version"
+_CONFLICT_KEY = "dance/version/conflict"
 _CPU = torch.device("cpu")
 _MAX_RING_RANKS = 4  # so few hops cost little
 _DIRECT_GROUPS: WeakSet[dist.ProcessGroup] = WeakSet()
@@ -91,7 +93,18 @@ def check_version_in_store(group: dist.ProcessGroup) -> None:
         return
     first_version, _, _ = first_entry.partition(" ")
     if first_version != dance.__version__:
-        raise make_version_error(f"{first_entry}, {entry}", "rank")
+        versions = f"{first_entry}, {entry}"
+        with suppress(RuntimeError):
+            get_store(group).compare_set(_CONFLICT_KEY, "", versions)
+        raise make_version_error(versions, "rank")
+
+
+@without_store_logging()
+def check_version_conflict(group: dist.ProcessGroup) -> None:
+    """Raises the VersionError that `check_version_in_store` has raised at any other rank."""
+    with suppress(RuntimeError, KeyError):  # the store may have ended with that rank
+        if versions := get_store(group).compare_set(_CONFLICT_KEY, "", ""):
+            raise make_version_error(versions.decode(), "rank")
 
 
 def make_version_error(versions: str, noun: str) -> VersionError:

@@ -58,7 +58,7 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
 
     torch_group, state = get_group_and_state(process_group(group))
     meters = read_meters(torch_group)
-    if not meters and not state.has_gloo:
+    if not (meters or state.has_gloo or state.is_of_members):
         raise ValueError(NO_GLOO)
     return meters
 

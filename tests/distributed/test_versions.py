@@ -9,6 +9,7 @@ from processes import run_ranks
 
 import dance
 import dance.distributed as dd
+from dance.distributed.lifetime import interrupt
 from dance.distributed.settings_check import GroupGather, check_same, gather_across_versions
 from dance.local_sgd import LocalSGD
 
@@ -44,6 +45,20 @@ def start_methods(rank: int) -> None:
 
 def test_both_versions_are_named() -> None:
     run_ranks(start_methods, 2)
+
+
+def reduce_with_own_version(rank: int, codec: str) -> None:
+    group = dist.new_group()
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(dance, "__version__", f"9.{rank}")
+        with pytest.raises(ValueError, match=f"9.{1 - rank} at rank {1 - rank}"):
+            dd.all_reduce(torch.ones(1 << 16), group=group, codec=codec)
+    interrupt(group)  # as the end of the process would
+
+
+@pytest.mark.parametrize("codec", ["none", "int8"])
+def test_the_rank_that_comes_first_learns_why_its_peer_has_ended(codec: str) -> None:
+    run_ranks(reduce_with_own_version, 2, codec)
 
 
 def meet_peer_without_version(rank: int) -> None:

@@ -126,8 +126,10 @@ def count_and_save(rank, shards):
     dd.all_reduce(num_batches, codec="int8")
     assert dd.stats()["calls"] == 1
     for codec in ("int8", "auto"):
-        with pytest.raises(ValueError, match="pass codec='none'"):
-            dd.all_reduce(torch.ones(1 << 18), codec=codec)
+        values = torch.arange(float(1 << 18))
+        dd.all_reduce(values, codec=codec)
+        assert values.equal(2 * torch.arange(float(1 << 18)))
+    assert list(dd.links()) == [1 - rank]
     if rank == 1:
         saved = dance.elastic.Checkpoints("saved", model=nn.Linear(1, 1))
         saved.save(3)
