@@ -27,10 +27,8 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 from benchmarks.findings import Findings
 from benchmarks.lowrank.fixed_batch_table import find_speed, group_seeds, is_lone, name_run
 from benchmarks.lowrank.race_table import ALONE, choose_best_runs
-from benchmarks.own_gan.records import decode_preview
-from benchmarks.paper import methods as gans
-from benchmarks.paper.races import TASK, TITLES
-from benchmarks.paper.records import Curve, Record, group_runs
+from benchmarks.paper import races
+from benchmarks.paper.records import Curve, read_records
 from benchmarks.testbed.profiles import PROFILES
 
 RESULTS = Path(__file__).parent / "results"
@@ -50,20 +48,18 @@ STYLE = {
     "svg.hashsalt": "dance",  # equal results give equal files
 }
 NOTHING_MB = 1e-3  # what a method that sends nothing may spend on barriers
-LINKS = {
-    "10mbit": "10\nMbit/s",
-    "100mbit": "100\nMbit/s",
-    "1gbit": "1\nGbit/s",
-    "10gbit": "10\nGbit/s",
-    "loopback": "loopback",
+LINKS = {"10mbit": "10 Mbit/s", "100mbit": "100 Mbit/s"}
+REDUCERS = {
+    "int8": "dance int8",
+    "hivemind 8 bits": "hivemind 8 bits",
+    "torch float16": "torch float16",
+    "torch float32": "torch float32",
 }
-GAN_LINES = {  # colour, style and width
-    gans.AC_GAN: (OURS[0], "-", 2.6),
-    gans.WAITING_AC_GAN: (OURS[3], "--", 1.4),
-    gans.DATA_PARALLEL: (OURS[1], "-", 1.4),
-    gans.FL_GAN: (OTHERS[1], "-", 1.4),
-    gans.MD_GAN: (OURS[4], "-", 1.4),
-    gans.POOLED: (OTHERS[0], ":", 1.4),
+GAN_LINES = {  # label, colour and style
+    races.AC_GAN: ("AC-GAN (dance)", OURS[0], "-"),
+    races.FL_GAN: ("FL-GAN", OTHERS[1], "-"),
+    races.MD_GAN: ("MD-GAN", OTHERS[4], "-"),
+    races.POOLED: ("pooled sites: one generator each", OTHERS[2], ":"),
 }
 
 
@@ -100,31 +96,21 @@ def kernels(results: Path) -> Figure:
 
 
 def time_by_link(results: Path) -> Figure:
-    """Returns curves of the median time of `all_reduce` over the rate of the link, for each codec."""
+    """Returns bars of the median time of `all_reduce` on two ranks, for the methods of small error."""
     stored = _read(results / "collectives.json")
-    worlds = _grouped(stored["records"], "ranks")
-    figure = _figure("Time of all_reduce by link speed; a dash marks the limit of the link", stored, 4.2)
-    panels = figure.subplots(1, len(worlds), sharey=True, squeeze=False)[0]
-    for axes, (ranks, records) in zip(panels, worlds.items(), strict=True):
-        ours, others = cycle(OURS), cycle(OTHERS)
-        records = [record for link in LINKS for record in records if record["link"] == link]
-        for method, runs in _grouped(records, "codec").items():
-            links = [LINKS[run["link"]] for run in runs]
-            times_ms = [1e3 * statistics.median(run["seconds"]) for run in runs]
-            limits_ms = [1e3 * (run["limit_s"] or np.nan) for run in runs]
-            is_rival = method.startswith(("torch", "hivemind"))
-            colour = next(others if is_rival else ours)
-            label = f"{method} ({max(run['relative_error'] for run in runs):.2g})"
-            axes.plot(links, times_ms, "o--" if is_rival else "o-", ms=4, color=colour, label=label)
-            axes.plot(links, limits_ms, "_", ms=18, color=colour)
-        title = f"{ranks} ranks, {4 * records[0]['numel'] / 2**20:g} MiB of float32"
-        axes.set(title=title, yscale="log")
-        axes.set_ylim(bottom=1)
-        _plain(axes.yaxis)
-        axes.tick_params(axis="x", labelsize=9)
-        axes.grid()
-    panels[0].set_ylabel("milliseconds")
-    panels[-1].legend(title="method (relative error)", loc="upper left", bbox_to_anchor=(1.02, 1))
+    records = [run for run in stored["records"] if run["ranks"] == 2 and run["codec"] in REDUCERS]
+    by_link = _grouped(records, "link")
+    links = [link for link in LINKS if link in by_link]
+    figure = _figure(f"all_reduce of {4 * records[0]['numel'] / 2**20:g} MiB on two ranks", stored, 2.6)
+    panels = figure.subplots(1, len(links), sharey=True, squeeze=False)[0]
+    for axes, link in zip(panels, links, strict=True):
+        for run in by_link[link]:
+            time_ms = 1e3 * statistics.median(run["seconds"])
+            label = REDUCERS[run["codec"]]
+            bars = axes.barh(label, time_ms, color=OURS[0] if label.startswith("dance") else OTHERS[2])
+            axes.bar_label(bars, [f"{time_ms:,.0f} ms, error {100 * run['relative_error']:.2f} %"], padding=3)
+        axes.set(title=LINKS[link], xticks=())
+        axes.margins(x=1.0)
     return figure
 
 
@@ -235,28 +221,27 @@ def fixed_batch(results: Path) -> Figure:
 
 
 def paper(results: Path) -> Figure:
-    """Returns each GAN method's mean distance over time, and the final samples of its first seed."""
+    """Returns each GAN method's distance over time, as the mean of its seeds."""
     stored = _read(results / "paper.json")
-    records = [Record(**fields) for fields in stored["records"]]
-    figure = _figure(
-        f"A GAN over {TASK.sites} sites with different classes, behind recorded 3G links", stored, 6.0
-    )
-    panels = figure.subplots(len(TITLES), 2, width_ratios=(1, 1.15))
-    for (by_time, samples), (race, name) in zip(panels, TITLES.items(), strict=True):
-        runs = group_runs(records, race)
-        for method, (colour, style, width) in GAN_LINES.items():
-            curve = Curve(runs[method])
-            by_time.plot(curve.times_s, curve.distances, color=colour, ls=style, lw=width, zorder=2 + width)
-        by_time.set(xlim=(0, None), ylim=(0, 300), ylabel=f"{name}\nFréchet distance (lower is better)")
-        by_time.grid()
-        strips = [np.asarray(decode_preview(runs[method][0].preview)) for method in GAN_LINES]
-        side = len(strips[0])
-        columns = np.hsplit(np.vstack(strips), strips[0].shape[1] // side)
-        samples.imshow(np.hstack(columns[::2]), interpolation="none")
-        samples.set(xticks=(), yticks=side * (np.arange(len(strips)) + 0.5), yticklabels=list(GAN_LINES))
-        for label, (colour, _, width) in zip(samples.get_yticklabels(), GAN_LINES.values(), strict=True):
-            label.set(color=colour, weight="bold" if width > 2 else "normal", size=9)
-    by_time.set_xlabel("seconds")
+    records = read_records(Findings(**stored))
+    figure = _figure("A GAN over sites behind recorded 3G links", stored, 3.8)
+    shown = {
+        "4 sites with different classes": races.CLASSES,
+        "the same in colour": races.COLOUR,
+        "8 small sites that are alike": races.ALIKE,
+    }
+    panels = figure.subplots(1, len(shown), sharey=True)
+    for axes, (title, race) in zip(panels, shown.items(), strict=True):
+        for name, runs in race.group_runs(records).items():
+            if name in GAN_LINES:
+                label, colour, style = GAN_LINES[name]
+                curve = Curve(runs)
+                width = 2.8 if name == races.AC_GAN else 1.5
+                axes.plot(curve.times_s, curve.distances, style, color=colour, lw=width, label=label)
+        axes.set(title=title, xlabel="seconds", xlim=(0, None), ylim=(0, 300))
+        axes.grid()
+    panels[0].set_ylabel("Fréchet distance (lower is better)")
+    panels[1].legend(*panels[0].get_legend_handles_labels(), fontsize=8)
     return figure
 
 

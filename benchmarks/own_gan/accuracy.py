@@ -21,16 +21,29 @@ def measure_accuracies(train: Images, test: Images) -> dict[str, float]:
     """Returns percentages for images of 32 grey pixels."""
     torch.manual_seed(0)
     mlp = nn.Sequential(nn.Flatten(), nn.Linear(32 * 32, 100), nn.ReLU(), nn.Linear(100, CLASSES))
-    convolutions = [nn.Conv2d(1, 16, 4, 2, 1), nn.ReLU(), nn.Conv2d(16, 32, 4, 2, 1), nn.ReLU()]
-    cnn = nn.Sequential(*convolutions, nn.Flatten(), nn.Linear(32 * 8 * 8, CLASSES))
+    cnn = _make_cnn(32)
     predictions = {
         "logistic": _predict_by_regression(train, test.pixels),
         "mlp": _predict_by_network(mlp, train, test.pixels),
         "cnn": _predict_by_network(cnn, train, test.pixels),
     }
-    return {
-        name: 100 * float((each == test.conditions).double().mean()) for name, each in predictions.items()
-    }
+    return {name: _compute_percent(labels, test) for name, labels in predictions.items()}
+
+
+def measure_cnn_accuracy(train: Images, test: Images) -> float:
+    """Returns a percentage, for grey images."""
+    torch.manual_seed(0)
+    cnn = _make_cnn(test.pixels.shape[-1])
+    return _compute_percent(_predict_by_network(cnn, train, test.pixels), test)
+
+
+def _make_cnn(side: int) -> nn.Module:
+    convolutions = [nn.Conv2d(1, 16, 4, 2, 1), nn.ReLU(), nn.Conv2d(16, 32, 4, 2, 1), nn.ReLU()]
+    return nn.Sequential(*convolutions, nn.Flatten(), nn.Linear(32 * (side // 4) ** 2, CLASSES))
+
+
+def _compute_percent(labels: Tensor, test: Images) -> float:
+    return 100 * float((labels == test.conditions).double().mean())
 
 
 def _predict_by_regression(train: Images, pixels: Tensor) -> Tensor:

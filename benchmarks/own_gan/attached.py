@@ -30,7 +30,6 @@ from dance.gan import attach
 class _SiteReport:
     nbytes: int = 0
     cpu_s: float = 0.0
-    step_cpu_s: float = 0.0
     notes: list[str] = field(default_factory=list)
 
     def add_warning(self, message: Warning | str, *_: object, **__: object) -> None:
@@ -71,9 +70,6 @@ class Attached:
             reports = [_SiteReport(**torch.load(folder / f"{rank}.pt")) for rank in range(ranks)]
         outcome.nbytes = sum(report.nbytes for report in reports) / task.sites
         outcome.timings["cpu_s"] = sum(report.cpu_s for report in reports)
-        server_s = sum(report.step_cpu_s for report in reports[: self._first_site])
-        site_s = max(report.step_cpu_s for report in reports[self._first_site :])
-        outcome.timings["step_cpu_s"] = server_s + site_s
         outcome.notes += dict.fromkeys(note for report in reports for note in report.notes)
         return outcome
 
@@ -113,14 +109,14 @@ class Attached:
             if rank == 0:
                 average.update(gan.step)
             nets.step(images.draw(task.site_batch))
-        report.step_cpu_s = (time.process_time() - start_s) / task.steps
+        step_cpu_s = (time.process_time() - start_s) / task.steps
         dist.barrier()
         report.nbytes = tcp_bytes()
         dist.barrier()  # no socket closes before it is counted
         if gan.is_main:
             average.update(task.steps)
             outcome = Outcome(average.snapshots, notes=[describe_run(gan.stats())])
-            outcome.timings["main_cpu_ms"] = 1e3 * report.step_cpu_s / task.sites
+            outcome.timings["main_cpu_ms"] = 1e3 * step_cpu_s / task.sites
             outcome.timings["main_threads"] = len(os.listdir("/proc/self/task"))
             outcome.save(folder / "outcome.pt")
         gan.close()

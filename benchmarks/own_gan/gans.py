@@ -45,14 +45,11 @@ class Gan:
 
     def step_generator(self, real: Images, fake: Tensor) -> None:
         self.g_adam.zero_grad()
-        self.give_feedback(real, fake)
-        self.g_adam.step()
-
-    def give_feedback(self, real: Images, fake: Tensor) -> None:
         self.d.requires_grad_(False)  # saves gradients that nothing uses
         loss = self._compute_generator_loss(real, fake)
         self.d.requires_grad_(True)
         torch.autograd.backward(loss)
+        self.g_adam.step()
 
     def make_inputs(self, real: Images) -> tuple[Tensor, ...]:
         return self._make_inputs(real.conditions)

@@ -53,7 +53,6 @@ def join_images(parts: Sequence[Images]) -> Images:
 def divide_train_images(task: Task) -> list[Images]:
     """Returns the images of each site: equal parts of the images sorted by class, or Dirichlet shares."""
     train, _ = _load_images(task.data, task.photographs)
-    train = train.select(torch.arange(0, len(train), task.image_stride))
     if task.data != "mnist-dirichlet":
         return train.split(task.sites)
     parts = dance.data.partition(train.conditions, "dirichlet:0.1", task.sites, seed=0)

@@ -17,26 +17,26 @@ _PIX2PIX_WIDTH = 16
 Networks = tuple[nn.Module, nn.Module]
 
 
-def make_dcgan() -> Networks:
-    """For 28 grey pixels, with BatchNorm in both networks."""
-    width = _DCGAN_WIDTH
+def make_dcgan(*, channels: int = 1, side: int = 28, width: int = _DCGAN_WIDTH, classes: int = 0) -> Networks:
+    """With BatchNorm in both networks. Each class adds an input to one, and an output to the other."""
+    kernel = {28: 3, 32: 4}[side]
     g = nn.Sequential(
-        nn.Linear(NOISE_SIZE, 4 * width * 4 * 4, bias=False),
+        nn.Linear(NOISE_SIZE + classes, 4 * width * 4 * 4, bias=False),
         nn.Unflatten(1, (4 * width, 4, 4)),
         nn.BatchNorm2d(4 * width),
         nn.ReLU(),
-        _make_up(4 * width, 2 * width, kernel=3),
+        _make_up(4 * width, 2 * width, kernel),
         _make_up(2 * width, width),
-        nn.ConvTranspose2d(width, 1, 4, 2, 1),
+        nn.ConvTranspose2d(width, channels, 4, 2, 1),
         nn.Tanh(),
     )
     d = nn.Sequential(
-        nn.Conv2d(1, width, 4, 2, 1),
+        nn.Conv2d(channels, width, 4, 2, 1),
         nn.LeakyReLU(_SLOPE),
         _make_down(width, 2 * width),
-        _make_down(2 * width, 4 * width, kernel=3),
+        _make_down(2 * width, 4 * width, kernel),
         nn.Flatten(),
-        nn.Linear(4 * width * 4 * 4, 1),
+        nn.Linear(4 * width * 4 * 4, 1 + classes),
     )
     return g, d
 

@@ -14,6 +14,7 @@ from benchmarks.own_gan.tasks import Task
 from dance.base.files import write_atomic
 
 _EMA_WEIGHT = 0.02  # of the newest generator
+_SNAPSHOT_PERCENTS = (50, 80, 90, 100)
 Snapshot = list[dict[str, Tensor]]
 """The states of the generators whose samples are pooled; most methods have one."""
 
@@ -21,7 +22,7 @@ Snapshot = list[dict[str, Tensor]]
 @dataclass
 class Outcome:
     snapshots: list[Snapshot]
-    """The moving averages after `Task.snapshot_percents` of the steps."""
+    """The moving averages after `_SNAPSHOT_PERCENTS` of the steps."""
     nbytes: float = 0.0
     """The bytes that all nodes have sent, divided by the sites."""
     timings: dict[str, float] = field(default_factory=dict)
@@ -45,7 +46,7 @@ class MovingAverage:
         self.snapshots: list[Snapshot] = []
         self._generator = generator
         self._average = {name: tensor.clone() for name, tensor in generator.state_dict().items()}
-        self._due_steps = [task.steps * percent // 100 for percent in task.snapshot_percents]
+        self._due_steps = [task.steps * percent // 100 for percent in _SNAPSHOT_PERCENTS]
 
     def update(self, step: int) -> None:
         for name, tensor in self._generator.state_dict().items():

@@ -15,9 +15,6 @@ class Task:
     total_batch: int
     learning_rate: float
     sites: int = 1
-    image_stride: int = 1
-    """Only one in so many training images is used."""
-    snapshot_percents: tuple[int, ...] = (50, 80, 90, 100)
     photographs: Path | None = None
     """The folder of the data "flowers"."""
 

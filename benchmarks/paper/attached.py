@@ -1,73 +1,91 @@
-"""The methods of `dance.gan.attach` on shaped links."""
+"""The methods that run through `dance.gan.attach`: AC-GAN and MD-GAN."""
 
 from __future__ import annotations
 
-import time
-from typing import Any
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Literal
 
+import torch
 import torch.distributed as dist
+from torch import nn
 
-from benchmarks.own_gan.images import Images
-from benchmarks.paper.runs import Course, Run
-from benchmarks.paper.shaped import Field, run_on_links
+import dance
+from benchmarks.paper.nodes import Method, Node
+from benchmarks.paper.wire import read_vector, to_tensor, to_values, write_vector
 from dance.gan import attach
 
-_LAG_EVERY = 5  # steps between two readings of the lag
-_FIRST_STEPS = 20  # whose CPU time is not counted
+NEVER = 10**6  # steps
 
 
-class Attached:
-    def __init__(self, *, has_server: bool = True, **options: Any) -> None:
-        self._has_server = has_server
-        self._options = options
+@dataclass(frozen=True, kw_only=True)
+class AcGan(Method):
+    """With these defaults it is the script of the guide."""
 
-    def __call__(self, run: Run) -> Course:
-        return run_on_links(run, self._train, has_server=self._has_server)
+    has_sectors: bool = True
+    matches: bool = True
+    pipeline: int | Literal["auto"] = "auto"
+    every: int | None = None
+    image: str = "auto"
+    feedback: str = "auto"
 
-    def _train(self, field: Field, rank: int) -> None:
-        store = (field.folder / "store").as_uri()
-        dist.init_process_group("gloo", store, rank=rank, world_size=field.bed.num_nodes)
-        nets = field.nets
-        gan = attach(nets.g, nets.d, nets.g_adam, nets.d_adam, **self._options)
-        nets.randn = gan.randn
-        site = rank - self._has_server
-        loader = _Loader(field.images[site], field.run.task.site_batch)
+    def train(self, node: Node) -> None:
+        for _ in self.take_steps(node):
+            pass
 
-        def count_step(*_: object) -> None:
-            field.count_step(gan.stats().get("lag") if gan.step % _LAG_EVERY == 0 else None)
-
-        if rank == 0:
-            nets.g_adam.register_step_post_hook(count_step)
-            field.start_clock()
-        networks_s = 0.0
-        first_overhead_s = 0.0
-        for real, fake in gan.samples(loader if site >= 0 else None, nets.make_inputs):
-            nets.g_adam.zero_grad()
-            start_s = time.thread_time()
+    def take_steps(self, node: Node) -> Iterator[int]:
+        """Yields the number of steps that a site has taken."""
+        nets = node.nets
+        gan = attach(
+            nets.g,
+            nets.d,
+            nets.g_adam,
+            nets.d_adam,
+            method="ac-gan",
+            pipeline=self.pipeline,
+            every=self.every,
+            codec={"image": self.image, "feedback": self.feedback},
+        )
+        if self.has_sectors:
+            nets.randn = gan.randn
+        if gan.is_main:
+            nets.g_adam.register_step_post_hook(lambda *_: node.average.update())
+        loader = None if node.images is None else node.draw_batches()
+        node.start_clock()
+        for batch, fake in gan.samples(loader, nets.make_inputs):
+            real = replace(batch, pixels=gan.match(batch.pixels)) if self.matches else batch
             nets.step_discriminator(real, fake)
-            nets.give_feedback(real, fake)
-            networks_s += time.thread_time() - start_s
-            nets.g_adam.step()
-            overhead_s = time.process_time() - networks_s - loader.cpu_s
-            if gan.step <= _FIRST_STEPS:
-                first_overhead_s = overhead_s
-            else:
-                field.overheads_ms[site] = 1e3 * (overhead_s - first_overhead_s) / (gan.step - _FIRST_STEPS)
+            nets.step_generator(real, fake)
+            yield nets.d_steps
 
 
-class _Loader:
-    """Draws random batches without end."""
+@dataclass(frozen=True, kw_only=True)
+class MdGan(AcGan):
+    """The sites wait for their samples, and swap discriminators instead of gossiping (Hardy et al. 2019).
 
-    def __init__(self, images: Images, batch_size: int) -> None:
-        self.cpu_s = 0.0
-        self._images = images
-        self._batch_size = batch_size
+    Both losses take the same samples, which saves a third of the published method's bytes.
+    """
 
-    def __iter__(self) -> _Loader:
-        return self
+    pipeline: int | Literal["auto"] = 0
+    every: int | None = NEVER
+    swap_every: int
+    swap_codec: str = "int8"
 
-    def __next__(self) -> Images:
-        start_s = time.thread_time()
-        batch = self._images.draw(self._batch_size)
-        self.cpu_s += time.thread_time() - start_s
-        return batch
+    def train(self, node: Node) -> None:
+        group = dist.new_group()
+        for step in self.take_steps(node):
+            if step % self.swap_every == 0:
+                pass_on(node.nets.d, self.swap_codec, node.sites, group)
+
+
+def pass_on(network: nn.Module, codec: str, sites: range, group: dist.ProcessGroup | None) -> None:
+    """Sends the weights to the next site, and takes those of the previous one."""
+    position = sites.index(dist.get_rank())
+    parameters = list(network.parameters())
+    outgoing = to_tensor(dance.encode(read_vector(parameters), codec))
+    incoming = torch.empty_like(outgoing)
+    arrival = dist.irecv(incoming, sites[position - 1], group)
+    dist.send(outgoing, sites[(position + 1) % len(sites)], group)
+    assert arrival is not None
+    arrival.wait()
+    write_vector(parameters, to_values(incoming))

@@ -1,96 +1,115 @@
-"""The races: which methods train on which task, over which link, and for how long."""
+"""The races: their tasks, the settings that each method tries, and the rows of their results."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
-from benchmarks.own_gan.tasks import Task
-from benchmarks.paper.methods import (
-    AC_GAN,
-    CALM_AC_GAN,
-    CALM_FL_GAN,
-    CENTRAL,
-    DATA_PARALLEL,
-    FIXED_LAGS,
-    FL_GAN,
-    FLOWER,
-    MD_GAN,
-    POOLED,
-    STOCHASTIC_AC_GAN,
-    WAITING_AC_GAN,
-)
+from benchmarks.paper.attached import NEVER, AcGan, MdGan
+from benchmarks.paper.entries import Entry, Race
+from benchmarks.paper.rivals import Alone, FlGan
+from benchmarks.paper.tasks import Task
 
-TASK = Task(
-    data="fashion-mnist",
-    network="dcgan",
-    steps=1200,
-    total_batch=32,
-    learning_rate=3e-3,
-    sites=4,
-    snapshot_percents=(10, 20, 30, 40, 50, 60, 80, 100),
-)
-TITLES = {"mnist": "MNIST", "fashion-mnist": "Fashion-MNIST"}
+_RIDES = ("bus_1", "car_2", "ferry_2", "metro_2", "train_1", "tram_10", "bus_2", "car_3")
+TRACES = tuple(f"norway_{ride}" for ride in _RIDES)
+AC_GAN = "AC-GAN"
+FL_GAN = "FL-GAN"
+MD_GAN = "MD-GAN"
+POOLED = "pooled sites"
 
-
-@dataclass(frozen=True, kw_only=True)
-class Race:
-    task: Task
-    seeds: dict[str, int]
-    """How many each method runs."""
-    mbps: float | None
-    """None stands for the recorded trace."""
-    round_trip_ms: float
-    seconds: float | None = None
-    """With None all methods take the steps of the task."""
-    has_kid: bool = True
-    learning_rates: dict[str, float] = field(default_factory=dict)
-    """Of the methods that do better with another than the task's."""
-
-    def make_task(self, method: str) -> Task:
-        return replace(self.task, learning_rate=self.learning_rates.get(method, self.task.learning_rate))
-
-    def __str__(self) -> str:
-        rate = "the recorded trace" if self.mbps is None else f"{self.mbps:g} Mbit/s"
-        length = f"{self.task.steps:,} steps" if self.seconds is None else f"{self.seconds:g} seconds"
-        sites = f"{TITLES[self.task.data]} at {self.task.sites} sites"
-        return f"{sites}, {length} over {rate} with a round trip of {self.round_trip_ms:g} ms"
-
-
-_FIELD = {
-    AC_GAN: 3,
-    WAITING_AC_GAN: 1,
-    DATA_PARALLEL: 1,
-    FL_GAN: 3,
-    CALM_AC_GAN: 1,
-    CALM_FL_GAN: 1,
-    MD_GAN: 1,
-    POOLED: 1,
+_EPOCH = 100  # steps at a site with 800 images
+_FL_GAN = FlGan(learning_rate=0.003, every=10, codec="eden:bits=1", overlaps=True)
+_LARGE_FL_GAN = replace(_FL_GAN, every=20)  # the larger networks need so many steps to travel
+_MD_GAN = MdGan(learning_rate=0.003, swap_every=NEVER)
+_PUBLISHED_FL_GAN = {"every": _EPOCH, "codec": "none", "has_sectors": False, "overlaps": False}
+_PUBLISHED_MD_GAN = {
+    "swap_every": _EPOCH,
+    **dict.fromkeys(["image", "feedback", "swap_codec"], "none"),
+    **dict.fromkeys(["has_sectors", "matches"], False),
 }
-_RATES = dict.fromkeys([AC_GAN, STOCHASTIC_AC_GAN, WAITING_AC_GAN, FL_GAN, MD_GAN, FLOWER, POOLED], 1e-2)
-_ON_TRACE = Race(task=TASK, seeds=_FIELD, mbps=None, round_trip_ms=50, seconds=90, learning_rates=_RATES)
-_LONG_TASK = replace(TASK, steps=3000, snapshot_percents=(40, 80, 90, 100))
-_LONG = Race(task=_LONG_TASK, seeds={AC_GAN: 1, CENTRAL: 1}, mbps=2, round_trip_ms=100)
-_SMALL_TASK = replace(
-    TASK, network="mlp", sites=16, total_batch=128, image_stride=10, learning_rate=1e-3, steps=2000
-)
-_CHOICE = Race(
-    task=replace(TASK, snapshot_percents=(100,)),
-    seeds=dict.fromkeys([AC_GAN, *FIXED_LAGS], 1),
-    mbps=1000,
-    round_trip_ms=0,
-    seconds=15,
-    has_kid=False,
-)
-RACES = {
-    "mnist": replace(_ON_TRACE, task=replace(TASK, data="mnist"), seeds={**_FIELD, STOCHASTIC_AC_GAN: 1}),
-    "fashion-mnist": replace(_ON_TRACE, seeds={**_FIELD, FLOWER: 1}),
-    "steady": Race(task=TASK, seeds={AC_GAN: 1, WAITING_AC_GAN: 1}, mbps=2, round_trip_ms=100, seconds=108),
-    "long-mnist": replace(_LONG, task=replace(_LONG_TASK, data="mnist")),
-    "long-fashion-mnist": _LONG,
-    "small-sites": Race(
-        task=_SMALL_TASK, seeds={AC_GAN: 1, POOLED: 1, CENTRAL: 1}, mbps=100, round_trip_ms=0
-    ),
-    "fast-near": _CHOICE,
-    "slow-near": replace(_CHOICE, mbps=0.25),
-    "slow-distant": replace(_CHOICE, mbps=2, round_trip_ms=250),
+_FIELD = {AC_GAN: Entry(AC_GAN, 3), FL_GAN: Entry(FL_GAN, 3), MD_GAN: Entry(MD_GAN), POOLED: Entry(POOLED, 3)}
+_PARTS = {
+    "AC-GAN without gossip": Entry(AC_GAN, changes={"every": NEVER}),
+    "AC-GAN without sectors": Entry(AC_GAN, changes={"has_sectors": False}),
+    "AC-GAN at lag 0": Entry(AC_GAN, changes={"pipeline": 0}),
+    "AC-GAN at 8 and 4 bits": Entry(AC_GAN, changes={"image": "int8", "feedback": "eden:bits=4"}),
+    "AC-GAN at 4 and 2 bits": Entry(AC_GAN, changes={"image": "int4", "feedback": "eden:bits=2"}),
+    "AC-GAN at 4 and 1 bits": Entry(AC_GAN, changes={"image": "int4", "feedback": "eden:bits=1"}),
 }
+
+CLASSES = Race(
+    name="classes",
+    task=Task(data="fashion-mnist", sites=4, site_images=800, is_sorted=True),
+    seconds=40,
+    trials={
+        AC_GAN: [AcGan(learning_rate=0.01)],
+        FL_GAN: [
+            _FL_GAN,
+            replace(_FL_GAN, learning_rate=0.01),
+            replace(_FL_GAN, learning_rate=0.01, codec="eden:bits=2", every=20),
+            replace(_FL_GAN, learning_rate=0.01, codec="eden:bits=2", overlaps=False),
+        ],
+        MD_GAN: [MdGan(learning_rate=0.01, swap_every=every) for every in (_EPOCH, NEVER)],
+        POOLED: [Alone(learning_rate=rate) for rate in (0.003, 0.01)],
+    },
+    entries={
+        **_FIELD,
+        "FL-GAN as published": Entry(FL_GAN, changes=_PUBLISHED_FL_GAN),
+        "MD-GAN as published": Entry(MD_GAN, changes=_PUBLISHED_MD_GAN),
+        **_PARTS,
+    },
+)
+ALIKE = Race(
+    name="alike",
+    task=Task(data="fashion-mnist", sites=8, site_images=100, is_sorted=False),
+    seconds=90,
+    trials={
+        AC_GAN: [
+            AcGan(learning_rate=0.003, every=20),
+            AcGan(learning_rate=0.01, every=20),
+            AcGan(learning_rate=0.01, every=20, augments=True),
+        ],
+        FL_GAN: [_FL_GAN],
+        MD_GAN: [MdGan(learning_rate=0.01, swap_every=20)],
+        POOLED: [Alone(learning_rate=rate, augments=True) for rate in (0.003, 0.01)],
+    },
+    entries={**_FIELD, "AC-GAN, gossip every 160": Entry(AC_GAN, 3, {"every": None})},
+)
+LABELS = Race(
+    name="labels",
+    task=replace(ALIKE.task, data="mnist", has_labels=True),
+    seconds=ALIKE.seconds,
+    tuned_in=ALIKE,
+    entries={name: Entry(name) for name in (AC_GAN, FL_GAN, POOLED)},
+)
+COLOUR = Race(
+    name="colour",
+    task=replace(CLASSES.task, is_dyed=True),
+    seconds=60,
+    trials={
+        AC_GAN: [AcGan(learning_rate=rate) for rate in (0.003, 0.01)],
+        FL_GAN: [_LARGE_FL_GAN, replace(_LARGE_FL_GAN, learning_rate=0.01)],
+        MD_GAN: [_MD_GAN],
+        POOLED: [Alone(learning_rate=0.003)],
+    },
+    entries={**_FIELD, **_PARTS},
+)
+# No method gets beyond patches of colour in this time, so there are only trials.
+PHOTOGRAPHS = Race(
+    name="photographs",
+    task=replace(CLASSES.task, data="cifar10"),
+    seconds=COLOUR.seconds,
+    trials={
+        AC_GAN: [
+            AcGan(learning_rate=0.001),
+            AcGan(learning_rate=0.003),
+            AcGan(learning_rate=0.003, has_sectors=False, every=20),
+        ],
+        FL_GAN: [
+            replace(_LARGE_FL_GAN, learning_rate=0.001),
+            _LARGE_FL_GAN,
+            replace(_LARGE_FL_GAN, has_sectors=False),
+        ],
+    },
+    entries={},
+)
+RACES = {race.name: race for race in (CLASSES, ALIKE, LABELS, COLOUR, PHOTOGRAPHS)}

@@ -4,83 +4,57 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 
-from benchmarks.findings import load
-from benchmarks.paper.methods import METHODS
+from benchmarks.findings import Findings
 
 
 @dataclass(frozen=True, kw_only=True)
 class Record:
-    """A run. Its lists have a value for each of ``steps``."""
+    """A run, with the fields of its `Course` and its `Scores`."""
 
     race: str
     method: str
+    """With its settings."""
     seed: int
-    steps: list[int]
-    distances: list[float]
-    nbytes: list[float]
-    """The bytes that all nodes have sent, divided by the sites."""
+    steps: int
+    nbytes: int
+    cpu_share: float
     times_s: list[float]
-    kid: float | None
-    """After the last step."""
-    copies: float | None
-    """The share of the last samples that copy a training image."""
-    lag: float | None
-    overhead_ms: float | None
-    preview: str
-    """Samples after the last step, as `encode_preview` returns them."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Point:
+    distances: list[float]
     distance: float
-    time_s: float
-    nbytes: float
+    kid: float
+    copies: float
+    accuracy: float | None
+    preview: str
 
 
 class Curve:
-    """The mean of some runs of a method."""
+    """The mean distance of some runs over time."""
 
     def __init__(self, records: Sequence[Record]) -> None:
-        self.distances = np.mean([record.distances for record in records], 0)
-        self.times_s = np.mean([record.times_s for record in records], 0)
-        self.nbytes = np.mean([record.nbytes for record in records], 0)
+        self.times_s = records[0].times_s
+        self.distances: list[float] = np.mean([record.distances for record in records], 0).tolist()
 
-    def find_best(self) -> Point:
-        return self._interpolate(float(self.distances.argmin()))
-
-    def find_first(self, distance: float) -> Point | None:
-        """Returns where the curve first is at most ``distance``, or None if it never is."""
-        (indices,) = np.nonzero(self.distances <= distance)
-        if len(indices) == 0:
+    def find_first_s(self, distance: float) -> float | None:
+        """Returns when the curve first is at most ``distance``, or None if it never is."""
+        index = next((index for index, value in enumerate(self.distances) if value <= distance), None)
+        if index is None:
             return None
-        index = int(indices[0])
         if index == 0:
-            return self._interpolate(0)
+            return self.times_s[0]
         before, after = self.distances[index - 1 : index + 1]
-        return self._interpolate(index - (distance - after) / (before - after))
-
-    def _interpolate(self, index: float) -> Point:
-        indices = np.arange(len(self.distances))
-        return Point(
-            distance=float(np.interp(index, indices, self.distances)),
-            time_s=float(np.interp(index, indices, self.times_s)),
-            nbytes=float(np.interp(index, indices, self.nbytes)),
-        )
+        return float(np.interp(distance, [after, before], [self.times_s[index], self.times_s[index - 1]]))
 
 
-def read_records(path: Path) -> list[Record]:
-    findings = load(path)
-    return [] if findings is None else [Record(**fields) for fields in findings.records]
+def compute_time_share(ours: Sequence[Record], theirs: Sequence[Record]) -> float | None:
+    """Returns our time to a rival's least distance, divided by its own, or None if we do not reach it."""
+    rival = Curve(theirs)
+    least_distance, their_s = min(zip(rival.distances, rival.times_s, strict=True))
+    our_s = Curve(ours).find_first_s(least_distance)
+    return None if our_s is None else our_s / their_s
 
 
-def group_runs(records: Sequence[Record], race: str) -> dict[str, list[Record]]:
-    """Returns the runs of each method in ``race``, in the order of seeds."""
-    runs: dict[str, list[Record]] = {method: [] for method in METHODS}
-    for record in sorted(records, key=lambda record: record.seed):
-        if record.race == race:
-            runs[record.method].append(record)
-    return {method: seeds for method, seeds in runs.items() if seeds}
+def read_records(findings: Findings) -> list[Record]:
+    return [Record(**fields) for fields in findings.records if "method" in fields]

@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 from benchmarks.own_gan.outcome import Snapshot
-from benchmarks.own_gan.tasks import Task
-from benchmarks.paper.clock import Link
+from benchmarks.paper.tasks import Task
+from dance.bandwidth import Trace
+
+ROUND_TRIP_S = 0.05
+NUM_SNAPSHOTS = 8
 
 
 @dataclass(frozen=True, kw_only=True)
 class Run:
     task: Task
     seed: int
-    link: Link
-    seconds: float | None
-    """Its length. With None it takes the steps of the task instead."""
+    traces: Sequence[Trace]
+    """The link of each site."""
+    seconds: float
+
+    @property
+    def snapshot_times_s(self) -> list[float]:
+        return [self.seconds * number / NUM_SNAPSHOTS for number in range(1, NUM_SNAPSHOTS + 1)]
 
 
-@dataclass
+@dataclass(frozen=True, kw_only=True)
 class Course:
-    """The snapshots of a run, and the steps, seconds and bytes per site up to each."""
-
-    snapshots: list[Snapshot] = field(default_factory=list)
-    steps: list[int] = field(default_factory=list)
-    times_s: list[float] = field(default_factory=list)
-    nbytes: list[float] = field(default_factory=list)
-    lag: float | None = None
-    """The mean over the steps."""
-    overhead_ms: float | None = None
-    """The CPU time of a site in a step, in all threads, without that of its loader and networks."""
+    snapshots: list[Snapshot]
+    """The moving averages of the generators at `Run.snapshot_times_s`."""
+    steps: int
+    nbytes: int
+    """What a site has sent and received, with all headers."""
+    cpu_share: float
+    """How busy the machine's cores were."""

@@ -1,4 +1,4 @@
-"""Runs a method as one process per node, behind shaped links that follow the run's trace; needs root."""
+"""Runs a method as one process per node. Each site's link follows its own trace; needs root."""
 
 from __future__ import annotations
 
@@ -6,112 +6,143 @@ import gc
 import multiprocessing
 import os
 import pickle
+import signal
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import replace
-from multiprocessing.connection import wait
+from dataclasses import dataclass
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from statistics import fmean
 
 import torch
+import torch.distributed as dist
+from torch import Tensor
 
-from benchmarks.outside import tcp_bytes
-from benchmarks.own_gan.gans import make_gan
-from benchmarks.own_gan.images import divide_train_images
-from benchmarks.own_gan.outcome import MovingAverage
-from benchmarks.paper.runs import Course, Run
+import dance
+from benchmarks.paper.nodes import Average, Method, Node
+from benchmarks.paper.runs import ROUND_TRIP_S, Course, Run
+from benchmarks.paper.tasks import Dcgan, divide_images
 from benchmarks.testbed.namespaces import Testbed
 from benchmarks.testbed.replay import Replay
 
-_SERVER_MBPS = 1000.0
-_COUNTING_S = 0.5
+_HUB_MBPS = 1000.0
 _CONTEXT = multiprocessing.get_context("fork")
 
 
-class Field:
-    """What the processes of a run share. They train without end; rank 0 says when the run is over."""
+@dataclass(frozen=True)
+class _Report:
+    states: list[dict[str, Tensor]]
+    steps: int
 
-    def __init__(self, run: Run, bed: Testbed, folder: Path) -> None:
-        self.run = run
-        self.bed = bed
-        self.folder = folder
-        self.images = divide_train_images(run.task)
-        self.nets = make_gan(run.task, run.seed)
-        self.overheads_ms = _CONTEXT.RawArray("d", run.task.sites)
-        self.news, self._news_writer = _CONTEXT.Pipe(duplex=False)
-        self._nbytes = _CONTEXT.RawArray("d", bed.num_nodes)
-        self._average = MovingAverage(replace(run.task, steps=100), self.nets.g)  # it counts percents
-        self._course = Course(self._average.snapshots)
-        self._lags: list[int] = []
-        self._steps = 0
-        self._start_s = 0.0
 
-    def enter(self, rank: int, train: Callable[[Field, int], None]) -> None:
+class _Rank:
+    """A process. It reports that it is ready, awaits the start, and reports its snapshots at the end."""
+
+    def __init__(self, rank: int, run: Run, method: Method, bed: Testbed, store: Path) -> None:
+        self._rank = rank
+        self._run = run
+        self._method = method
+        self._sites = range(method.has_hub, bed.num_nodes)
+        self._images = dict(zip(self._sites, divide_images(run.task), strict=True)).get(rank)
+        torch.manual_seed(run.seed)
+        self._nets = Dcgan(run.task, method.learning_rate, augments=method.augments)
+        self._average = Average(self._nets.g)
+        self.pipe, self._child_pipe = _CONTEXT.Pipe()
+        self.process = _CONTEXT.Process(target=self._train, args=(bed, store))
+
+    def _train(self, bed: Testbed, store: Path) -> None:
         gc.freeze()  # a collection would copy every page of the parent
-        self.bed.move_into(rank)
-        os.environ["GLOO_SOCKET_IFNAME"] = self.bed.device
-        torch.manual_seed(1000 * (self.run.seed + 1) + rank)
-        threading.Thread(target=self._count_bytes, args=(rank,), daemon=True).start()
-        train(self, rank)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends all ranks
+        torch.set_num_threads(1)
+        torch.set_flush_denormal(True)
+        dance.set_num_threads(1)
+        bed.move_into(self._rank)
+        os.environ["GLOO_SOCKET_IFNAME"] = bed.device
+        dist.init_process_group("gloo", store.as_uri(), rank=self._rank, world_size=bed.num_nodes)
+        torch.manual_seed(1000 * (self._run.seed + 1) + self._rank)
+        node = Node(
+            rank=self._rank,
+            sites=self._sites,
+            images=self._images,
+            nets=self._nets,
+            average=self._average,
+            start_clock=self._start_clock,
+        )
+        self._method.train(node)
 
-    def _count_bytes(self, rank: int) -> None:
-        while True:
-            self._nbytes[rank] = tcp_bytes()
-            time.sleep(_COUNTING_S)
+    def _start_clock(self) -> None:
+        self._child_pipe.send_bytes(b"")
+        start_s = self._child_pipe.recv()
+        threading.Thread(target=self._take_snapshots, args=(start_s,), daemon=True).start()
 
-    def start_clock(self) -> None:
-        """Rank 0 calls it once the nodes are connected."""
-        self._start_s = time.monotonic()
-        self._news_writer.send_bytes(b"")
-
-    def count_step(self, lag: int | None = None) -> None:
-        """Rank 0 calls it after each update of the generator."""
-        run = self.run
-        course = self._course
-        self._steps += 1
-        if lag is not None:
-            self._lags.append(lag)
-        time_s = time.monotonic() - self._start_s
-        percent = 100 * self._steps / run.task.steps if run.seconds is None else 100 * time_s / run.seconds
-        self._average.update(int(percent))
-        while len(course.steps) < len(course.snapshots):
-            course.steps.append(self._steps)
-            course.times_s.append(time_s)
-            course.nbytes.append(sum(self._nbytes) / run.task.sites)
-        if percent >= 100:
-            if self._lags:
-                course.lag = round(fmean(self._lags), 2)
-                course.overhead_ms = round(fmean(self.overheads_ms), 2)
-            self._news_writer.send_bytes(pickle.dumps(course))
-            threading.Event().wait()
+    def _take_snapshots(self, start_s: float) -> None:
+        states = []
+        for time_s in self._run.snapshot_times_s:
+            time.sleep(max(0.0, start_s + time_s - time.monotonic()))
+            states.append(self._average.copy_state())
+        self._child_pipe.send_bytes(pickle.dumps(_Report(states, self._average.steps)))
 
 
-def run_on_links(run: Run, train: Callable[[Field, int], None], *, has_server: bool) -> Course:
-    """Calls ``train`` with each rank. A server is a further rank 0 with a fast link."""
-    trace = run.link.trace
+def run_on_links(run: Run, method: Method) -> Course:
+    """A hub is a further rank 0, with a fast link and without images."""
     with ExitStack() as stack:
-        bed = Testbed(run.task.sites + has_server, rate_mbps=trace.mbps[0], delay_s=run.link.round_trip_s / 2)
+        bed = Testbed(run.task.sites + method.has_hub, rate_mbps=_HUB_MBPS, delay_s=ROUND_TRIP_S / 2)
         stack.enter_context(bed)
-        if has_server:
-            bed.fix_rate_of(0, _SERVER_MBPS)
-        field = Field(run, bed, Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        processes = [
-            _CONTEXT.Process(target=field.enter, args=(rank, train)) for rank in range(bed.num_nodes)
-        ]
-        for process in processes:
-            process.start()
-            stack.callback(process.kill)
+        sites = range(method.has_hub, bed.num_nodes)
+        for site, trace in zip(sites, run.traces, strict=True):
+            bed.set_rate_of(site, trace.mean_mbps(0.0, run.seconds))
+        store = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "store"
+        ranks = [_Rank(rank, run, method, bed, store) for rank in range(bed.num_nodes)]
+        stack.callback(_kill, ranks)
+        for rank in ranks:
+            rank.process.start()
+        for rank in ranks:
+            _receive(rank.pipe, ranks)
 
-        def await_news() -> bytes:
-            if field.news not in wait([field.news, *(process.sentinel for process in processes)]):
-                raise RuntimeError("a rank has ended early; see its error above")
-            return field.news.recv_bytes()
+        first_nbytes = _count_bytes(bed, sites)
+        for site, trace in zip(sites, run.traces, strict=True):
+            stack.enter_context(Replay(bed, trace, node=site))
+        first_idle_s = _read_idle_s()
+        start_s = time.monotonic()
+        for rank in ranks:
+            rank.pipe.send(start_s)
+        reports: list[_Report] = [pickle.loads(_receive(rank.pipe, ranks)) for rank in ranks]
+        idle_share = (_read_idle_s() - first_idle_s) / (time.monotonic() - start_s)
+        nbytes = _count_bytes(bed, sites) - first_nbytes
+    results = [report for report in reports if report.steps] or reports[:1]
+    return Course(
+        snapshots=[list(states) for states in zip(*(report.states for report in results), strict=True)],
+        steps=round(fmean(report.steps for report in results)),
+        nbytes=round(nbytes),
+        cpu_share=1 - idle_share,
+    )
 
-        await_news()
-        if len(trace.mbps) > 1:
-            stack.enter_context(Replay(bed, trace))
-        course: Course = pickle.loads(await_news())
-        return course
+
+def _receive(pipe: Connection, ranks: Sequence[_Rank]) -> bytes:
+    if pipe not in wait([pipe, *(rank.process.sentinel for rank in ranks)]):
+        raise RuntimeError("a rank has ended early; see its error above")
+    return pipe.recv_bytes()
+
+
+def _kill(ranks: Sequence[_Rank]) -> None:
+    """Stops all ranks first, so that none reports a lost peer."""
+    processes = [rank.process for rank in ranks if rank.process.is_alive()]
+    for process in processes:
+        assert process.pid is not None
+        os.kill(process.pid, signal.SIGSTOP)
+    for process in processes:
+        process.kill()
+        process.join()
+
+
+def _count_bytes(bed: Testbed, sites: range) -> float:
+    return fmean(counters.sent_bytes + counters.received_bytes for counters in map(bed.counters, sites))
+
+
+def _read_idle_s() -> float:
+    """Returns for how long a core has been idle since the machine's start, on average."""
+    _, idle_s = Path("/proc/uptime").read_text().split()
+    return float(idle_s) / (os.cpu_count() or 1)

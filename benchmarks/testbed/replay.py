@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -27,16 +28,18 @@ class Change:
 
 class Replay:
     """Replays ``trace`` on the links of ``bed`` for as long as the context lasts, rates below ``floor_mbps``
-    raised to it.
+    raised to it. With ``node``, only the link of that node follows it.
 
     ``changes`` is what was done so far, with the times at which it was done; ``started`` is the
     ``time.monotonic()`` of time 0, a clock that all processes of the machine share.
     """
 
-    def __init__(self, bed: Testbed, trace: Trace, *, floor_mbps: float = 0.1) -> None:
+    def __init__(
+        self, bed: Testbed, trace: Trace, *, floor_mbps: float = 0.1, node: int | None = None
+    ) -> None:
         if floor_mbps < LOWEST_MBPS:
             raise ValueError(f"replay: expected a floor of at least {LOWEST_MBPS} Mbit/s, got {floor_mbps}")
-        self._bed = bed
+        self._set_rate = bed.set_rate if node is None else partial(bed.set_rate_of, node)
         self._trace = trace
         self._floor_mbps = floor_mbps
         self._stop = threading.Event()
@@ -46,9 +49,9 @@ class Replay:
         self.started = 0.0
 
     def __enter__(self) -> Replay:
-        self._bed.set_rate(self._rate(0))
+        self._set_rate(self._rate(0))
         self.started = time.monotonic()
-        self.changes.append(Change(time_s=0.0, mbps=self._bed.rate_mbps))
+        self.changes.append(Change(time_s=0.0, mbps=self._rate(0)))
         self._thread.start()
         return self
 
@@ -83,8 +86,8 @@ class Replay:
             for due_s, mbps in self._due():
                 if self._stop.wait(max(0.0, self.started + due_s - time.monotonic())):
                     return
-                if mbps != self._bed.rate_mbps:
-                    self._bed.set_rate(mbps)
+                if mbps != self.changes[-1].mbps:
+                    self._set_rate(mbps)
                     self.changes.append(Change(time_s=time.monotonic() - self.started, mbps=mbps))
         except RuntimeError as error:
             self._error = error

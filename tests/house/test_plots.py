@@ -38,11 +38,12 @@ def test_bars_show_wins_and_losses_against_the_fastest_peer_in_the_newest_run(tm
 
 def test_times_are_medians_from_the_slowest_link_on(tmp_path):
     row = {"ranks": 2, "codec": "int8", "numel": 1000, "limit_s": None, "relative_error": 0.01}
-    fast = {**row, "link": "1gbit", "seconds": [0.008, 0.009, 0.001]}
+    fast = {**row, "link": "100mbit", "seconds": [0.008, 0.009, 0.001]}
     slow = {**row, "link": "10mbit", "seconds": [0.4]}
     store(tmp_path / "collectives.json", records=[fast, slow])
-    line, _limits = plots.time_by_link(tmp_path).axes[0].lines
-    assert [*line.get_ydata()] == pytest.approx([400.0, 8.0])
+    assert [axes.patches[0].get_width() for axes in plots.time_by_link(tmp_path).axes] == pytest.approx(
+        [400.0, 8.0]
+    )
 
 
 def test_points_are_means_over_seeds_and_a_method_without_bytes_is_a_line(tmp_path):
