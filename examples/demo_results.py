@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure, SubFigure
+from matplotlib.transforms import Bbox
 from torch.nn.functional import interpolate, pad
 
 RUNS = {"site-0": "site 0 alone", "site-1": "site 1 alone", "site-2": "site 2 alone", "together": "together"}
@@ -18,6 +19,7 @@ DIGITS = torch.arange(10).repeat(SAMPLES_PER_DIGIT)
 PASS_MARK = 0.8
 NOISE_SCALE = 0.6  # the truncation trick: cleaner samples, less variety
 ROWS = 5
+LAST_STEPS = 20  # on each link; the bits rise gradually before them
 
 
 def show(out: Path, script: dict[str, Any]) -> None:
@@ -31,8 +33,8 @@ def show(out: Path, script: dict[str, Any]) -> None:
     panels = generate(out, script)
     panels["real"] = images[held_out]
 
-    figure = Figure(figsize=(11, 9), layout="constrained")
-    top, middle, bottom = figure.subfigures(3, 1, height_ratios=(2.3, 1, 1.3))
+    figure = Figure(figsize=(10, 7.4), layout="constrained")
+    top, middle, bottom = figure.subfigures(3, 1, height_ratios=(2.2, 1, 1.3))
     panel_axes = [*middle.subplots(1, 3), *bottom.subplots(1, 2)]
     print(f"\n{'':14}digits drawn  samples that pass")
     for axes, (name, samples) in zip(panel_axes, panels.items(), strict=True):
@@ -48,6 +50,11 @@ def show(out: Path, script: dict[str, Any]) -> None:
     site_history = json.loads((out / "rank-1.json").read_text())
     draw_link(top, site_history)
     figure.savefig(out / "demo.png", dpi=90)
+    figure.set_layout_engine("none")
+    for name, parts in (("link", [top]), ("samples", [middle, bottom])):
+        pixels = Bbox.union([part.bbox for part in parts])
+        inches = pixels.transformed(figure.dpi_scale_trans.inverted())
+        figure.savefig(out / f"demo_{name}.png", dpi=90, bbox_inches=inches)
     method = site_history[-1]["method"]
     print(f'The method was "{method["name"]}", which has shared the discriminators by {method["sharing"]}.')
     print_traffic(site_history)
@@ -100,14 +107,14 @@ def draw_panel(axes: Axes, name: str, samples: torch.Tensor, is_drawn: torch.Ten
 
 def print_traffic(site_history: list[dict[str, Any]]) -> None:
     for rate in dict.fromkeys(stats["true_mbps"] for stats in site_history):
-        phase = [stats for stats in site_history if stats["true_mbps"] == rate]
+        phase = [stats for stats in site_history if stats["true_mbps"] == rate][-LAST_STEPS:]
         first, *_, last = phase
         nbytes = sum(last[name] - first[name] for name in ("bytes_sent", "bytes_received"))
         nbytes /= last["steps"] - first["steps"]
         samples = median(list_bits(phase, "image").values())
         feedback = median(list_bits(phase, "feedback").values())
         print(
-            f"At {rate:g} Mbit/s a site sent and received {nbytes / 1e3:.0f} kB per step, "
+            f"At {rate:g} Mbit/s a site's traffic ended at {nbytes / 1e3:.0f} kB per step, "
             f"with samples at {samples:.1f} bits per value and feedback at {feedback:.1f}."
         )
 
@@ -129,7 +136,11 @@ def draw_link(figure: SubFigure, site_history: list[dict[str, Any]]) -> None:
     rates.set_yscale("log")
     rates.set(ylabel="Mbit/s", yticks=true_rates, yticklabels=[f"{rate:g}" for rate in true_rates])
     lags.step(
-        steps, [stats["lag"] for stats in site_history], where="post", color="black", label="chosen lag"
+        steps,
+        [stats["lag"] for stats in site_history],
+        where="post",
+        color="black",
+        label="samples requested ahead",
     )
     round_trips_ms = [stats["true_round_trip_ms"] for stats in site_history]
     distant_steps = [step for step, round_trip_ms in zip(steps, round_trips_ms, strict=True) if round_trip_ms]

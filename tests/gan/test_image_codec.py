@@ -239,9 +239,7 @@ def test_slower_steps_raise_a_budget_only_if_they_last():
 
 def test_a_budget_rises_gradually_falls_at_once_and_pays_for_the_rest_of_a_message():
     budget = Budget()
-    history = []
-    for mbps in (100, 100, 100, 0.8, 0.1):
-        history.append(renew(budget, mbps, image_nbytes=20_000))
+    history = [renew(budget, mbps, image_nbytes=20_000) for mbps in (100, 100, 100, 0.8, 0.1)]
     assert history == [3, 6, 12, (800_000 / 8 - 8 * 2500) / 40_000, 0]
 
 

@@ -54,3 +54,11 @@ def train(rank, inputs, options, norm=nn.Identity):
 def test_a_site_learns_that_the_hub_sees_its_source_images(inputs, options, count):
     logs = run_ranks(train, 2, inputs, options)
     assert [log.count("That rank sees them") for log in logs] == [0, count]
+
+
+@pytest.mark.parametrize(
+    ("inputs", "every", "count"), [("sectors", None, 1), ("sectors", 160, 0), ("noise", None, 0)]
+)
+def test_rare_gossip_names_the_setting_for_sites_that_are_alike(inputs, every, count):
+    logs = run_ranks(train, 2, inputs, {**PIPELINE, "every": every}, nn.BatchNorm1d)
+    assert [log.count("pass every=20") for log in logs] == [count, 0]

@@ -26,6 +26,7 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     StepReport,
 )
 from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+    DEFAULT_GOSSIP_EVERY,
     GOSSIP_INTERVALS,
     STANDARD_LEVEL,
     Tuning,
@@ -167,6 +168,12 @@ class Tuner:
     def follow_noise(self, sectors: Sectors) -> None:
         """Adopts the method's interval of gossip, which depends on whether the sites draw from sectors."""
         self._wanted_gossip_every = resolve_method(self._options.choice, sectors).every
+        if self._options.every is None and self._wanted_gossip_every > DEFAULT_GOSSIP_EVERY:
+            self._notices.log_once(
+                "gossip",
+                f"each weight is gossiped once in {self._wanted_gossip_every} steps, which suits sites whose "
+                f"data differ; if yours are alike and the links fast, pass every={DEFAULT_GOSSIP_EVERY}",
+            )
 
     def limit_lag(self, fitting_lag: int) -> None:
         """Keeps an automatic lag within the G-Node's memory."""
