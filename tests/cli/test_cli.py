@@ -211,6 +211,7 @@ def test_bench_json(capsys: pytest.CaptureFixture[str]) -> None:
         "bytes_per_element",
         "relative_error",
         "eager_s",
+        "eager_reason",
         "timing",
         "cycled_nbytes",
         "may_be_cached",
