@@ -225,10 +225,23 @@ def renew(budget, mbps, image_nbytes, step_s=1.0):
     return budget.bits
 
 
-def test_messages_that_may_fit_a_token_bucket_grow_by_a_tenth_once_the_link_was_slow():
+def test_a_slow_link_behind_a_token_bucket_is_rarely_overloaded():
+    """The link looks fast to messages of up to 2 bits per value, and affords none of them."""
     budget = Budget()
-    history = [renew(budget, mbps, image_nbytes=5000) for mbps in (0, 100, 100, 0.1, 100, 100)]
-    assert history == [0, 3, 6, 0, 1.1, 1.21]
+    overloads = []
+    for window in range(500):
+        is_overloaded = budget.bits > 2
+        overloads += [window] * is_overloaded
+        renew(budget, 0.1 if is_overloaded else 100, image_nbytes=round(5000 * max(budget.bits, 1)))
+    growth = math.ceil(math.log(2, 1.1))  # windows from the coarsest images to an overload
+    assert np.diff(overloads).tolist() == [32 + growth + 1, 256 + growth + 1]
+
+
+@pytest.mark.parametrize(("rates_mbps", "nbytes"), [((0.1, 0.1), 5000), ((100, 0.1), 20_000)])
+def test_a_faster_link_counts_at_once_unless_short_messages_have_overloaded_it(rates_mbps, nbytes):
+    budget = Budget()
+    history = [renew(budget, mbps, nbytes) for mbps in (*rates_mbps, 100, 100)]
+    assert history[1:] == [0, 3, 6]
 
 
 def test_slower_steps_raise_a_budget_only_if_they_last():

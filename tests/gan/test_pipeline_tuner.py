@@ -45,6 +45,7 @@ def tune(
     images=IMAGES,
     wait_ms=lambda lag: 0,
     num_weights=300_000,
+    rounds=150,
 ):
     """Each phase has the rates of three sites and their round trip. Returns the settings after each."""
     options = SimpleNamespace(
@@ -62,7 +63,7 @@ def tune(
         estimates = {site: LinkEstimate(rate_mbps=rate, latency_s=0) for site, rate in enumerate(rates, 1)}
         links.rates = SimpleNamespace(estimate_to=estimates.get, estimate_from=estimates.get)
         report = StepReport(None, [], 30_000, 0, round_trip_s - 1000.0, False, None, [feedback], {})
-        for _ in range(150):
+        for _ in range(rounds):
             report = replace(report, wait_ms=report.wait_ms + wait_ms(tuner.lag))
             for site, tally in links.tallies.items():
                 codecs = LEVELS[tuner.tune(site).level]
@@ -102,6 +103,12 @@ def test_a_slow_near_link_gets_a_lag_only_if_it_idles_without_one(wait_ms, lag):
         num_weights=1000,
     )
     assert tuning.lag == lag
+
+
+def test_a_dip_of_a_distant_link_does_not_end_the_pipeline():
+    phases = [([mbps] * 3, 0.05) for mbps in (10, 10, 0.12, 0.12, 10, 10)]
+    settings = tune(phases, images=IMAGES[:8], wait_ms=lambda _: 60, num_weights=1000, rounds=10)
+    assert min(tuning.lag for tuning, *_ in settings) >= 1
 
 
 def test_one_pause_does_not_change_the_lag():

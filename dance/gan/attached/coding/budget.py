@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Collection
 
@@ -15,6 +16,8 @@ _PACE_WINDOWS = 16  # the fastest of so many counts, or a link that stalls the s
 # Short messages pass a token bucket at once, so a slow link may look fast until longer ones have tried it.
 BUCKET_NBYTES = 1 << 14
 _BUCKET_GROWTH = 1.1  # of such messages in a window; the meter needs about five to notice a slow link
+_FIRST_HOLD_WINDOWS = 32
+_LATER_HOLD_WINDOWS = 256  # each try at a link that is still slow stalls all sites for about 20 steps
 _MAX_GROWTH = 2.0
 _FIRST_BITS = 3.0
 _MAX_BITS = 16.0
@@ -35,6 +38,27 @@ def divide_hub_link(rates_mbps: Collection[float]) -> float:
     return max(rates_mbps)
 
 
+class _Hold:
+    """Keeps the rate at which a link was overloaded for a while, since short messages cannot disprove it."""
+
+    def __init__(self) -> None:
+        self.has_begun = False
+        self._rate_mbps = math.inf
+        self._windows_left = 0
+
+    def begin(self, rate_mbps: float) -> None:
+        self._rate_mbps = rate_mbps
+        if not self._windows_left:
+            self._windows_left = _LATER_HOLD_WINDOWS if self.has_begun else _FIRST_HOLD_WINDOWS
+        self.has_begun = True
+
+    def count_window(self) -> None:
+        self._windows_left = max(self._windows_left - 1, 0)
+
+    def limit(self, rate_mbps: float) -> float:
+        return min(rate_mbps, self._rate_mbps) if self._windows_left else rate_mbps
+
+
 class Budget:
     """It falls at once, and rises gradually. Matched images get what the rest of their messages leaves."""
 
@@ -44,7 +68,7 @@ class Budget:
         self._matched_numel = 0
         self._matched_nbytes = 0
         self._num_steps = 0
-        self._has_met_limit = False  # of the link
+        self._hold = _Hold()
         self._step_times_s: deque[float] = deque(maxlen=_PACE_WINDOWS)
 
     def count_message(self, nbytes: int) -> None:
@@ -64,20 +88,27 @@ class Budget:
         return self._num_steps >= _WINDOW_STEPS
 
     def renew(self, rate_mbps: float, step_s: float) -> None:
+        if self._has_short_messages:
+            rate_mbps = self._hold.limit(rate_mbps)
+        self._hold.count_window()
         self._step_times_s.append(step_s)
         link_s = max(_LINK_SHARE * min(self._step_times_s), _MIN_LINK_S) * self._num_steps
         free_bits = 1e6 * rate_mbps * link_s - 8 * (self._nbytes - self._matched_nbytes)
         affordable_bits = max(free_bits / self._matched_numel, 0.0)
-        most_bits = min(self._find_grown_bits(), _MAX_BITS)
-        self.bits = round(min(affordable_bits, most_bits), 2)
-        self._has_met_limit |= rate_mbps > 0 and affordable_bits < most_bits
+        sent_bits = 8 * self._matched_nbytes / self._matched_numel  # the coarsest may exceed the budget
+        if rate_mbps > 0 and _MAX_GROWTH * affordable_bits < min(self.bits, sent_bits):
+            self._hold.begin(rate_mbps)
+        self.bits = round(min(affordable_bits, self._grow(sent_bits), _MAX_BITS), 2)
         self._nbytes = 0
         self._matched_numel = 0
         self._matched_nbytes = 0
         self._num_steps = 0
 
-    def _find_grown_bits(self) -> float:
-        if not self._has_met_limit or self._nbytes >= BUCKET_NBYTES * self._num_steps:
-            return max(_MAX_GROWTH * self.bits, _FIRST_BITS)
-        sent_bits = 8 * self._matched_nbytes / self._matched_numel  # the coarsest may exceed the budget
-        return _BUCKET_GROWTH * max(self.bits, sent_bits)
+    @property
+    def _has_short_messages(self) -> bool:
+        return self._nbytes < BUCKET_NBYTES * self._num_steps
+
+    def _grow(self, sent_bits: float) -> float:
+        if self._hold.has_begun and self._has_short_messages:
+            return _BUCKET_GROWTH * max(self.bits, sent_bits)
+        return max(_MAX_GROWTH * self.bits, _FIRST_BITS)

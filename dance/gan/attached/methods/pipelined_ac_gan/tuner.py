@@ -11,7 +11,7 @@ import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import fmean
+from statistics import fmean, median
 
 from dance.bandwidth import LinkEstimate
 from dance.distributed.connections import estimate_path
@@ -48,6 +48,7 @@ _PAUSE_ROUNDS = 2  # of a window may have a pause, as for compiling: the forward
 _PAUSE_FACTOR = 2.0  # they count as at most so many times the next longest, which keeps a regular long step
 _MEMORY_ROUNDS = 500  # for which times at another lag stay valid; trying it again costs 2 % of the rounds
 _TRIAL_PAUSE_ROUNDS = 150  # a failed trial slows one window in 15
+_STEADY_WINDOWS = 3  # before a trial; after a mere dip of the link, lag 0 would look as fast as lag 1
 _ROUND_TRIP_WINDOWS = 30  # the least round trip of so many is without the pipeline's own queue
 _LAG_COST = 0.25  # the further steps for equal quality, per step of lag; a rough figure from small DCGANs
 _MIN_GAIN = 1.05  # by which another lag must be better than the present one, so that noise does not move it
@@ -97,11 +98,17 @@ class _BucketTrial:
         self._late_step_s: float | None = None  # as measured at lag 1; None outside of a trial
         self._step_s = 0.0  # a moving average, since a slice of gossip slows single windows
         self._earliest_round = 0
+        self._slow_steps_s: deque[float] = deque(maxlen=_STEADY_WINDOWS)
 
-    def begin(self, step_s: float, round_: int) -> None:
-        if round_ >= self._earliest_round:
-            self._late_step_s = step_s
-            self._step_s = step_s
+    def propose(self, step_s: float, round_: int) -> None:
+        """Counts a window at lag 1 on a slow link, and begins after enough of them in a row."""
+        self._slow_steps_s.append(step_s)
+        if len(self._slow_steps_s) == _STEADY_WINDOWS and round_ >= self._earliest_round:
+            self._late_step_s = median(self._slow_steps_s)
+            self._step_s = self._late_step_s
+
+    def withdraw(self) -> None:
+        self._slow_steps_s.clear()
 
     def continues(self, step_s: float, round_: int) -> bool:
         if self._late_step_s is None:
@@ -261,7 +268,9 @@ class Tuner:
         step_s = fmean(window.busy_s) + _find_mean_increase(window.waits_ms) / 1e3
         is_link_slow = self._time_busier_direction(site) > _SLOW_LINK_SHARE * circuit.total_s
         if self.lag == 1 and is_link_slow and self._fits_bucket(site):
-            self._bucket_trial.begin(step_s, self._num_rounds)
+            self._bucket_trial.propose(step_s, self._num_rounds)
+        else:
+            self._bucket_trial.withdraw()
         return self._bucket_trial.continues(step_s, self._num_rounds)
 
     def _time_busier_direction(self, site: int) -> float:
