@@ -92,12 +92,12 @@ def admit_other_place(
 ) -> None:
     """Logs what is lost where ranks with equal models load the snapshot of one of them.
 
-    Ranks that each load their own file must all decide alike, and rank 0 cannot tell whether the others load
-    theirs or its own. So only the snapshot of a rank that no longer exists raises ValueError.
+    After a change of the world size only that of rank 0 is admitted. Another one raises ValueError, because
+    several ranks have then saved, and resharding loses nothing.
     """
-    saved_rank, _ = saved_place
+    saved_rank, saved_world = saved_place
     _, world = current_place
-    if saved_rank >= world:
+    if saved_rank != 0 and saved_world != world:
         check_rank_and_world(saved_place, current_place, caller, reshard)
     _LOG.warning(
         "dance: rank %d of %d resumes from the snapshot of rank %d of %d, which lacks the residuals (unsent "

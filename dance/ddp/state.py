@@ -25,6 +25,7 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
+from dance.base.other_world import share_refusal
 from dance.base.snapshot import HasRankState, rank_and_world, unwrap_snapshot, wrap_snapshot
 from dance.codecs import Codec, Like
 from dance.codecs.feedback import ErrorFeedback
@@ -51,6 +52,7 @@ from dance.distributed.connections import link_stats
 from dance.distributed.hierarchy import GroupLike, parse_sites
 from dance.distributed.settings_check import describe_codec, uses_nccl
 from dance.distributed.staging import copy_to_host
+from dance.distributed.torch_internals import get_store
 from dance.distributed.totals import Totals
 from dance.distributed.twins import get_twin
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
@@ -333,7 +335,7 @@ class CompressionState(HasRankState):
         sizes = {name: param.numel() for name, param in named_parameters(ddp).items()}
         self._unchecked_origin.check(sizes)
         if self._unchecked_origin.rank_and_world not in (None, (rank, world)):
-            self._load(adopt_snapshot(unpack_snapshot(self.state_dict()), rank, world), rank_states=None)
+            self._load(_adopt(unpack_snapshot(self.state_dict()), ddp.process_group), rank_states=None)
 
     def begin(self, parameter: torch.Tensor | None = None) -> None:
         """Begins the reduction of a bucket that has ``parameter``; without one, gradients count as cleared.
@@ -500,8 +502,8 @@ class CompressionState(HasRankState):
         with zero residuals. The state of a policy is dropped if there is none now.
 
         Raises ValueError, with nothing changed, if the snapshot is of another model, has lost residuals, or
-        is of a rank that the group no longer has (see `reshard`). Without a DDP module to compare with,
-        `attach` raises it later.
+        is of another world size (see `reshard`), unless all ranks load that of rank 0. Without a DDP module
+        to compare with, `attach` raises it later.
         """
         rank_states = state.get("ranks") if isinstance(state, Mapping) else None
         group = self.module.group if self.module.is_bound else None
@@ -515,7 +517,7 @@ class CompressionState(HasRankState):
         origin = SnapshotOrigin.from_snapshot(snapshot, rank_states)
         if self.module.is_bound:
             origin.check(self.module.sizes)
-            snapshot = adopt_snapshot(snapshot, *rank_and_world(self.module.group))
+            snapshot = _adopt(snapshot, self.module.group)
 
         self.norms.load_state_dict(*snapshot.get("batch_norm", ()))
         self.residuals.load_state_dict(snapshot["residuals"])
@@ -544,6 +546,15 @@ class CompressionState(HasRankState):
     def _state_group(self) -> dist.ProcessGroup | None:
         """Returns the group over which `full_state_dict` gathers the snapshots."""
         return self.module.group
+
+
+def _adopt(snapshot: RankSnapshot, group: dist.ProcessGroup | None) -> RankSnapshot:
+    """Returns ``snapshot`` for this rank of ``group``."""
+    rank, world = rank_and_world(group)
+    if world not in (1, snapshot["world"]):
+        saved_place = (snapshot["rank"], snapshot["world"])
+        share_refusal(get_store(group), saved_place, (rank, world), "CompressionState", "dance.ddp.reshard")
+    return adopt_snapshot(snapshot, rank, world)
 
 
 def _copied(

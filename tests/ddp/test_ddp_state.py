@@ -231,9 +231,9 @@ def _curves(rank: int, algorithm: str, folder: str) -> list[list[float]]:
     return [whole, *(begun + run(world, BREAK, STEPS) for world in groups if rank < world)]
 
 
-def test_a_snapshot_of_a_rank_that_is_gone_is_refused() -> None:
+def test_a_snapshot_of_a_higher_rank_of_another_world_is_refused() -> None:
     for messages in run_ranks(_refuse, 2):
-        assert "of rank 2 of 3" in messages[0]
+        assert "of rank 1 of 3" in messages[0]
         assert "dance.ddp.reshard" in messages[0]
         assert "one rank's of 2, the group has 1" in messages[1]
         assert "of rank 1 of 2, this is rank 0 of 1" in messages[2]
@@ -252,8 +252,7 @@ def _refuse(rank: int) -> list[str]:
     state = dance.ddp.attach(ddp, "int8")
     backward(ddp, coefficients(rank, 0))
     snapshot = state.state_dict()
-    note(state.load_state_dict, {**snapshot, "rank": 2, "world": 3})
-    state.load_state_dict({**snapshot, "world": 3})  # an error at only some ranks would split the run
+    note(state.load_state_dict, {**snapshot, "rank": 1, "world": 3})
     single = wrap(Terms(), process_group=alone)
     dance.ddp.attach(single, state=state)
     note(backward, single, coefficients(rank, 1))
