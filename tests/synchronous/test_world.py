@@ -81,8 +81,8 @@ def make_calls(rank, folder):
     pair = dist.new_group([1, 2], backend="gloo" if torch.__version__ >= "2.13" else None)
     reduced, direct_sum = row.clone(), row.clone()
     dist.reduce(reduced, 1)
-    assert rank == 1 or folder == "gloo" or reduced.equal(row)  # gloo may leave a partial sum
     dist.group.WORLD.allreduce([direct_sum]).wait()
+    assert folder == "gloo" or reduced.equal(direct_sum)  # gloo defines it only at the destination
     Path(f"{folder}{rank}").touch()
     dist.barrier()
     return [
@@ -158,11 +158,11 @@ def test_metrics_meshes_large_objects_and_own_folders():
 def call_compiled(rank):
     @torch.compile(backend="aot_eager", fullgraph=True)
     def combine(row):
-        parts, total, own_share = [torch.empty(2), torch.empty(2)], row.clone(), torch.empty(1)
+        parts, total, shard = [torch.empty(2), torch.empty(2)], row.clone(), torch.empty(1)
         dist.all_gather(parts, row)
         dist.all_reduce(total)
-        dist.reduce_scatter_tensor(own_share, row)
-        return torch.cat([*parts, total, own_share])
+        dist.reduce_scatter_tensor(shard, row)
+        return torch.cat([*parts, total, shard])
 
     Script(rank)
     return combine(torch.tensor([1.0, 2.0]) * 10**rank).tolist()
@@ -171,7 +171,7 @@ def call_compiled(rank):
 @slow
 def test_compiled_collectives():
     assert direct(run_machines, call_compiled, (1, 1), {}) == [
-        [1, 2, 10, 20, 11, 22, own] for own in (11, 22)
+        [1, 2, 10, 20, 11, 22, shard] for shard in (11, 22)
     ]
 
 

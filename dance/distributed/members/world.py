@@ -117,12 +117,7 @@ class World(dist.ProcessGroup):
                 )
         return _make_ended_work(tensors)
 
-    allreduce_coalesced = allreduce
-
-    def reduce(self, tensors: _Tensors, opts: Any) -> dist.Work:  # type: ignore[override]
-        is_root = self.rank() == opts.rootRank
-        self.allreduce(tensors if is_root else [values.clone() for values in tensors], opts)
-        return _make_ended_work(tensors)
+    reduce = allreduce_coalesced = allreduce  # type: ignore[assignment]
 
     def reduce_scatter(self, outputs: _Tensors, inputs: Sequence[_Tensors], opts: Any) -> dist.Work:  # type: ignore[override]
         for output, parts in zip(outputs, inputs, strict=True):
