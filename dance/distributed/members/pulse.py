@@ -2,10 +2,12 @@
 
 The threads of a rank fall silent during a call that holds the GIL, such as ``json.load``. This file is also
 the program of that process. It writes the store's two requests itself, since importing torch takes seconds.
+Their format is private to torch; tests/synchronous/test_pulse.py checks it against torch's servers.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 import socket
@@ -16,6 +18,7 @@ import time
 from contextlib import suppress
 from typing import NamedTuple
 
+_LOG = logging.getLogger("dance.members")
 _GREETING = struct.pack("=BI", 0, 0x3C85F7CE)  # a TCPStore expects it first
 _SET = b"\x01"
 _TIMEOUT_S = 5.0
@@ -47,15 +50,28 @@ class Pulse:
             self._process.kill()
             self._process.communicate()
             self._process = None
-        if target is not None:
-            arguments = map(str, (*target, self._name, self._interval_s, os.getpid()))
-            self._process = subprocess.Popen(
-                [sys.executable, "-I", "-S", __file__, *arguments],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                start_new_session=True,  # the script may outlive a Ctrl-C
+        if target is None:
+            return
+        try:
+            self._process = self._start(target)
+        except OSError as error:
+            _LOG.warning(
+                "dance: cannot start the process that shows that this rank is alive (%s); raise timeout_s "
+                "above the longest call that holds the GIL",
+                error,
             )
+
+    def _start(self, target: Target) -> subprocess.Popen[bytes]:
+        if not sys.executable or getattr(sys, "frozen", False):  # a bundled program would start itself again
+            raise FileNotFoundError(f"{sys.executable!r} is no Python interpreter")
+        arguments = map(str, (*target, self._name, self._interval_s, os.getpid()))
+        return subprocess.Popen(
+            [sys.executable, "-I", "-S", __file__, *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,  # the script may outlive a Ctrl-C
+        )
 
 
 def _beat(target: Target, name: str, interval_s: float, parent: int) -> None:
