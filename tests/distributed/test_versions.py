@@ -47,7 +47,7 @@ def test_both_versions_are_named() -> None:
     run_ranks(start_methods, 2)
 
 
-def reduce_with_own_version(rank: int, codec: str) -> None:
+def reduce_with_unequal_versions(rank: int, codec: str) -> None:
     group = dist.new_group()
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(dance, "__version__", f"9.{rank}")
@@ -58,7 +58,7 @@ def reduce_with_own_version(rank: int, codec: str) -> None:
 
 @pytest.mark.parametrize("codec", ["none", "int8"])
 def test_the_rank_that_comes_first_learns_why_its_peer_has_ended(codec: str) -> None:
-    run_ranks(reduce_with_own_version, 2, codec)
+    run_ranks(reduce_with_unequal_versions, 2, codec)
 
 
 def meet_peer_without_version(rank: int) -> None:

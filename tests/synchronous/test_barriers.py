@@ -65,10 +65,10 @@ def test_all_machines_wait_for_a_rank_that_holds_the_gil():
     direct(run_machines, hold_the_gil, (2, 1), {})
 
 
-def lose_rank_0(rank, which):
+def lose_rank_0(rank, signal_number):
     start()
     if rank == 0:
-        os.kill(os.getpid(), which)
+        os.kill(os.getpid(), signal_number)
         time.sleep(1)
         Path("woken").touch()
     try:
@@ -79,13 +79,13 @@ def lose_rank_0(rank, which):
 
 
 def test_a_dead_rank_ends_its_machine_and_no_other():
-    _, sibling, other = direct(run_machines, lose_rank_0, (2, 1), {"which": signal.SIGKILL})
+    _, sibling, other = direct(run_machines, lose_rank_0, (2, 1), {"signal_number": signal.SIGKILL})
     assert "rank 0 of this machine has failed" in sibling
     assert other is False
 
 
 def suspend(launcher):
-    launcher.start_machines(lose_rank_0, [0, 1], (2, 1), which=signal.SIGSTOP)
+    launcher.start_machines(lose_rank_0, [0, 1], (2, 1), signal_number=signal.SIGSTOP)
     others = launcher.join(2)
     launcher.signal(signal.SIGCONT, 0)
     return launcher.join(0, 1) + others

@@ -118,9 +118,9 @@ class Board:
             except _StoreError:
                 self._warn_once("the store does not answer, so collectives have only the values of this rank")
             if holds_machine:  # the store may be gone, or other machines may have closed the turn
-                parts |= {
-                    rank: b"" for rank in self._placement.ranks if rank in parts or self._await_sibling(rank)
-                }
+                for rank in self._placement.ranks:
+                    if rank not in parts and self._await_sibling(rank):
+                        parts[rank] = b""
         if missing := [rank for rank in ranks if rank not in parts]:
             self._warn_once(
                 f"{name.split()[0]} goes on without ranks {missing}, which are absent or do not make this "
@@ -213,7 +213,7 @@ class Board:
         text = self._request(partial(_append_and_read, key=key, line=line))
         num_quick_polls = 1
         while True:
-            written = [_Entry(*json.loads(each)) for each in text.splitlines()]
+            written = [_Entry(*json.loads(entry_text)) for entry_text in text.splitlines()]
             nodes = self._find_nodes(written)
             entries, is_closed = _select_entries(written, ranks, nodes)
             is_over = is_closed or len(entries) == len(ranks)

@@ -109,9 +109,8 @@ class Machine:
                 f"members: the {size} ranks of node {placement.node} have not met ({error}); start all of "
                 "them together and only once, on one machine"
             ) from error
-        return cls(placement.rank, placement.ranks, store), Siblings(
-            descriptor, placement.rank, placement.ranks
-        )
+        siblings = Siblings(descriptor, placement.rank, placement.ranks)
+        return cls(placement.rank, placement.ranks, store), siblings
 
     @property
     def is_delegate(self) -> bool:

@@ -202,8 +202,8 @@ class _AcceleratorAttachment(SynchronousAttachment):
         accelerator = self._accelerator
         node = self._start()
         if not self._has_looped:
-            objects = [*accelerator._schedulers, *accelerator._custom_objects, accelerator.scaler]
-            named_objects = {f"dance_{index}": each for index, each in enumerate(objects) if each is not None}
+            parts = [*accelerator._schedulers, *accelerator._custom_objects, accelerator.scaler]
+            named_objects = {f"dance_{index}": part for index, part in enumerate(parts) if part is not None}
             node.run.register(**named_objects)
             self._has_looped = True
         while node.begin_step(total):
@@ -273,7 +273,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             )
             return
         self._start().load(state)
-        is_own = state["node"] == self._number and self._settings.members.machine.is_delegate
-        if not is_own and self._accelerator.num_processes > 1:  # or two ranks would draw equal noise
+        is_saver = state["node"] == self._number and self._settings.members.machine.is_delegate
+        if not is_saver and self._accelerator.num_processes > 1:  # or two ranks would draw equal noise
             torch.set_rng_state(random_state)
             torch.manual_seed(int(torch.randint(1 << 62, ())) + state["step"])
