@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 import torch
 
-from dance.codecs import DTYPES, SPARSE, Codec, Lossless, Threshold, Uncompressed, coding
+from dance.codecs import DTYPES, SPARSE, Codec, Lossless, Uncompressed, coding
 from dance.codecs.packet import Packet, derive_seed
 from dance.codecs.reducing import encode_weighted_sum
 from dance.distributed.pieces import Pieces, divide_exactly, divided, find_headroom
@@ -59,8 +59,8 @@ class EncodeBuffer:
 
     @property
     def is_wrapped(self) -> bool:
-        """Whether `wrap_share` may send something else than a share."""
-        return type(self).wrap_share is not EncodeBuffer.wrap_share
+        """Whether `wrap_share` sends something else than a share."""
+        return False
 
     def wrap_share(self, share: EncodeBuffer) -> EncodeBuffer:
         """Returns the buffer to send for ``share``, a part of this one in a hierarchical all-reduce.
@@ -108,14 +108,17 @@ class EncodeBuffer:
         if type(self.codec) is not Lossless:
             coding.reduce(packets, mean=mean, out=out)
             return out
-        return _add_in_torch(packets, out, len(packets) if mean else 1)
+        with torch.inference_mode(out.is_inference()):
+            total = _add_in_torch(packets)
+            if mean:
+                divide_exactly(total, len(packets))
+                total = _repair_overflows(total, packets)
+            return out.copy_(total)
 
     def find_headroom(self, num_addends: int) -> int:
-        """Returns the power of two by which a sum is divided before it is encoded, if it is to be a mean."""
-        if isinstance(self.codec, Threshold):  # it would select other elements
-            return 1
-        if type(self.codec) is Lossless and self.values.dtype != torch.float16:  # it keeps subnormal numbers
-            return 1
+        """Returns the number by which a sum is divided before it is encoded, if it is to be a mean."""
+        if self.keeps_all_bits():  # a division in two steps would round subnormal numbers twice
+            return num_addends
         return find_headroom(num_addends)
 
     def store_gathered(self, vectors: Sequence[torch.Tensor]) -> None:
@@ -186,7 +189,10 @@ class EncodeBuffer:
         The residual of ``span`` is added, and then holds the error of this encode, in units of the sum.
         """
         if self.keeps_all_bits():
-            total = _add_in_torch(packets, self.values.new_empty(span[1] - span[0]), headroom)
+            total = _add_in_torch(packets).to(self.values.dtype)
+            if headroom > 1:
+                total.mul_(1 / headroom)
+                total = _repair_overflows(total, packets)
             coding.encode(total, self.codec, out=packet)
             return
         residual = self.get_residual(span)
@@ -249,15 +255,27 @@ class ScatteredBuffer(EncodeBuffer):
         self.pieces.scatter(span, result)
 
 
-def _add_in_torch(packets: Sequence[Packet], out: torch.Tensor, divisor: int) -> torch.Tensor:
-    """Writes the float32 sum of ``packets`` over ``divisor`` to ``out``, and returns that."""
-    with torch.inference_mode(out.is_inference()):
-        total = coding.decode(packets[0]).float()
-        for packet in packets[1:]:
-            total += coding.decode(packet)
-        if divisor > 1:
-            divide_exactly(total, divisor)
-        return out.copy_(total)
+def _add_in_torch(packets: Sequence[Packet]) -> torch.Tensor:
+    """Returns the sum of ``packets`` in float32."""
+    total: torch.Tensor = coding.decode(packets[0]).float()
+    for packet in packets[1:]:
+        total += coding.decode(packet)
+    return total
+
+
+def _repair_overflows(mean: torch.Tensor, packets: Sequence[Packet]) -> torch.Tensor:
+    """Returns the ``mean`` of ``packets``, computed again with headroom where it is not finite.
+
+    Headroom for all elements would lose subnormal numbers. A GPU is not asked, as the host would wait.
+    """
+    if mean.is_cpu and mean.sum().isfinite():
+        return mean
+    headroom = find_headroom(len(packets))
+    total = torch.zeros_like(mean, dtype=torch.float32)
+    for packet in packets:
+        total.add_(coding.decode(packet), alpha=1 / headroom)
+    divide_exactly(total, len(packets) / headroom)
+    return torch.where(mean.isfinite(), mean, total.to(mean.dtype))
 
 
 def make_placeholder(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:

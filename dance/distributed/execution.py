@@ -23,6 +23,7 @@ from dance.distributed.bypass import bypass
 from dance.distributed.call_stats import describe
 from dance.distributed.codec_choice import choose_codecs
 from dance.distributed.group import GroupState, get_group_and_state
+from dance.distributed.headroom import Headroom, needs_headroom
 from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, get_hierarchy, process_group
 from dance.distributed.lifetime import is_interruptible
 from dance.distributed.pieces import FlatBuffer
@@ -174,6 +175,8 @@ class Execution:
         transport = self._make_transport(group, call)
         if should_slice(request, self.bundles, transport):  # a large call runs as several smaller ones
             transport = Sliced(transport, is_read_only=self._is_lossless_source())
+        if needs_headroom(request, self.bundles):
+            transport = Headroom(transport)
         is_enqueued = transport.is_enqueued
         steps = [call.number if request.errors is None else 0] * len(self.bundles)
         if self._feedback is not None:

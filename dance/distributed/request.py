@@ -85,6 +85,8 @@ class Request:
         window_nbytes: Asks an all-reduce for smaller windows than usual, which it sends one after
             another. Windows change no bit of the result.
         star: Rank 0 owns the only shard, for networks in which all traffic crosses its link anyway.
+        headroom: A power of two for the all-reduce of one bundle, whose sum the caller divides by about as
+            much. Values that are sent as float16 are divided by it on the way.
         timeout_s: Bounds the wait for each message over gloo, in place of the group's timeout.
     """
 
@@ -108,6 +110,7 @@ class Request:
     two_hops: bool = False
     window_nbytes: int | None = None
     star: bool = False
+    headroom: int = 1
     timeout_s: float | None = None
 
     def __post_init__(self) -> None:

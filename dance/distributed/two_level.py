@@ -26,6 +26,7 @@ import torch.distributed as dist
 
 from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.gloo.broadcasts import broadcast_parts
+from dance.distributed.headroom import divide_codec
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.lifetime import interrupt
 from dance.distributed.pieces import divide_in_any_mode, divided, find_headroom
@@ -132,10 +133,8 @@ class TwoLevelCall:
         return self.request.mean and not self.buffers and self.vectors[0].dtype == torch.float16
 
     def _find_headroom(self, buffer: EncodeBuffer | None) -> int:
-        if not self.request.mean:
+        if not self.request.mean or (buffer is not None and buffer.is_wrapped):
             return 1
-        if buffer is not None:
-            return 1 if buffer.is_wrapped else buffer.find_headroom(self.levels.world)
         return find_headroom(self.levels.num_lanes if self._averages_on_lanes else self.levels.world)
 
     def _complete_mean(self, total: torch.Tensor, buffer: EncodeBuffer | None) -> None:
@@ -285,6 +284,7 @@ class TwoLevelCall:
         for index, buffer in enumerate(self.buffers):
             if len(parts[index]) > 0:
                 shares[index] = _make_share(buffer, parts[index], spans[index][lane], lane)
+                shares[index].codec = divide_codec(buffer.codec, self._find_headroom(buffer))
         # A buffer may send something else in place of its share, such as low-rank factors of it.
         send_buffers = [share.whole.wrap_share(share) for share in shares.values()]
         with ExitStack() as stack:

@@ -225,7 +225,7 @@ class Compression(HasRankState):
             self._reduce_low_rank(message, shard, group)
         else:
             self.low_rank.end_overlap()
-            self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
+            self.reduce(message, partial(self.replicas[message.key].start_sum, shard), shard).wait()
         if stall is not None:
             stall.lap()
 
@@ -242,7 +242,7 @@ class Compression(HasRankState):
             self.low_rank.begin_step(self.codec, outlook, peers, shard.device)
         self._is_in_step = len(self._reduced_keys) < len(self.messages)
         if self.low_rank.encoding.is_plain or shard.nbytes < self.min_bytes:
-            self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
+            self.reduce(message, partial(self.replicas[message.key].start_sum, shard), shard).wait()
         else:
             self.low_rank.start(
                 describe_shards(message, shard, self.feedback, self._budget), peers, weight=1.0

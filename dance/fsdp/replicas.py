@@ -16,6 +16,10 @@ import torch.distributed as dist
 from dance.codecs.feedback_snapshot import Place
 from dance.distributed.bypass import bypass
 from dance.distributed.direct import torch_reduce_scatter
+from dance.distributed.execution import submit
+from dance.distributed.pieces import find_headroom
+from dance.distributed.request import CodecLike, Request, make_bundle
+from dance.distributed.work import Work
 from dance.fsdp.message import GradientMessage
 
 
@@ -45,6 +49,7 @@ class ReplicaGroup(dist.ProcessGroup):
         self._sum_shard = sum_shard
         self._original_mesh_info = message.param_group.mesh_info
         self._divisor = 1  # the division that the reduce-scatter defers to the all-reduce
+        self._headroom = 1
         self._foreign_residual: torch.Tensor | None = None  # see `keep_foreign_rows`
 
     def install(self) -> None:
@@ -79,11 +84,23 @@ class ReplicaGroup(dist.ProcessGroup):
     def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> None:  # type: ignore[override]
         """Runs FSDP's all-reduce between the replicas, and the divisions of both stages."""
         [shard] = tensors
-        self._sum_shard(shard, self.group)
         divisor = self._divisor
         if opts.reduceOp == dist.ReduceOp.AVG:
             divisor *= self.size()
+        self._headroom = find_headroom(divisor)
+        self._sum_shard(shard, self.group)
         shard.div_(divisor)
+
+    def start_sum(self, shard: torch.Tensor, *, codec: CodecLike, key: str, **options: Any) -> Work | None:
+        """Does `dance.distributed.all_reduce` for ``sum_shard``, with headroom for the mean that follows."""
+        request = Request(
+            collective="all_reduce",
+            inputs=[make_bundle(shard, codec, key)],
+            op=dist.ReduceOp.SUM,
+            headroom=self._headroom,
+            **options,
+        )
+        return submit(request, self.group)
 
     def divide_residual(self, residual: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Divides the residual of a whole message, which it changes, into this rank's row and the rest.

@@ -58,6 +58,10 @@ def average_replicas(
 class _LoadedBuffer(Share):
     """The pseudo-gradients of the buffer ``whole``, read into memory to be added up within a site."""
 
+    @property
+    def is_wrapped(self) -> bool:
+        return isinstance(self.whole, DerivedBuffer)
+
     def wrap_share(self, share: EncodeBuffer) -> EncodeBuffer:
         """Returns the buffer that a lane sends for ``share``: that itself, or its low-rank factors."""
         return self.whole.with_source(share) if isinstance(self.whole, DerivedBuffer) else share

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import product
 
 import pytest
@@ -10,31 +11,42 @@ import simulated_ranks
 import torch
 import torch.distributed as dist
 from processes import run_ranks
+from sharded_net import fsdp
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 
 import dance
 import dance.distributed as dd
+import dance.fsdp
 from dance.gan.attached.base.codecs import LIMITS
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.headers import Arrival
-from dance.policy import Auto, Send
+from dance.local_sgd import LocalSGD
+from dance.policy import Auto, Fixed, Send
 
 pytestmark = pytest.mark.processes
 NUMEL = 3 << 16
-CODECS = ("none", "bf16", "int8", "topk:ratio=1", "auto")
+CODECS = ("none", "bf16", "int8", "topk:ratio=1", "auto", "lossless", "threshold:value=1")
+FLOAT16_CODECS = ("fp16", "topk:ratio=1,values=fp16", "threshold:value=40000,values=fp16")
 MEANS = (
-    ("fp16", torch.float32, 6e4),
-    *product((*CODECS, "fp16", "lossless", "threshold:value=1"), [torch.float16], [6e4]),
+    *product(FLOAT16_CODECS, [torch.float32], [6e4]),
+    ("threshold:value=0.75", torch.float32, 1.0),  # divided values would fall below it
+    *product((*CODECS, "fp16"), [torch.float16], [6e4]),
     *product(CODECS, [torch.float32, torch.bfloat16], [3e38]),
     ("none", torch.float16, 3e-6),  # a division before the sum would cost these two of their six bits
 )
 
 
-def _measure_error(found: torch.Tensor, expected: torch.Tensor) -> float:
-    return float((found.cpu().double() - expected).norm() / expected.norm())
+def _measure_error(actual: torch.Tensor, expected: torch.Tensor) -> float:
+    return float((actual.cpu().double() - expected).norm() / expected.norm())
+
+
+def _draw_shares(world: int) -> torch.Tensor:
+    return torch.empty(world, NUMEL).uniform_(0.8, 1.0, generator=torch.Generator().manual_seed(0))
 
 
 def _find_wrong_means(rank: int, world: int, sites: list[list[int]] | None, device: str = "cpu") -> list[str]:
-    shares = torch.empty(world, NUMEL).uniform_(0.8, 1.0, generator=torch.Generator().manual_seed(0))
+    shares = _draw_shares(world)
     wrong = []
     for codec, dtype, scale in MEANS:
         if device == "cuda" and (scale < 1 or codec.startswith("threshold")):
@@ -42,7 +54,7 @@ def _find_wrong_means(rank: int, world: int, sites: list[list[int]] | None, devi
         inputs = (scale * shares).to(dtype)
         expected = inputs.double().mean(0)
         calls = {"first": {}, "repeated": {}, "asynchronous": {"async_op": True}}
-        if codec in ("fp16", "int8"):
+        if codec in ("fp16", "int8", "lossless"):
             calls["feedback"] = {"feedback": dance.ErrorFeedback(codec)}
         errors = {}
         for name, options in calls.items():
@@ -82,6 +94,66 @@ def _find_wrong_means_on_gpus(rank: int, world: int) -> list[str]:
 def test_a_mean_that_fits_its_type_is_right_over_nccl() -> None:
     simulated_gpu.require()
     assert run_ranks(_find_wrong_means_on_gpus, 3, 3) == [[]] * 3
+
+
+def _average_extremes(rank: int) -> None:
+    tiny = 2.0**-149
+    for numel in (1, NUMEL):  # one-shot and two-shot
+        expected = torch.tensor([tiny, 3 * tiny, 2.0**127, -torch.inf, torch.nan]).repeat(numel)
+        x = expected.clone()
+        dd.all_reduce(x, dist.ReduceOp.AVG, codec="lossless", min_bytes=0)
+        torch.testing.assert_close(x, expected, rtol=0, atol=0, equal_nan=True)
+
+
+def test_a_lossless_mean_keeps_subnormal_numbers_beside_huge_ones() -> None:
+    run_ranks(_average_extremes, 3)
+
+
+def _find_wrong_gradients(rank: int) -> list[str]:
+    """Each row of the weight has the input as its gradient. A last, uncompressed step sends the residuals."""
+    inputs = 6e4 * _draw_shares(4)
+    expected = inputs.double().mean(0)
+    wrong = []
+    for mesh_shape in ((2, 2), (4, 1)):
+        mesh = init_device_mesh("cpu", mesh_shape, mesh_dim_names=("replica", "shard"))
+        for codec in (*FLOAT16_CODECS, Fixed("fp16")):
+            model = fsdp.fully_shard(nn.Linear(NUMEL, 2, bias=False), mesh=mesh)
+            compression = dance.fsdp.attach(model, codec)
+            for step, limit in enumerate((1e-3, 1e-3, 1e-6), start=1):
+                if step == 3:
+                    compression.codec = dance.codec("none")
+                model(inputs[rank]).sum().backward()
+                error = _measure_error(model.weight.grad.full_tensor(), step * expected.expand(2, -1))
+                if not error < limit:
+                    wrong.append(f"{mesh_shape} {codec} step {step}: {error:.2g}")
+    return wrong
+
+
+def test_hsdp_averages_gradients_whose_sum_exceeds_float16() -> None:
+    wrong = run_ranks(_find_wrong_gradients, 4)
+    assert not any(wrong), str(wrong[0])
+
+
+def _find_wrong_weights(rank: int) -> list[str]:
+    cases = [*product(FLOAT16_CODECS, [6e4]), *product(("none", "int8", "lossless"), [3e38])]
+    wrong = []
+    for sites, (codec, scale) in product((None, [[0, 1], [2, 3]]), cases):
+        updates = scale * _draw_shares(4)
+        weight = nn.Parameter(torch.zeros(NUMEL))
+        averaging = partial(torch.optim.SGD, lr=1.0) if codec.startswith("topk") else None
+        local = LocalSGD({"weight": weight}, every=1, codec=codec, group=sites, outer_optimizer=averaging)
+        weight.detach().add_(updates[rank])
+        local.step()
+        error = _measure_error(weight.detach(), updates.double().mean(0))
+        local.close()
+        if not error < 0.01:
+            wrong.append(f"{sites} {codec}: {error:.2g}")
+    return wrong
+
+
+def test_local_sgd_averages_updates_whose_sum_overflows() -> None:
+    wrong = run_ranks(_find_wrong_weights, 4)
+    assert not any(wrong), str(wrong[0])
 
 
 @pytest.mark.parametrize("kind", LIMITS)
