@@ -21,7 +21,7 @@ from typing import Any
 
 from benchmarks.collectives import auto_tables, tables
 from benchmarks.collectives.auto_tables import AUTO, STEPPING, TORCH
-from benchmarks.findings import RESULTS, Findings, findings, say
+from benchmarks.findings import RESULTS, Findings, findings, load, say
 from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.replay import Replay, parse_steps
 from benchmarks.testbed.trial import LOOPBACK, Parent, at_rank, bed_of, trial
@@ -65,7 +65,7 @@ class Config:
     seed: int = 0
     """Of the five traces."""
     changing: bool = True
-    """Whether links that change are measured, too."""
+    """Whether links that change are measured, too; if not, stored ones of the same CPU and version stay."""
     quick: bool = False
     """A tenth of the calls, two ranks, one trace: to see that everything runs."""
     out: Path | None = None
@@ -91,7 +91,7 @@ def main() -> int:
     path = config.out or (None if config.quick else RESULTS / "auto_links.json")
     part = 10 if config.quick else 1
     group_sizes = config.ranks[:1] if config.quick else config.ranks
-    with findings(MODULE, path) as found:
+    with findings(MODULE, path) as report:
         for ranks in group_sizes:
             for link in config.rates:
                 for numel, rounds in _STEADY.get(link, ((_MI, 10),)):
@@ -100,30 +100,37 @@ def main() -> int:
                         "numel": numel // part,
                         "rounds": max(5, rounds // part),
                     }
-                    _steady(found, link, ranks, work)
+                    _steady(report, link, ranks, work)
         changing = [*_stepping(), *_traces(config.traces, config.seed)] if config.changing else []
         for varying in [changing[0], changing[-1]] if config.quick and changing else changing:
             calls = varying.calls // part
             work = {"candidates": config.candidates, "numel": varying.numel, "calls": calls}
-            _varying(found, varying, config.ranks[0], work)
-    if path is not None and found.of(what="varying", codec=AUTO):
-        auto_tables.plot(found, path.with_suffix(".png"))
-    tables.publish("auto_links", found, path)
-    return 0 if found.complete else 1
+            _varying(report, varying, config.ranks[0], work)
+        if path is not None and not config.changing:
+            _keep_varying(report, load(path))
+    if path is not None and report.of(what="varying", codec=AUTO):
+        auto_tables.plot(report, path.with_suffix(".png"))
+    tables.publish("auto_links", report, path)
+    return 0 if report.complete else 1
 
 
-def _steady(found: Findings, link: str, ranks: int, work: dict[str, Any]) -> None:
+def _keep_varying(report: Findings, stored: Findings | None) -> None:
+    if stored is not None and all(stored.machine[key] == report.machine[key] for key in ("cpu", "dance")):
+        report.records += stored.of(what="varying")
+
+
+def _steady(report: Findings, link: str, ranks: int, work: dict[str, Any]) -> None:
     say(f"steady {link}, {ranks} ranks")
     try:
         with bed_of(link, ranks) as bed, trial(MODULE, bed, {"what": "steady", **work}) as records:
             for record in records:
-                found.records.append({"what": "steady", "link": link, "ranks": ranks, **record})
+                report.records.append({"what": "steady", "link": link, "ranks": ranks, **record})
     except (RuntimeError, TimeoutError) as error:
-        found.failures.append(f"steady {link}, {ranks} ranks: {error}")
-        say(found.failures[-1])
+        report.failures.append(f"steady {link}, {ranks} ranks: {error}")
+        say(report.failures[-1])
 
 
-def _varying(found: Findings, link: _Varying, ranks: int, work: dict[str, Any]) -> None:
+def _varying(report: Findings, link: _Varying, ranks: int, work: dict[str, Any]) -> None:
     say(f"{link.name}, {ranks} ranks, {link.mean_mbps:.3g} Mbit/s, {4e-6 * work['numel']:.3g} MB per call")
     about = {"what": "varying", "link": link.name, "ranks": ranks, "mean_mbps": link.mean_mbps}
     floor_mbps = max(0.1, _FLOOR_SHARE * link.mean_mbps)
@@ -136,10 +143,10 @@ def _varying(found: Findings, link: _Varying, ranks: int, work: dict[str, Any]) 
                 if record is not None:
                     changes = [[round(change.time_s, 4), change.mbps] for change in replay.changes]
                     record["starts_s"] = [round(start - replay.started, 4) for start in record["starts_s"]]
-                    found.records.append({**about, **work, **asked, **record, "changes": changes})
+                    report.records.append({**about, **work, **asked, **record, "changes": changes})
     except (RuntimeError, TimeoutError) as error:
-        found.failures.append(f"{link.name}: {error}")
-        say(found.failures[-1])
+        report.failures.append(f"{link.name}: {error}")
+        say(report.failures[-1])
 
 
 def _stepping() -> Iterator[_Varying]:
@@ -165,8 +172,8 @@ def _drawn(folder: Path | None, seed: int) -> list[tuple[str, Trace]]:
         texts = ["walk:20", "markov:100,10", "periodic:50", "cellular:20", "cellular:3"]
         texts = [text if text.startswith("periodic") else f"{text},seed={seed}" for text in texts]
         return [(text, parse_trace(text)) for text in texts]
-    found = [path for path in folder.glob("**/*.txt") if path.stem.lower() not in ("readme", "license")]
-    files = sorted({path.name: path for path in sorted(found)}.values())
+    paths = [path for path in folder.glob("**/*.txt") if path.stem.lower() not in ("readme", "license")]
+    files = sorted({path.name: path for path in sorted(paths)}.values())
     if len(files) < _NUM_TRACES:
         raise SystemExit(f"auto_links: expected a folder with {_NUM_TRACES} traces, got {len(files)}")
     chance = random.Random(seed)

@@ -20,15 +20,17 @@ _BELIEVED, _CHANGE = 0.25, 2.0
 PAYLOAD_SHARE = 1448 / 1514
 
 
-def auto_links(found: Findings) -> str:
+def auto_links(report: Findings) -> str:
     """What `benchmarks.collectives.auto_links` found."""
-    parts = [heading(found)]
+    parts = [heading(report)]
     parts += [
-        f"## Steady links, {ranks} ranks\n\n{_steady(found.of(what='steady', ranks=ranks))}"
-        for ranks in dict.fromkeys(record["ranks"] for record in found.of(what="steady"))
+        f"## Steady links, {ranks} ranks\n\n{_steady(report.of(what='steady', ranks=ranks))}"
+        for ranks in dict.fromkeys(record["ranks"] for record in report.of(what="steady"))
     ]
-    varying = found.of(what="varying")
+    varying = report.of(what="varying")
     if varying:
+        if "--no-changing" in report.command:
+            parts.append("The links that change are from an earlier run, without `--no-changing`.")
         ranks = varying[0]["ranks"]
         parts.append(f"## Links that change, {ranks} ranks\n\n{_varying(varying)}")
         # Names of other links that step hold "@", too.
@@ -36,7 +38,7 @@ def auto_links(found: Findings) -> str:
         about = f"the link that steps ({STEPPING}) and the traces"
         parts.append(f"## The set, {ranks} ranks\n\n{_totals(chosen, about)}")
         about = "all links and sizes above, steady ones included, auto's first calls too"
-        everywhere = [record for record in found.of(ranks=ranks) if record["codec"] != TORCH]
+        everywhere = [record for record in report.of(ranks=ranks) if record["codec"] != TORCH]
         parts.append(f"## All links, {ranks} ranks\n\n{_totals(everywhere, about)}")
         parts.append(f"## Calls until auto believed a new rate\n\n{_settling(varying)}")
     return "\n\n".join(parts)
@@ -206,7 +208,7 @@ def _waits(run: dict[str, Any]) -> list[float]:
     return waits
 
 
-def plot(found: Findings, path: Path) -> None:
+def plot(report: Findings, path: Path) -> None:
     """Draws what auto believed against the true rate of every link that changes."""
     import matplotlib
 
@@ -214,7 +216,7 @@ def plot(found: Findings, path: Path) -> None:
     from matplotlib import pyplot, ticker
 
     runs: dict[str, dict[str, Any]] = {}
-    for record in found.of(what="varying", codec=AUTO):
+    for record in report.of(what="varying", codec=AUTO):
         runs.setdefault(record["link"], record)
     used = dict.fromkeys(codec for run in runs.values() for codec in run["codecs"])
     colors = {codec: f"C{number}" for number, codec in enumerate(used)}

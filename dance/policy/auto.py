@@ -414,7 +414,9 @@ def select_least_time(candidates: Sequence[Candidate], state: DecisionState, reg
     candidates = [candidate.add_handicap() for candidate in candidates]
     incumbent = _find_incumbent(candidates, state)
     candidates = [
-        each for each in candidates if each is incumbent or not any(map(each.is_dominated_by, candidates))
+        candidate
+        for candidate in candidates
+        if candidate is incumbent or not any(map(candidate.is_dominated_by, candidates))
     ]
     winner = min(candidates, key=lambda candidate: candidate.warm_s)
     reason = "the least time"
@@ -486,10 +488,11 @@ def _select_retrial(
     if state.at - state.tried_at < _RETRIAL_CALLS << num_doublings:
         return None
     smaller = [candidate for candidate in candidates if candidate.num_bytes < winner.num_bytes]
-    hopefuls = [each for each in smaller if each.infer_s(winner) < (1.0 - _MIN_GAIN) * winner.seconds]
+    target_s = (1.0 - _MIN_GAIN) * winner.seconds
+    hopefuls = [candidate for candidate in smaller if candidate.infer_s(winner) < target_s]
     if not hopefuls:
         return None
-    challenger = min(hopefuls, key=lambda each: (state.trials.get(each.codec, 0), each.num_bytes))
+    challenger = min(hopefuls, key=lambda hopeful: (state.trials.get(hopeful.codec, 0), hopeful.num_bytes))
     return Selection(
         codec=challenger.codec, reason="tried again: it sends fewer bytes", trial=True, distrusts_history=True
     )

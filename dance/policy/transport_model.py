@@ -9,7 +9,9 @@ from typing import TypedDict
 from dance.bandwidth import LinkEstimate, LinkMeter
 from dance.bandwidth.reading import Reading
 
-_ASSUMED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes of the synthetic measurements in `assume`
+# Sizes of the synthetic measurements in `assume`. The largest come first: after small ones, whose time is
+# mostly latency, the meter would hold them back as too fast.
+_ASSUMED_NBYTES = (1 << 26, 1 << 22, 1 << 18, 1 << 10)
 
 
 class TransportSnapshot(TypedDict):

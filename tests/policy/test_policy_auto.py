@@ -86,6 +86,16 @@ def test_a_cold_first_call_on_a_slow_link_causes_no_uncompressed_trial() -> None
     assert set(drive(World(trace=steady(100.0)), Auto, 1 << 17, calls=30).names) == {"int8"}
 
 
+@pytest.mark.parametrize("mbps", [1.0, 1e2, 1e4, 3e4, 1e5])
+def test_the_model_of_a_link_keeps_its_rate_and_latency(mbps: float) -> None:
+    for latency_s in np.geomspace(1e-6, 0.1, 16):
+        auto = Auto()
+        auto.believe(rate_mbps=mbps, latency_s=latency_s)
+        link = auto.link_estimate()
+        assert link is not None
+        assert (link.rate_mbps, link.latency_s) == pytest.approx((mbps, latency_s), rel=0.01)
+
+
 def test_follows_the_link_and_beats_every_fixed_codec() -> None:
     # none is best at 100 Gbit/s, int8 at 100 and 10 Mbit/s.
     trace = steps((1e5, 0.2), (100.0, 20.0), (10.0, 60.0), (100.0, 20.0), (1e5, 1e3))
