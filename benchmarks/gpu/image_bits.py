@@ -41,9 +41,9 @@ def find_difference(images: torch.Tensor, device: torch.device) -> str | None:
             [0.1] * channels, [0.0] * channels, seed=7, is_stochastic=is_stochastic, is_tilted=is_tilted
         )
         expected = compute_outputs(CosineCodec(rounding), tensor)
-        found = compute_outputs(CosineCodec(rounding), tensor.to(device))
+        actual = compute_outputs(CosineCodec(rounding), tensor.to(device))
         for name, data in expected.items():
-            if found[name] != data:
+            if actual[name] != data:
                 return f"the {name} differ, with the strides {tensor.stride()} and {rounding}"
     return None
 

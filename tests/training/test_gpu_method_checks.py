@@ -146,7 +146,7 @@ def test_images_have_the_bits_of_the_cpu_and_a_difference_is_found():
 def train_ac_gan_on_gpus(rank):
     simulated_ranks.start(default_device=False)
     with mock.patch.object(CosineCodec, "encode", autospec=True, side_effect=CosineCodec.encode) as encode:
-        problems = [training.find_problem(each) for each in training.train_ac_gan(simulated_ranks.GPU)]
+        problems = [training.find_problem(outcome) for outcome in training.train_ac_gan(simulated_ranks.GPU)]
     dtypes = {call.args[1].dtype for call in encode.call_args_list if call.args[1].is_cuda}
     assert rank or dtypes == {torch.float32, torch.float16}, dtypes
     return problems, simulated_gpu.faults()
