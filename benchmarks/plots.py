@@ -14,22 +14,20 @@ import statistics
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from itertools import cycle
 from pathlib import Path
 from typing import Any
 
 import matplotlib
 import numpy as np
-from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+from matplotlib.ticker import FuncFormatter, NullFormatter
 
 from benchmarks.findings import Findings
+from benchmarks.kernels.lossless import BARE_PACKET, WITH_CHECKSUM
 from benchmarks.lowrank.fixed_batch_table import find_speed, group_seeds, is_lone, name_run
 from benchmarks.lowrank.race_table import ALONE, choose_best_runs
 from benchmarks.paper import races
 from benchmarks.paper.records import Curve, read_records
-from benchmarks.testbed.profiles import PROFILES
 
 RESULTS = Path(__file__).parent / "results"
 IMAGES = Path(__file__).parents[1] / "docs" / "images"
@@ -47,7 +45,6 @@ STYLE = {
     "legend.frameon": False,
     "svg.hashsalt": "dance",  # equal results give equal files
 }
-NOTHING_MB = 1e-3  # what a method that sends nothing may spend on barriers
 LINKS = {"10mbit": "10 Mbit/s", "100mbit": "100 Mbit/s"}
 REDUCERS = {
     "int8": "dance int8",
@@ -95,6 +92,32 @@ def kernels(results: Path) -> Figure:
     return figure
 
 
+def lossless(results: Path) -> Figure:
+    """Returns bars of each library's median speeds, and of the size of its output."""
+    stored = _read(results / "lossless.json")
+    records = [record for record in stored["records"] if record["library"] != BARE_PACKET]
+    figure = _figure(f"Lossless compression of {records[0]['model']} on one CPU thread", stored, 2.8)
+    titles = ("decoding in GB/s", "encoding in GB/s", "size in % of bfloat16")
+    panels = figure.subplots(1, len(titles), sharey=True)
+    for record in records:
+        is_ours = record["library"] == WITH_CHECKSUM
+        label = "dance lossless" if is_ours else record["library"]
+        gigabytes = record["input_bytes"] / 1e9
+        lengths = (
+            gigabytes / statistics.median(record["decode_s"]),
+            gigabytes / statistics.median(record["encode_s"]),
+            100 * record["num_bytes"] / record["input_bytes"],
+        )
+        for axes, length, form in zip(panels, lengths, ("%.2f", "%.2f", "%.1f"), strict=True):
+            bars = axes.barh(label, length, color=OURS[0] if is_ours else OTHERS[2])
+            axes.bar_label(bars, fmt=form, padding=3)
+    for axes, title in zip(panels, titles, strict=True):
+        axes.set(title=title, xticks=())
+        axes.margins(x=0.25)
+    panels[0].invert_yaxis()
+    return figure
+
+
 def time_by_link(results: Path) -> Figure:
     """Returns bars of the median time of `all_reduce` on two ranks, for the methods of small error."""
     stored = _read(results / "collectives.json")
@@ -111,46 +134,6 @@ def time_by_link(results: Path) -> Figure:
             axes.bar_label(bars, [f"{time_ms:,.0f} ms, error {100 * run['relative_error']:.2f} %"], padding=3)
         axes.set(title=LINKS[link], xticks=())
         axes.margins(x=1.0)
-    return figure
-
-
-def quality_by_bytes(results: Path) -> Figure:
-    """Returns the held-out loss of each method of fine-tuning over the bytes that it sent."""
-    stored = _read(results / "fine_tuning.json")
-    figure = _figure("Fine-tuning distilgpt2 on two ranks: quality by bytes", stored, 4.2)
-    axes = figure.subplots()
-    ways = _grouped(stored["records"], "way")
-    methods = {}
-    for way, records in ways.items():
-        rates = _grouped(records, "rate")
-        methods |= {f"{way}, lr {rate:g}" if len(rates) > 1 else way: own for rate, own in rates.items()}
-    _by_bytes(axes, methods, "loss")
-    axes.set(xlabel="MB sent by a rank", ylabel="held-out loss (lower is better)")
-    return figure
-
-
-def wide_area(results: Path) -> Figure:
-    """Returns bars of the share of time in which each method trains, with the range of the runs."""
-    stored = _read(results / "wide_area_training.json")
-    figure = _figure("Share of the time spent training: 82 million parameters, 100 Mbit/s", stored, 2.9)
-    methods = ["dance", "PowerSGD with BBR", "PowerSGD", "DDP"]
-    by_link = _grouped(stored["records"], "link")
-    for axes, link in zip(figure.subplots(1, len(by_link), sharey=True), by_link, strict=True):
-        by_method = _grouped(by_link[link], "method")
-        for position, method in enumerate(methods):
-            shares = [100 * record["share"] for record in by_method[method]]
-            if not shares:
-                axes.text(3, position, "not measured", va="center", color=OTHERS[2])
-                continue
-            share = statistics.median(shares)
-            axes.barh(position, share, color=OURS[0] if method == "dance" else OTHERS[2])
-            axes.hlines(position, min(shares), max(shares), color="black")
-            axes.text(max(shares) + 3, position, f"{share:.{int(share < 1)}f} %", va="center")
-        profile = PROFILES[link]
-        title = f"{1e3 * profile.round_trip_s:.0f} ms round trip, {100 * profile.loss:g} % loss"
-        axes.set_title(title if profile.loss else "no delay, no loss")
-        axes.set(xlim=(0, 125), xticks=(0, 50, 100), ylim=(len(methods) - 0.5, -0.5))
-        axes.set_yticks(range(len(methods)), methods)
     return figure
 
 
@@ -247,36 +230,12 @@ def paper(results: Path) -> Figure:
 
 PLOTS: Sequence[Callable[[Path], Figure]] = (
     kernels,
+    lossless,
     time_by_link,
-    quality_by_bytes,
-    wide_area,
     loss_by_time,
     fixed_batch,
     paper,
 )
-
-
-def _by_bytes(axes: Axes, methods: Mapping[str, Sequence[Stored]], measure: str) -> None:
-    """Draws each method's mean and range over its seeds; a method that sends nothing is a level line."""
-    ours, others, markers = cycle(OURS), cycle(OTHERS), cycle("osD^vPX*<>h")
-    for name, records in methods.items():
-        values = [each[measure] for each in records]
-        mean = statistics.mean(values)
-        megabytes = statistics.mean(each["nbytes"] for each in records) / 1e6
-        colour = next(ours if name.startswith("dance") else others)
-        if megabytes < NOTHING_MB:
-            axes.axhline(mean, color=colour, ls="--", lw=1, label=name)
-        else:
-            bars = [[mean - min(values)], [max(values) - mean]]
-            axes.errorbar([megabytes], [mean], bars, fmt=next(markers), color=colour, capsize=3, label=name)
-    axes.set_xscale("log")
-    axes.margins(x=0.1)
-    low, high = axes.get_xlim()
-    if high < 100 * low:
-        axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-    _plain(axes.xaxis)
-    axes.grid()
-    axes.legend(loc="upper left", bbox_to_anchor=(1.02, 1), fontsize=9)
 
 
 def _figure(title: str, stored: Stored, height: float) -> Figure:

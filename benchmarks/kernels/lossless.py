@@ -1,20 +1,21 @@
 """Size and speed of `lossless` beside ZipNN, OpenZL and zstd, on the bfloat16 weights of a published model.
 
     pip install zipnn openzl zstandard
-    python -m benchmarks.kernels.lossless [--model NAME] [--rounds 6] [--out FILE.md]
+    python -m benchmarks.kernels.lossless [--model NAME] [--rounds 20] [--out FILE.json]
 
-Every library gets one thread and one matrix at a time, and allocates its results. A library that is
-not installed is left out. The exit code is 1 if one does not restore every bit.
+Every library gets one thread and one matrix at a time, and allocates its results. dance and OpenZL verify one
+checksum, of the compressed bytes; ZipNN and zstd have none. A library that is not installed is left out. The
+exit code is 1 if one does not restore every bit.
 """
 
 from __future__ import annotations
 
 import argparse
+import random
 import sys
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -30,6 +31,10 @@ from benchmarks.findings import findings, heading
 
 Words = np.ndarray[Any, np.dtype[np.uint16]]
 Coder = tuple[Callable[[Words], Any], Callable[[Any], Words]]
+
+BARE_PACKET = "dance, packet"
+WITH_CHECKSUM = "dance, bytes with checksum"
+_OPENZL_DISABLE = 2  # ZL_TernaryParam_disable
 
 
 def ours(*, as_bytes: bool) -> Coder:
@@ -68,6 +73,7 @@ def openzl(entropy_coder: str) -> Coder:
     def encode(words: Words) -> bytes:
         encoder.ref_compressor(graph)  # a context forgets its settings after each call
         encoder.set_parameter(zl.CParam.FormatVersion, zl.MAX_FORMAT_VERSION)
+        encoder.set_parameter(zl.CParam.ContentChecksum, _OPENZL_DISABLE)  # its second checksum
         return encoder.compress([zl.Input(zl.Type.Numeric, words)])
 
     return encode, lambda data: decoder.decompress(data)[0].content.as_nparray()
@@ -103,25 +109,27 @@ class Result:
 
 
 def installed() -> dict[str, Coder]:
-    found = {"dance, packet": ours(as_bytes=False), "dance, bytes with checksum": ours(as_bytes=True)}
+    coders = {WITH_CHECKSUM: ours(as_bytes=True), BARE_PACKET: ours(as_bytes=False)}
     for name, (package, make) in LIBRARIES.items():
         try:
-            found[name.format(version(package))] = make()
+            coders[name.format(version(package))] = make()
         except ImportError as error:  # noqa: PERF203
             print(f"{name.replace(' {}', '')} is left out: {error}; pip install {package}", file=sys.stderr)
-    return found
+    return coders
 
 
 def measure(coders: dict[str, Coder], matrices: Sequence[Words], rounds: int) -> dict[str, Result]:
     """Times the libraries in turn on each matrix, so that a change of the machine's speed affects all."""
-    results, order = {name: Result() for name in coders}, deque(coders)
+    results = {name: Result() for name in coders}
+    order = list(coders)
+    shuffler = random.Random(0)
     for _ in range(rounds):
         for result in results.values():
             result.num_bytes = 0
             result.encode_s.append(0.0)
             result.decode_s.append(0.0)
         for matrix in matrices:
-            order.rotate()  # the first one finds cold caches and untouched memory
+            shuffler.shuffle(order)  # a library finds the caches and the free memory of its predecessor
             for name in order:
                 (encode, decode), result = coders[name], results[name]
                 given = matrix.copy()  # ZipNN overwrites its input
@@ -133,6 +141,7 @@ def measure(coders: dict[str, Coder], matrices: Sequence[Words], rounds: int) ->
                 result.encode_s[-1] += encoded_s - start_s
                 result.num_bytes += data.nbytes if isinstance(data, dance.Packet) else len(data)
                 result.exact &= np.array_equal(restored, matrix)
+                del data, restored  # or they would be freed in the time of the next library
     return results
 
 
@@ -140,18 +149,18 @@ def table(results: dict[str, Result], num_bytes: int) -> str:
     """The first library is the one that the others are compared with."""
     first = next(iter(results.values()))
 
-    def speeds(own_s: list[float], first_s: list[float]) -> tuple[str, str]:
-        ratios = [own / other for own, other in zip(own_s, first_s, strict=True)]
-        return f"{1e-9 * num_bytes / median(own_s):.2f}", markdown.spread(ratios, ".1f")
+    def speeds(times_s: list[float], first_s: list[float]) -> tuple[str, str]:
+        ratios = [time_s / base_s for time_s, base_s in zip(times_s, first_s, strict=True)]
+        return f"{1e-9 * num_bytes / median(times_s):.2f}", markdown.spread(ratios, ".1f")
 
     rows = [
         (
-            name + " (NOT EXACT)" * (not each.exact),
-            f"{each.num_bytes / num_bytes:.4f}",
-            *speeds(each.encode_s, first.encode_s),
-            *speeds(each.decode_s, first.decode_s),
+            name + " (NOT EXACT)" * (not result.exact),
+            f"{result.num_bytes / num_bytes:.4f}",
+            *speeds(result.encode_s, first.encode_s),
+            *speeds(result.decode_s, first.decode_s),
         )
-        for name, each in results.items()
+        for name, result in results.items()
     ]
     columns = ("library", "relative size", "encode GB/s", "relative time", "decode GB/s", "relative time")
     return markdown.table(columns, rows, 1)
@@ -163,8 +172,8 @@ def weights(model: str) -> list[Words]:
     from safetensors.torch import load_file
 
     tensors = load_file(model if Path(model).is_file() else hf_hub_download(model, "model.safetensors"))
-    chosen = (each for each in tensors.values() if each.dtype is torch.bfloat16 and each.dim() == 2)
-    return [each.view(torch.uint16).flatten().numpy() for each in chosen]
+    matrices = (tensor for tensor in tensors.values() if tensor.dtype is torch.bfloat16 and tensor.dim() == 2)
+    return [matrix.view(torch.uint16).flatten().numpy() for matrix in matrices]
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -172,25 +181,28 @@ def main(arguments: Sequence[str]) -> int:
         "python -m benchmarks.kernels.lossless", description=__doc__.splitlines()[0]
     )
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a Hub name or a file")
-    parser.add_argument("--rounds", type=int, default=6, help="the median counts")
-    parser.add_argument("--out", type=Path, help="a Markdown file for the table")
+    parser.add_argument("--rounds", type=int, default=20, help="the median counts")
+    parser.add_argument("--out", type=Path, help="a JSON file for the results; the table goes beside it")
     given = parser.parse_args(arguments)
     if given.rounds < 1:
         parser.error(f"--rounds: expected at least 1, got {given.rounds}")
     if not (matrices := weights(given.model)):
         parser.error(f"--model: {given.model} has no bfloat16 matrices; choose a model that is stored so")
     torch.set_num_threads(1)  # which dance follows
-    with findings("benchmarks.kernels.lossless", None) as found:
+    num_bytes = sum(matrix.nbytes for matrix in matrices)
+    json_path = None if given.out is None else given.out.with_suffix(".json")
+    with findings("benchmarks.kernels.lossless", json_path) as report:
         results = measure(installed(), matrices, given.rounds)
-    if not found.complete:
+        about = {"model": Path(given.model).name, "input_bytes": num_bytes}
+        report.records += [{"library": name, **about, **asdict(result)} for name, result in results.items()]
+    if not report.complete:
         return 130
-    num_bytes = sum(each.nbytes for each in matrices)
     task = f"{given.model}: {len(matrices)} matrices, {num_bytes / 1e6:.0f} MB; CPU time of one thread."
-    parts = heading(found), task, table(results, num_bytes)
+    parts = heading(report), task, table(results, num_bytes)
     print(*parts, sep="\n\n")
     if given.out is not None:
         markdown.write_page(given.out, "Lossless compression of weights", *parts)
-    return int(not all(each.exact for each in results.values()))
+    return int(not all(result.exact for result in results.values()))
 
 
 if __name__ == "__main__":

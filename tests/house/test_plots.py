@@ -46,14 +46,12 @@ def test_times_are_medians_from_the_slowest_link_on(tmp_path):
     )
 
 
-def test_points_are_means_over_seeds_and_a_method_without_bytes_is_a_line(tmp_path):
-    runs = [("dance", 2e6, 3.0), ("dance", 4e6, 4.0), ("alone", 100, 5.0)]
-    records = [{"way": way, "rate": 0.1, "nbytes": nbytes, "loss": loss} for way, nbytes, loss in runs]
-    store(tmp_path / "fine_tuning.json", records=records)
-    (axes,) = plots.quality_by_bytes(tmp_path).axes
-    (point,) = axes.containers
-    assert point.lines[0].get_xydata().tolist() == [[3.0, 3.5]]
-    assert [*axes.lines[-1].get_ydata()] == [5.0, 5.0]
+def test_lossless_is_shown_with_its_checksum_at_its_median_speed(tmp_path):
+    row = {"model": "m", "input_bytes": 4e9, "num_bytes": 3e9, "encode_s": [9, 2, 1], "decode_s": [1]}
+    names = ("dance, bytes with checksum", "dance, packet", "ZipNN")
+    store(tmp_path / "lossless.json", records=[{**row, "library": name} for name in names])
+    widths = [[bar.get_width() for bar in axes.patches] for axes in plots.lossless(tmp_path).axes]
+    assert widths == [[4, 4], [2, 2], [75, 75]]
 
 
 def test_the_command_draws_the_plots_that_the_manual_shows(tmp_path):
