@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import DeviceMesh
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def sharded(rank: int, device: torch.device, group: Any, *, replicated: bool) -> Found:
+def sharded(rank: int, device: torch.device, group: Any, *, replicated: bool, codec: str = "int8") -> Found:
     """Shards after HSDP, or after local SGD between sharded sites."""
     from torch.distributed.fsdp import fully_shard
 
@@ -40,7 +40,7 @@ def sharded(rank: int, device: torch.device, group: Any, *, replicated: bool) ->
     flat = dance.fsdp.attach(model, "int8", min_bytes=0, hierarchical=False)
     model(torch.randn(8, 40).to(device)).square().mean().backward()
     flat.detach()  # its residuals cover the shards of other ranks too
-    dance.fsdp.attach(model, "int8", min_bytes=0).load_state_dict(flat.state_dict())
+    dance.fsdp.attach(model, codec, min_bytes=0).load_state_dict(flat.state_dict())
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     torch.manual_seed(rank + 1)
     for _ in range(3):
@@ -83,6 +83,7 @@ JOBS: dict[str, Any] = {
     "local SGD upset": partial(upset, codec="topk:ratio=0.1"),
     "beside the host": beside_the_host,
     "hsdp": partial(sharded, replicated=True),
+    "hsdp with headroom": partial(sharded, replicated=True, codec="fp16"),
     "local SGD of shards": partial(sharded, replicated=False),
 }
 
