@@ -1,7 +1,7 @@
 """Size and speed of `lossless` beside ZipNN, OpenZL and zstd, on the bfloat16 weights of a published model.
 
     pip install zipnn openzl zstandard
-    python -m benchmarks.kernels.lossless [--model NAME] [--rounds 20] [--out FILE.json]
+    python -m benchmarks.kernels.lossless [--model NAME] [--rounds 6] [--out FILE.json]
 
 Every library gets one thread and one matrix at a time, and allocates its results. dance and OpenZL verify one
 checksum, of the compressed bytes; ZipNN and zstd have none. A library that is not installed is left out. The
@@ -28,6 +28,7 @@ import torch
 import dance
 from benchmarks import markdown
 from benchmarks.findings import findings, heading
+from benchmarks.peers import recycle_memory
 
 Words = np.ndarray[Any, np.dtype[np.uint16]]
 Coder = tuple[Callable[[Words], Any], Callable[[Any], Words]]
@@ -181,7 +182,7 @@ def main(arguments: Sequence[str]) -> int:
         "python -m benchmarks.kernels.lossless", description=__doc__.splitlines()[0]
     )
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a Hub name or a file")
-    parser.add_argument("--rounds", type=int, default=20, help="the median counts")
+    parser.add_argument("--rounds", type=int, default=6, help="the median counts")
     parser.add_argument("--out", type=Path, help="a JSON file for the results; the table goes beside it")
     given = parser.parse_args(arguments)
     if given.rounds < 1:
@@ -206,4 +207,5 @@ def main(arguments: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
+    recycle_memory()  # for the whole process; otherwise page faults would decide the times
     sys.exit(main(sys.argv[1:]))

@@ -124,7 +124,7 @@ def prepared(
     fits = [p for p in fits if only is None or p.name == only]
     if not fits or (ours is not None and not _comparable(ours)):
         return []
-    _recycle_memory()
+    recycle_memory()
     arrays = _arrays(bed, ours)
     before = bed.reset if operation in ("encode_feedback", "encode_difference") else None
     if operation == "mix":
@@ -188,7 +188,7 @@ def _decoding(one: Peer, step: Step) -> Callable[[], Any]:
 
 
 @cache
-def _recycle_memory() -> None:
+def recycle_memory() -> None:
     """Makes glibc keep what was freed: a peer that allocates its output gets touched memory again."""
     try:
         mallopt = ctypes.CDLL(None).mallopt
