@@ -14,7 +14,7 @@ from benchmarks.own_gan.tasks import Task
 CENTRAL = "central"
 REAL = "real"
 _RIVALS = ("fl-gan", "md-gan", "pooled")
-# What "auto" takes on a slow link. A mean of discriminators has 3 bits on any link.
+# The packet codecs of a slow link. A mean of discriminators has 3 bits on any link.
 _SLOW_LINK = {"input": "int8", "image": "int4", "feedback": "eden:bits=2", "model": "eden:bits=3"}
 _SLOW_GOSSIP = _SLOW_LINK | {"discriminator": "eden:bits=1"}
 _FLOOR = "lowrank:bits=1"  # the lowest rate that "auto" takes for networks as narrow as these

@@ -28,6 +28,7 @@ class AcGan(Method):
     every: int | None = None
     image: str = "auto"
     feedback: str = "auto"
+    gossip: str = "auto"
 
     def train(self, node: Node) -> None:
         for _ in self.take_steps(node):
@@ -44,7 +45,7 @@ class AcGan(Method):
             method="ac-gan",
             pipeline=self.pipeline,
             every=self.every,
-            codec={"image": self.image, "feedback": self.feedback},
+            codec={"image": self.image, "feedback": self.feedback, "discriminator": self.gossip},
         )
         if self.has_sectors:
             nets.randn = gan.randn

@@ -27,13 +27,16 @@ _PUBLISHED_MD_GAN = {
     **dict.fromkeys(["has_sectors", "matches"], False),
 }
 _FIELD = {AC_GAN: Entry(AC_GAN, 3), FL_GAN: Entry(FL_GAN, 3), MD_GAN: Entry(MD_GAN), POOLED: Entry(POOLED, 3)}
+_COARSE_CODECS = {
+    "AC-GAN at 4 and 2 bits": Entry(AC_GAN, changes={"image": "int4", "feedback": "eden:bits=2"}),
+    "AC-GAN at 4 and 1 bits": Entry(AC_GAN, changes={"image": "int4", "feedback": "eden:bits=1"}),
+}
 _PARTS = {
     "AC-GAN without gossip": Entry(AC_GAN, changes={"every": NEVER}),
     "AC-GAN without sectors": Entry(AC_GAN, changes={"has_sectors": False}),
     "AC-GAN at lag 0": Entry(AC_GAN, changes={"pipeline": 0}),
     "AC-GAN at 8 and 4 bits": Entry(AC_GAN, changes={"image": "int8", "feedback": "eden:bits=4"}),
-    "AC-GAN at 4 and 2 bits": Entry(AC_GAN, changes={"image": "int4", "feedback": "eden:bits=2"}),
-    "AC-GAN at 4 and 1 bits": Entry(AC_GAN, changes={"image": "int4", "feedback": "eden:bits=1"}),
+    **_COARSE_CODECS,
 }
 
 CLASSES = Race(
@@ -41,14 +44,20 @@ CLASSES = Race(
     task=Task(data="fashion-mnist", sites=4, site_images=800, is_sorted=True),
     seconds=40,
     trials={
-        AC_GAN: [AcGan(learning_rate=0.01)],
+        AC_GAN: [AcGan(learning_rate=rate) for rate in (0.003, 0.01)],
         FL_GAN: [
             _FL_GAN,
             replace(_FL_GAN, learning_rate=0.01),
+            replace(_FL_GAN, learning_rate=0.01, augments=True),
             replace(_FL_GAN, learning_rate=0.01, codec="eden:bits=2", every=20),
             replace(_FL_GAN, learning_rate=0.01, codec="eden:bits=2", overlaps=False),
         ],
-        MD_GAN: [MdGan(learning_rate=0.01, swap_every=every) for every in (_EPOCH, NEVER)],
+        MD_GAN: [
+            _MD_GAN,
+            replace(_MD_GAN, learning_rate=0.01),
+            replace(_MD_GAN, learning_rate=0.01, swap_every=_EPOCH),
+            replace(_MD_GAN, learning_rate=0.01, augments=True),
+        ],
         POOLED: [Alone(learning_rate=rate) for rate in (0.003, 0.01)],
     },
     entries={
@@ -67,12 +76,13 @@ ALIKE = Race(
             AcGan(learning_rate=0.003, every=20),
             AcGan(learning_rate=0.01, every=20),
             AcGan(learning_rate=0.01, every=20, augments=True),
+            AcGan(learning_rate=0.01, every=20, gossip="eden:bits=1"),
         ],
-        FL_GAN: [_FL_GAN],
-        MD_GAN: [MdGan(learning_rate=0.01, swap_every=20)],
+        FL_GAN: [_FL_GAN, replace(_FL_GAN, learning_rate=0.01), replace(_FL_GAN, augments=True)],
+        MD_GAN: [MdGan(learning_rate=0.01, swap_every=every) for every in (20, _EPOCH)],
         POOLED: [Alone(learning_rate=rate, augments=True) for rate in (0.003, 0.01)],
     },
-    entries={**_FIELD, "AC-GAN, gossip every 160": Entry(AC_GAN, 3, {"every": None})},
+    entries={**_FIELD, "AC-GAN, gossip every 160": Entry(AC_GAN, changes={"every": None})},
 )
 LABELS = Race(
     name="labels",
@@ -87,11 +97,21 @@ COLOUR = Race(
     seconds=60,
     trials={
         AC_GAN: [AcGan(learning_rate=rate) for rate in (0.003, 0.01)],
-        FL_GAN: [_LARGE_FL_GAN, replace(_LARGE_FL_GAN, learning_rate=0.01)],
-        MD_GAN: [_MD_GAN],
+        FL_GAN: [
+            _LARGE_FL_GAN,
+            replace(_LARGE_FL_GAN, learning_rate=0.01),
+            replace(_LARGE_FL_GAN, learning_rate=0.01, every=10),
+            replace(_LARGE_FL_GAN, learning_rate=0.01, augments=True),
+        ],
+        MD_GAN: [_MD_GAN, replace(_MD_GAN, learning_rate=0.01)],
         POOLED: [Alone(learning_rate=0.003)],
     },
-    entries={**_FIELD, **_PARTS},
+    entries={
+        **_FIELD,
+        MD_GAN: Entry(MD_GAN, 3),
+        "FL-GAN without augmentation": Entry(FL_GAN, 3, {"augments": False}),
+        **_COARSE_CODECS,
+    },
 )
 # No method gets beyond patches of colour in this time, so there are only trials.
 PHOTOGRAPHS = Race(

@@ -11,8 +11,20 @@ from benchmarks.findings import Findings
 
 
 @dataclass(frozen=True, kw_only=True)
-class Record:
-    """A run, with the fields of its `Course` and its `Scores`."""
+class Scores:
+    distances: list[float]
+    """Of each snapshot. The other scores are those of one."""
+    distance: float
+    kid: float
+    copies: float
+    accuracy: float | None
+    preview: str
+    """The first samples, as `encode_preview` returns them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Record(Scores):
+    """A run, with the fields of its `Course`."""
 
     race: str
     method: str
@@ -22,12 +34,6 @@ class Record:
     nbytes: int
     cpu_share: float
     times_s: list[float]
-    distances: list[float]
-    distance: float
-    kid: float
-    copies: float
-    accuracy: float | None
-    preview: str
 
 
 class Curve:

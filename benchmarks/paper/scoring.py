@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import cache
 from statistics import fmean
 
@@ -15,6 +14,7 @@ from benchmarks.own_gan.networks import CLASSES
 from benchmarks.own_gan.outcome import Snapshot
 from benchmarks.own_gan.records import encode_preview
 from benchmarks.own_gan.scores import compute_frechet_distance, measure_kid
+from benchmarks.paper.records import Scores
 from benchmarks.paper.tasks import Dcgan, Task, bleach, divide_images, load_test_images
 from dance.gan.builtin.metrics.copies import isolation_in_pixels, share_of_copies
 from dance.gan.builtin.metrics.network import FeatureNetwork, cached_network, features_of, photograph_network
@@ -24,18 +24,6 @@ _KID_SAMPLES = 500
 _CLASSIFIER_SAMPLES = 8000
 _PREVIEW_SAMPLES = 10
 _BATCH = 125
-
-
-@dataclass(frozen=True, kw_only=True)
-class Scores:
-    distances: list[float]
-    """Of each snapshot. The other scores are those of one."""
-    distance: float
-    kid: float
-    copies: float
-    accuracy: float | None
-    preview: str
-    """The first samples, as `encode_preview` returns them."""
 
 
 def score(task: Task, snapshots: list[Snapshot], *, may_stop_early: bool) -> Scores:
