@@ -126,6 +126,19 @@ class _MovedModuleFinder(MetaPathFinder, Loader):
                 sys.modules[f"{module.__name__}.{name}"] = submodule
 
 
+def allow_former_names(former_package: str, *classes: type) -> None:
+    """Lets ``torch.load`` open these classes of plain data under the names that they had in that package.
+
+    It compares names, and imports no old path. This does nothing unless torch is imported.
+    """
+    serialization = sys.modules.get("torch.serialization")
+    if serialization is None:
+        return
+    for cls in classes:
+        former_module = former_package + cls.__module__.removeprefix(MOVED_MODULES[former_package])
+        serialization.add_safe_globals([(cls, f"{former_module}.{cls.__qualname__}")])
+
+
 def install() -> None:
     """Registers the old paths ahead of other finders, which could find empty folders left by an upgrade."""
     sys.meta_path.insert(0, _MovedModuleFinder())

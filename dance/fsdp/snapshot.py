@@ -7,8 +7,10 @@ from typing import Any
 
 import torch.distributed as dist
 
+from dance.base.other_world import share_refusal
 from dance.base.snapshot import admit_other_place, find_other_place, rank_and_world, unwrap_snapshot
 from dance.codecs.feedback_snapshot import drop_arrays
+from dance.distributed.torch_internals import get_store
 from dance.fsdp.replicas import ReplicaGroup
 
 
@@ -22,6 +24,7 @@ def adopt_snapshot(state: Mapping[str, Any], replicas: dist.ProcessGroup | None)
     saved_place = find_other_place(state)
     if saved_place is None:
         return snapshot
+    share_refusal(get_store(), saved_place, rank_and_world(), "fsdp")
     admit_other_place(saved_place, rank_and_world(), "fsdp")
     saved_rank, _ = saved_place
     if saved_rank == dist.get_rank():

@@ -5,9 +5,13 @@ from __future__ import annotations
 from contextlib import nullcontext
 
 import pytest
+import torch
 import torch.distributed as dist
 from ddp_terms import Terms, backward, coefficients, wrap
 from processes import run_ranks
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import dance
 from dance.base import other_world
@@ -59,3 +63,19 @@ def load_in_turn(rank):
 
 def test_ranks_may_load_one_after_the_other():
     run_ranks(load_in_turn, 3)
+
+
+def resume_fsdp(rank, folder):
+    model = fully_shard(nn.Linear(128, 192), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    state = dance.fsdp.attach(model, codec="int8")
+    if dist.get_world_size() == 2:
+        with pytest.raises(ValueError, match=f"of rank {rank} of 3"):
+            state.load_state_dict(torch.load(folder / f"3-{rank}"))
+        state.load_state_dict(torch.load(folder / "3-0"))
+    model(torch.randn(4, 128)).sum().backward()
+    torch.save(state.state_dict(), folder / f"{dist.get_world_size()}-{rank}")
+
+
+def test_the_ranks_of_fsdp_decide_alike_too(tmp_path):
+    for world in (3, 2):
+        run_ranks(resume_fsdp, world, tmp_path)

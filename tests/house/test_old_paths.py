@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 from importlib import import_module
 from pathlib import Path
 
@@ -27,6 +29,21 @@ def test_an_old_path_hides_no_function_of_its_name(old: str) -> None:
     package, name = old.split(".")
     assert import_module(f"dance.gan.{old}") is import_module(f"dance.gan.builtin.{old}")
     assert callable(getattr(import_module(f"dance.gan.{package}"), name))
+
+
+LOAD_SETTINGS = """
+import io, torch
+from dance.gan import RunConfig
+file = io.BytesIO()
+torch.save(RunConfig(seed=3), file, _use_new_zipfile_serialization=False)
+former_data = file.getvalue().replace(b"dance.gan.builtin.config", b"dance.gan.config")
+assert torch.load(io.BytesIO(former_data), weights_only=True) == RunConfig(seed=3)
+"""
+
+
+@pytest.mark.processes
+def test_torch_opens_settings_under_their_former_names() -> None:
+    subprocess.run([sys.executable, "-c", LOAD_SETTINGS], check=True)
 
 
 def test_stubs_show_type_checkers_the_same_modules() -> None:

@@ -13,6 +13,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Literal, get_args
 
+from dance.base.moved import allow_former_names
 from dance.gan.builtin.config.model_specs import MODEL_SPECS
 from dance.gan.builtin.config.model_specs import PAINTER as PAINTER
 from dance.gan.builtin.config.settings import (
@@ -451,3 +452,6 @@ def _field_from_json(name: str, value: Any, default: object) -> object:
 def under_torchrun() -> bool:
     """Returns whether torchrun, or another launcher that sets its variables, started this process."""
     return "RANK" in os.environ and "WORLD_SIZE" in os.environ
+
+
+allow_former_names("dance.gan.config", RunConfig, *AlgorithmSettings.__subclasses__())
