@@ -105,9 +105,10 @@ def test_a_slow_near_link_gets_a_lag_only_if_it_idles_without_one(wait_ms, lag):
     assert tuning.lag == lag
 
 
-def test_a_dip_of_a_distant_link_does_not_end_the_pipeline():
-    phases = [([mbps] * 3, 0.05) for mbps in (10, 10, 0.12, 0.12, 10, 10)]
-    settings = tune(phases, images=IMAGES[:8], wait_ms=lambda _: 60, num_weights=1000, rounds=10)
+@pytest.mark.parametrize(("windows", "wait_ms"), [(2, 200), (6, 60)], ids=["short", "only estimated"])
+def test_a_dip_of_a_distant_link_does_not_end_the_pipeline(windows, wait_ms):
+    phases = [([mbps] * 3, 0.05) for mbps in (10, 10, *[0.12] * windows, 10, 10)]
+    settings = tune(phases, images=IMAGES[:8], wait_ms=lambda _: wait_ms, num_weights=1000, rounds=10)
     assert min(tuning.lag for tuning, *_ in settings) >= 1
 
 

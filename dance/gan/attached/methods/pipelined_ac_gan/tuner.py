@@ -267,7 +267,9 @@ class Tuner:
         window = self._windows[site]
         step_s = fmean(window.busy_s) + _find_mean_increase(window.waits_ms) / 1e3
         is_link_slow = self._time_busier_direction(site) > _SLOW_LINK_SHARE * circuit.total_s
-        if self.lag == 1 and is_link_slow and self._fits_bucket(site):
+        unloaded_s = circuit.total_s - sum(self._time_messages(site))  # a step at lag 0 on a fast link
+        is_step_slow = _SLOW_LINK_SHARE * step_s > unloaded_s  # or else no recovery would end the trial
+        if self.lag == 1 and is_link_slow and is_step_slow and self._fits_bucket(site):
             self._bucket_trial.propose(step_s, self._num_rounds)
         else:
             self._bucket_trial.withdraw()
