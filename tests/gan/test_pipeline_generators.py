@@ -2,6 +2,7 @@
 
 import logging
 import weakref
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -159,6 +160,51 @@ def activations_and_versions(rank):
         script.g_adam.step()
         script.finish()
         assert rank or (max(counts), len({weight.data_ptr() for weight in versions})) == (most, 1)
+
+
+def accumulation_with_hidden_state(rank):
+    class Scheduled(nn.Linear):
+        def forward(self, noise):
+            self.config.calls += 1
+            return super().forward(noise) * max(self.config.calls, 30)
+
+    g = Scheduled(4, 3)
+    g.config = SimpleNamespace(calls=0)
+    script = Script(g)
+    for _ in range(2):
+        for _, fake in script.samples(loader=range(6)):
+            fake.mean(0).sum().backward()
+    expected = sum(max(call, 30) for call in range(1, 37)) / 3
+    assert rank or g.bias.grad.tolist() == pytest.approx([expected] * 3)
+    script.finish()
+
+
+def a_hook_gets_the_mean_gradient(rank):
+    g, grads = nn.Linear(4, 3), []
+    g.bias.register_hook(grads.append)
+    script = Script(g, main_has_data=False)
+    for _, fake in script.samples():
+        descend(script.g_adam, rank * fake.mean(0).sum())
+    script.finish()
+    assert rank or [grad[0].item() for grad in grads] == pytest.approx([(1 + 2) / 2] * 12)
+
+
+def zeroed_gradients_outlast_the_loop(rank):
+    script = Script(nn.Linear(4, 3))
+    for _, fake in script.samples():
+        fake.sum().backward()
+        script.g_adam.step()
+        script.g_adam.zero_grad(set_to_none=False)
+    assert rank or script.g.bias.grad.tolist() == [0, 0, 0]
+    script.finish()
+
+
+def noise_is_normalized_jointly_under_any_setting(rank):
+    """Each site has one class, which a pass of its own would normalize away."""
+    script = Script(nn.BatchNorm1d(1), batch_norm="local")
+    for _, fake in script.samples(lambda _: torch.full((2, 1), float(rank)), range(3)):
+        assert fake.mean().item() == pytest.approx((rank - 1) / (2 / 3) ** 0.5, abs=1e-4)
+    script.finish()
 
 
 def accumulation_with_a_scaler(rank):
@@ -339,6 +385,10 @@ def hidden_noise_is_named(rank):
     "habit",
     [
         activations_and_versions,
+        accumulation_with_hidden_state,
+        a_hook_gets_the_mean_gradient,
+        zeroed_gradients_outlast_the_loop,
+        noise_is_normalized_jointly_under_any_setting,
         accumulation_with_a_scaler,
         uneven_accumulation,
         steps_after_each_loop,

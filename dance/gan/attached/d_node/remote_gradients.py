@@ -68,6 +68,7 @@ class RemoteGradients:
         self._requests = requests
         self._optimized_parameters = _find_optimized_indices(parameters, optimizer)
         self._parameters_with_grad: set[int] = set()
+        self._zeroed_parameters: set[int] = set()
         self._pending_passes: list[dict[_Output, Tensor]] = []  # the unsent feedback of each backward pass
         self._pending_operations: list[GradOperation] = []
         self._pass_has_ended = True
@@ -106,7 +107,14 @@ class RemoteGradients:
             [(output.graph.call_number, output.tensor_index) for output in grads] for grads in passes
         ]
         feedback = [list(grads.values()) for grads in passes]
-        return Leftover(output_ids, True, 1.0, sorted(self._parameters_with_grad), feedback)
+        return Leftover(
+            output_ids,
+            True,
+            1.0,
+            sorted(self._parameters_with_grad),
+            feedback,
+            sorted(self._zeroed_parameters),
+        )
 
     def step(self) -> None:
         """Queues all that is pending, and then a step of the optimizer with its current hyperparameters."""
@@ -121,9 +129,14 @@ class RemoteGradients:
         """Returns whether the parameter has received a gradient since it was last cleared."""
         return index in self._parameters_with_grad
 
+    def zero(self, index: int) -> None:
+        self.clear(index)
+        self._zeroed_parameters.add(index)
+
     def clear(self, index: int) -> None:
         """Discards a parameter's gradient. Once the optimizer has none left, all that is pending goes too."""
         self._parameters_with_grad.discard(index)
+        self._zeroed_parameters.discard(index)
         if self._parameters_with_grad.isdisjoint(self._optimized_parameters):
             self._pending_passes = []
             self._pending_operations = []

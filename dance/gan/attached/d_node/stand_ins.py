@@ -53,6 +53,8 @@ class GradientAccess(Protocol):
     def exists(self, index: int) -> bool:
         """Returns whether the parameter has a gradient."""
 
+    def zero(self, index: int) -> None: ...
+
     def clear(self, index: int) -> None:
         """Discards the gradient."""
 
@@ -272,7 +274,7 @@ def _delegate_one(gradient: _Gradient, name: str, call: _Call) -> object:
         norm = gradients.compute_norm(index, _read_norm_order(call))
         return torch.tensor(norm, dtype=gradient.dtype, device=gradient.device)
     if name == "zero_":
-        gradients.clear(index)
+        gradients.zero(index)
     elif name == "clamp_min_":
         minimum = float(operands[0])
         gradients.change(index, "clamp_", [minimum, None])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -120,14 +120,14 @@ class BackwardPasses:
     def _accumulate(
         self, feedbacks: list[Feedback], shares: Mapping[int, float], inverse_scale: float
     ) -> None:
-        """Runs one version's graph at a time. After an error the gradients are as before."""
-        seeds: dict[Graph | None, list[_Seed]] = defaultdict(list)
+        """Runs one version's graphs at a time. After an error the gradients are as before."""
+        seeds: dict[Hashable, list[_Seed]] = defaultdict(list)
         for feedback in feedbacks:
             factor = shares[feedback.site] * (feedback.inverse_scale / inverse_scale)
             for pass_index, backward_pass in enumerate(feedback.passes):
                 for output_grad in backward_pass:
                     graph = output_grad.place.graph
-                    seeds[None if graph.is_current else graph].append(_Seed(pass_index, output_grad, factor))
+                    seeds[graph.make_backward_key()].append(_Seed(pass_index, output_grad, factor))
         earlier_grads = self._copy_grads()
         try:
             for graph_seeds in seeds.values():

@@ -21,6 +21,7 @@ from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices
 from dance.gan.attached.base.rules import BatchNormSetting
 from dance.gan.attached.g_node.forward_guards import (
     BufferBackup,
+    can_rewind,
     check_gpu_labels,
     forbid_side_effects,
     has_opaque_state,
@@ -34,7 +35,7 @@ from dance.gan.attached.protocol.requests import Call
 
 _MIN_MAPPED_CALLS = 6  # fewer do not repay the overhead of `torch.vmap` and its checks
 _REPEAT_TOLERANCE = 1e-3  # relative; kernels of a GPU need not be deterministic
-_CHECKED_REPEATS = 16
+_CHECKED_REPEATS = 16  # of those that the script has asked for
 
 
 @dataclass(frozen=True)
@@ -112,7 +113,7 @@ class ForwardPasses:
             version = self.parts.take_snapshot() if settings.has_versions else None
         self._side_outputs.check()
         graph.keep(None if settings.recomputes else [output.tensors for output in outputs], version)
-        if self._num_repeats < _CHECKED_REPEATS:
+        if self._num_repeats < _CHECKED_REPEATS or not settings.recomputes:
             first_values += _sample_values(outputs)
         return [
             replace(_cut_off(output), place=OutputPlace(graph, position, [x.shape for x in output.tensors]))
@@ -120,20 +121,26 @@ class ForwardPasses:
         ]
 
     def drop_activations(self, graph: Graph) -> None:
-        """Does so only if a trial has shown that the generator repeats its passes."""
-        if self._num_repeats == 0:
-            graph.try_repeat()
+        """Does so only if the generator has no hidden state, and a trial has repeated a pass."""
+        if self._num_repeats == 0 and self._is_repeatable:
+            if can_rewind(self._modules):
+                graph.try_repeat()
+            else:
+                self._keep_graphs()
         if self._is_repeatable:
             graph.drop_activations()
+
+    def _keep_graphs(self) -> None:
+        self._is_repeatable = False
+        self.retains = True
 
     def _check_repeat(self, first_values: list[Tensor], outputs: list[CallTree]) -> None:
         self._num_repeats += 1
         for first, second in zip(first_values, _sample_values(outputs), strict=False):
             change, size = read_scalars([(first - second).norm(), first.norm()])
             if change > _REPEAT_TOLERANCE * size:
-                self._is_repeatable = False
-                self.retains = True
-                effect = "its gradients are wrong" if self._settings.recomputes else "rank 0 keeps all graphs"
+                self._keep_graphs()
+                effect = "its gradients are wrong" if self._settings.recomputes else "rank 0 now keeps graphs"
                 self._notices.log_once(
                     "repeat",
                     f"the generator gives other samples when its graph is computed again, so {effect}. Draw "

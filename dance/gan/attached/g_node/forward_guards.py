@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import Enum
+from itertools import islice
 from numbers import Number
 from types import BuiltinFunctionType, FunctionType, ModuleType, NoneType
 
@@ -17,6 +18,7 @@ from dance.distributed.pcie import read_scalars
 
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 _IMMUTABLE_TYPES = (NoneType, str, bytes, range, slice, torch.dtype, torch.device, Enum, Number)
+_SEARCHED_ITEMS = 256  # of a container; longer ones are tables, such as a vocabulary
 
 
 class BufferBackup:
@@ -63,9 +65,21 @@ def list_contents(value: object) -> list[object]:
     return value if type(value) is list else [value]
 
 
+def can_rewind(modules: Sequence[nn.Module]) -> bool:
+    """Returns whether all attributes are plain values, which a `Graph` restores, or results of a pass."""
+    values = (value for module in modules for _, value in list_own_attributes(module))
+    return all(has_graph(value) or all(map(_is_immutable, list_contents(value))) for value in values)
+
+
 def has_graph(value: object) -> bool:
-    items = value if isinstance(value, tuple) else list_contents(value)
-    return any(isinstance(item, Tensor) and item.grad_fn is not None for item in items)
+    items: Iterable[object] = [value]
+    if type(value) is dict:
+        items = value.values()
+    elif isinstance(value, (list, tuple)):
+        items = value
+    return any(
+        isinstance(item, Tensor) and item.grad_fn is not None for item in islice(items, _SEARCHED_ITEMS)
+    )
 
 
 def _is_immutable(value: object) -> bool:

@@ -138,6 +138,11 @@ class ServedGenerator:
         with defer_interrupt(signal.SIGTERM) if self._keeps_graphs else ExitStack():
             return self._backward.run(site_weights, late_sites)
 
+    def fill_missing_grads(self, indices: Collection[int]) -> None:
+        for index, parameter in enumerate(self._parameters):
+            if index in indices and parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+
     def add_feedback(self, requests: Mapping[int, Gradients]) -> None:
         """Keeps the sites' feedback for the next `backward`."""
         feedbacks = [self._match_feedback(site, request) for site, request in requests.items()]

@@ -7,7 +7,7 @@ pass runs again from the same inputs, weights, buffers and random state, and lea
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -93,10 +93,15 @@ class Graph:
         self._version: Snapshot | None = None
         self._num_writes = 0
 
-    @property
-    def is_current(self) -> bool:
-        """Whether it is there and has the true weights, so that it can share a backward pass with others."""
-        return self._version is None and self._outputs is not None
+    def make_backward_key(self) -> Hashable:
+        """Graphs with equal keys can share a backward pass: they are there, and need the same generator."""
+        if self._outputs is None:
+            return self
+        if self._version is None:
+            return None
+        if self._first_buffers:  # each pass has its own copies
+            return self
+        return (repr(self._modes), self._num_writes, *self._version.list_addresses())
 
     def keep(self, outputs: Outputs | None, version: Snapshot | None) -> None:
         self._outputs = outputs

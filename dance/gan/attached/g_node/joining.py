@@ -36,16 +36,16 @@ class Joining:
         """Applies the rules of ``batch_norm`` to the training calls of several sites."""
         if not self.is_on or not self.has_batch_norm:
             return
-        if self._setting == "local":
-            self.stop('as batch_norm="local" asks')
-        elif self._setting == "auto" and not self.has_succeeded and self._is_translator(inputs_by_site):
+        images = [x for inputs in inputs_by_site for x in inputs if refine_kind(x, "sample") == "image"]
+        if self._setting == "local" and images:
+            self.stop('because it takes images, and batch_norm is "local"')
+        elif self._setting == "auto" and not self.has_succeeded and self._is_translator(images):
             self.stop(
                 "because it takes images, and trains on single ones or has no running statistics, as in "
                 'pix2pix; batch_norm="all-nodes" joins the batches'
             )
 
-    def _is_translator(self, inputs_by_site: Sequence[Sequence[Tensor]]) -> bool:
-        images = [x for inputs in inputs_by_site for x in inputs if refine_kind(x, "sample") == "image"]
+    def _is_translator(self, images: Sequence[Tensor]) -> bool:
         if not images or any(isinstance(norm, nn.BatchNorm1d) for norm in self._norms):
             return False
         return all(len(batch) == 1 for batch in images) or not any(

@@ -28,6 +28,12 @@ class Snapshot:
         self._memories = {tensor: tensor.data for tensor in tensors if not tensor.is_inference()}
         self._counters = [_unsafe_preserve_version_counter(tensor) for tensor in self._memories]
 
+    def list_addresses(self) -> list[int]:
+        return [
+            memory.data_ptr() if memory.layout is torch.strided else id(memory)
+            for memory in self._memories.values()
+        ]
+
     def restore(self) -> None:
         _point_to(self._memories, self._memories.values())
         for counter in self._counters:

@@ -89,6 +89,8 @@ class Gradients:
 class Leftover(Gradients):
     """A copy of the feedback that no step has taken by a pipeline's last batch, for a step after the loop."""
 
+    zeroed_parameters: list[int]  # whose gradients are zeros, and not None
+
 
 @dataclass(frozen=True)
 class Norms:

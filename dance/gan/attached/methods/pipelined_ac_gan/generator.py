@@ -112,6 +112,8 @@ class LookAheadGenerator:
         """Gives the weights the gradients that the script expects after its loop."""
         if self._leftovers:
             self._served.backward(self._leftovers, site_weights, late_sites=())
+        for leftover in self._leftovers.values():
+            self._served.fill_missing_grads(set(leftover.zeroed_parameters))
         self._leftovers = {}
 
     def _execute_earliest(
