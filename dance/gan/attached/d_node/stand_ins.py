@@ -53,7 +53,8 @@ class GradientAccess(Protocol):
     def exists(self, index: int) -> bool:
         """Returns whether the parameter has a gradient."""
 
-    def zero(self, index: int) -> None: ...
+    def zero(self, index: int) -> None:
+        """Discards the gradient, of which zeros remain."""
 
     def clear(self, index: int) -> None:
         """Discards the gradient."""
