@@ -98,13 +98,11 @@ def digest():
 
 
 @pytest.mark.processes
-def test_the_plainest_cpu_target_gives_the_same_bits():
+def test_the_plainest_cpu_target_gives_the_same_bits(tmp_path):
     environment = os.environ | {"DANCE_CPU": "baseline", "PYTHONPATH": os.pathsep.join(sys.path)}
     program = f"import runpy; print(runpy.run_path({__file__!r})['digest']())"
-    assert (
-        subprocess.check_output([sys.executable, "-c", program], env=environment, text=True).strip()
-        == digest()
-    )
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=environment)
+    assert output.decode().strip() == digest()
 
 
 def test_stochastic_rounding_keeps_detail_far_below_its_step():
