@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 
 import pytest
 import torch
@@ -22,8 +22,8 @@ from benchmarks.paper.tasks import BATCH, Dcgan
 pytestmark = pytest.mark.usefixtures("one_thread")
 
 
-def make_record(**fields):
-    return Record(**dict.fromkeys(Record.__annotations__) | fields)
+def make_record(**values):
+    return Record(**{field.name: None for field in fields(Record)} | values)
 
 
 def test_the_share_compares_the_first_crossing_with_the_best_point_of_the_rivals_mean():
