@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from statistics import NormalDist
 from typing import TypeAlias
 
@@ -40,6 +41,7 @@ _MAX_ERROR_WITH_FEEDBACK = 0.2
 CALL_S = 2e-4
 _NUMEL = 4096  # of the data for `relative_error`: a multiple of all usual block sizes
 _STRIDE = 1597  # coprime to _NUMEL: puts the quantiles in an order without trend
+_LOG = logging.getLogger("dance")
 
 Lists: TypeAlias = "Sequence[Like] | Mapping[str, Sequence[Like]]"
 
@@ -81,6 +83,8 @@ class CandidateCodecs:
             listing = ", ".join(f"{codec} ({relative_error(codec):.2g})" for codec in codecs)
             remedy = "add none to the candidates, or raise max_error"
             raise ValueError(f"auto: none of {listing} has an error of at most {bound:g}; {remedy}")
+        if self._lists is None and len(allowed_codecs) == 1 and bound > 0.0:
+            _explain_no_compression(bound)
         return tuple(allowed_codecs)
 
     def _list_codecs(self, send: Send) -> tuple[Codec, ...]:
@@ -99,6 +103,18 @@ class CandidateCodecs:
             return f"None {self.max_error}"
         texts = {kind: list(map(str, codecs)) for kind, codecs in sorted(self._lists.items())}
         return f"{texts} {self.max_error}"
+
+
+@cache  # once for each bound
+def _explain_no_compression(max_error: float) -> None:
+    remedy = "max_error=0 admits lossless"
+    if relative_error(to_codec("fp16")) <= max_error:
+        remedy = 'for values between 1e-4 and 1e4, pass candidates=["none", "fp16"]'
+    _LOG.warning(
+        "dance: auto does not compress, because no default codec keeps max_error=%g at every scale; %s",
+        max_error,
+        remedy,
+    )
 
 
 def _parse_lists(lists: Lists) -> dict[str, tuple[Codec, ...]]:

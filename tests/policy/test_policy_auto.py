@@ -288,3 +288,14 @@ def test_refusals() -> None:
         ValueError, match=r"none of sign:block=256 .* has an error of at most 0\.02; add none"
     ):
         Auto(["sign"]).choose(send)
+
+
+@pytest.mark.parametrize(
+    ("max_error", "remedy"),
+    [(1.1e-3, 'candidates=["none", "fp16"]'), (1.1e-5, "lossless"), (0.011, ""), (0, "")],
+)
+def test_a_bound_that_no_default_codec_meets_is_named_once(max_error, remedy, caplog):
+    for _ in range(2):
+        Auto(max_error=max_error).candidates.list_for(Send(kind="all_reduce", round=1, numel=1, world=2))
+    assert caplog.text.count("does not compress") == bool(remedy)
+    assert remedy in caplog.text

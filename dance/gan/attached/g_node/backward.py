@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from dance.distributed.pcie import are_finite
 from dance.gan.attached.base.role import LOG
 from dance.gan.attached.g_node.forward import ForwardPasses
+from dance.gan.attached.g_node.grad_hooks import DeferredHooks
 from dance.gan.attached.g_node.graphs import Graph, OutputPlace
 from dance.gan.attached.protocol.failures import Failures
 from dance.gan.attached.protocol.requests import Call
@@ -129,9 +130,11 @@ class BackwardPasses:
                     graph = output_grad.place.graph
                     seeds[graph.make_backward_key()].append(_Seed(pass_index, output_grad, factor))
         earlier_grads = self._copy_grads()
+        hooks = DeferredHooks(self._parameters if len(seeds) > 1 else ())
         try:
             for graph_seeds in seeds.values():
-                _backpropagate(graph_seeds, may_continue=self._forward.retains)
+                _backpropagate(graph_seeds, hooks, may_continue=self._forward.retains)
+            hooks.release()
         except Exception:
             self._set_grads(earlier_grads)
             raise
@@ -192,7 +195,7 @@ class BackwardPasses:
         return False
 
 
-def _backpropagate(seeds: list[_Seed], *, may_continue: bool) -> None:
+def _backpropagate(seeds: list[_Seed], hooks: DeferredHooks, *, may_continue: bool) -> None:
     """Runs the n-th passes of all sites as one. The last frees a graph, unless that ``may_continue``."""
     last_passes: dict[Graph, int] = defaultdict(int)
     for pass_index, (_, place, _, _), _ in seeds:
@@ -208,7 +211,8 @@ def _backpropagate(seeds: list[_Seed], *, may_continue: bool) -> None:
                     tensors.append(outputs[place.graph][place.position][tensor_index])
                     grads.append(grad.to(tensors[-1].device) * factor)
                     retains = retains or last_passes[place.graph] > index
-            torch.autograd.backward(tensors, grads, retain_graph=retains)
+            with hooks.collect(index):
+                torch.autograd.backward(tensors, grads, retain_graph=retains)
 
 
 def _select_finite(feedbacks: list[Feedback]) -> list[Feedback]:

@@ -25,6 +25,7 @@ from dance.gan.attached.g_node.forward_guards import (
     check_gpu_labels,
     forbid_side_effects,
     has_opaque_state,
+    reads_outer_variables,
 )
 from dance.gan.attached.g_node.graphs import GeneratorParts, Graph, OutputPlace, Outputs
 from dance.gan.attached.g_node.joining import Joining
@@ -74,6 +75,7 @@ class ForwardPasses:
         self.retains = settings.retains
         self._num_repeats = 0
         self._is_repeatable = True
+        self._reads_outer_variables: bool | None = None
         self._summed_outputs: dict[int, bool] = {}  # for the scalars among the output's tensors
 
     def run(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallTree]:
@@ -120,8 +122,16 @@ class ForwardPasses:
             for position, output in enumerate(outputs)
         ]
 
-    def drop_activations(self, graph: Graph) -> None:
-        """Does so only if the generator has no hidden state, and a trial has repeated a pass."""
+    def drop_activations(self, graph: Graph, *, is_urgent: bool) -> None:
+        """Does so only if the generator has no hidden state, and a trial has repeated a pass.
+
+        Outer variables seldom change between two updates, so a shortage of memory outweighs them.
+        """
+        if self._reads_outer_variables is None:  # the script may define them after `attach`
+            self._reads_outer_variables = reads_outer_variables(self._modules)
+            self.retains |= self._reads_outer_variables and not self._settings.recomputes
+        if self._reads_outer_variables and not is_urgent:
+            return
         if self._num_repeats == 0 and self._is_repeatable:
             if can_rewind(self._modules):
                 graph.try_repeat()
