@@ -179,14 +179,62 @@ def accumulation_with_hidden_state(rank):
     script.finish()
 
 
+def accumulation_with_an_outer_variable(rank):
+    """The variable changes only after the trial of a repeat has passed."""
+
+    class Scheduled(nn.Linear):
+        def forward(self, noise):
+            return super().forward(noise) * gain
+
+    for free_nbytes in (1 << 50, 0):
+        mock.patch.object(memory, "_read_free_nbytes", return_value=free_nbytes).start()
+        gain, total = 1, 0
+        g = Scheduled(4, 1)
+        g.bias.data.fill_(1)
+        script = Script(g)
+        for _ in range(2):
+            for _, fake in script.samples(lambda _: torch.zeros(1, 4), range(6)):
+                fake.sum().backward()
+                total += fake.item()  # which equals its gradient at the bias
+                gain = max(1, script.gan.step - 4)
+        if rank == 0 and free_nbytes:
+            assert g.bias.grad.item() == pytest.approx(total)
+        assert ("computed again" in script.finish()) == (rank == free_nbytes == 0)
+
+
 def a_hook_gets_the_mean_gradient(rank):
-    g, grads = nn.Linear(4, 3), []
-    g.bias.register_hook(grads.append)
-    script = Script(g, main_has_data=False)
-    for _, fake in script.samples():
-        descend(script.g_adam, rank * fake.mean(0).sum())
+    for has_buffers, recompute in ((False, False), (True, False), (False, True)):
+        g, grads, totals = nn.Linear(4, 1), [], []
+        if has_buffers:
+            nn.utils.parametrizations.spectral_norm(g)
+        script = Script(g, main_has_data=False, recompute=recompute)
+        if rank == 0:
+            g.bias.register_hook(lambda grad, grads=grads: grads.append(grad.item()))
+            g.bias.register_hook(lambda grad: grad.clamp(max=1))
+            g.bias.register_post_accumulate_grad_hook(lambda x, totals=totals: totals.append(x.grad.item()))
+        for batch, fake in script.samples():
+            (rank * fake.mean()).backward()
+            if batch % 2:
+                script.g_adam.step()
+                script.g_adam.zero_grad()
+        script.finish()
+        assert rank or grads == pytest.approx([(1 + 2) / 2] * 12)
+        assert rank or totals == [1, 2] * 6
+
+
+def a_break_keeps_the_look_ahead(rank):
+    """Each update adds 1 to the bias, so samples that look ahead equal the number of updates before them."""
+    g = nn.Linear(1, 1)
+    g.bias.data.zero_()
+    script = Script(g)
+    script.g_adam.param_groups[0]["lr"] = 1.0
+    for epoch in range(3):
+        for batch, fake in script.samples(lambda _: torch.zeros(1, 1)):
+            assert epoch == 0 or fake.item() == pytest.approx(6 * epoch + batch, abs=0.01)
+            descend(script.g_adam, -fake.sum())
+            if batch == 5:
+                break
     script.finish()
-    assert rank or [grad[0].item() for grad in grads] == pytest.approx([(1 + 2) / 2] * 12)
 
 
 def zeroed_gradients_outlast_the_loop(rank):
@@ -386,7 +434,9 @@ def hidden_noise_is_named(rank):
     [
         activations_and_versions,
         accumulation_with_hidden_state,
+        accumulation_with_an_outer_variable,
         a_hook_gets_the_mean_gradient,
+        a_break_keeps_the_look_ahead,
         zeroed_gradients_outlast_the_loop,
         noise_is_normalized_jointly_under_any_setting,
         accumulation_with_a_scaler,

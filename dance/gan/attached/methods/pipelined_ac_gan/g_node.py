@@ -193,6 +193,8 @@ class PipelinedGNode(Role):
                 for site in self.mailboxes.queues
                 if site not in reports or reports[site].has_lost_feedback
             )
+            if any(report.end_step is None or report.end_step > flight.step for report in reports.values()):
+                self.generator.count_batch()
             self.generator.update(reports, self._division.weights, self._epochs.loader_lengths)
         self.progress.step = flight.step + 1
 

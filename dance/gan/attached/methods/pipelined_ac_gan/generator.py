@@ -86,6 +86,10 @@ class LookAheadGenerator:
         self._served.free_graph(site, call.number)
         return Preview(result, self.failures.pop(site))
 
+    def count_batch(self) -> None:
+        """Call it before `update`, unless all sites have left their loops and dropped the step's samples."""
+        self._age += 1
+
     def update(
         self,
         reports: Mapping[int, StepReport],
@@ -93,7 +97,6 @@ class LookAheadGenerator:
         loader_lengths: Mapping[int, int],
     ) -> None:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
-        self._age += 1
         queues = {site: deque(report.updates) for site, report in reports.items()}
         for site, queue in queues.items():
             if queue:
@@ -106,7 +109,7 @@ class LookAheadGenerator:
                 queues[site].popleft()
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
-            self._served.drop_activations(site, report.held_calls)
+            self._served.drop_activations(site, report.held_calls, is_urgent=self.memory.is_short)
 
     def apply_leftovers(self, site_weights: Mapping[int, float]) -> None:
         """Gives the weights the gradients that the script expects after its loop."""

@@ -20,6 +20,8 @@ _PROBE_FLIGHTS = 8  # the free memory is read for so many first steps, and then 
 class MemoryMeter:
     def __init__(self, devices: Collection[torch.device]) -> None:
         self.max_lag = MAX_LAG
+        self.is_short = False
+        """Whether the graphs of the steps until the next probe may not fit."""
         self._flight_nbytes = dict.fromkeys(devices, 1)  # the most that the passes of one step have kept
         self._num_flights = 0
 
@@ -36,6 +38,7 @@ class MemoryMeter:
                 _read_free_nbytes(device) // nbytes for device, nbytes in self._flight_nbytes.items()
             )
             self.max_lag = max(0, num_earlier + num_free - _SPARE_FLIGHTS)
+            self.is_short = num_free < _PROBE_FLIGHTS + _SPARE_FLIGHTS
 
 
 def _read_used_nbytes(device: torch.device) -> int:
