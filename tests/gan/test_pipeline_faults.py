@@ -3,6 +3,7 @@
 import logging
 import os
 import signal
+from contextlib import closing
 from functools import partial
 from unittest import mock
 
@@ -129,6 +130,39 @@ def test_the_sites_outlive_rank_0(main_has_data, lost_updates, tmp_path):
         results = running.next(0, 1, 2)
     assert [result[:2] for result in results] == [(EPOCHS, EPOCHS * STEPS)] * 3
     assert 0 <= EPOCHS * STEPS - lost_updates - results[0][2] <= LAG + 1
+
+
+def script_that_fails(await_hub, folder, port, node, say, hear):
+    """Rank 0 learns after which epoch it raises."""
+    last_epoch = hear() if node == 0 else None
+    members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=faults.SILENCE_S)
+    g, d = mlp(1, 8, 1), mlp(1, 8, 1)
+    g_adam, d_adam = adams(g, d)
+    options = {"members": members, "checkpoints": folder, "await_hub": await_hub}
+    try:
+        with closing(attach(g, d, g_adam, d_adam, method="ac-gan", pipeline=LAG, **options)) as gan:
+            for epoch in range(gan.epoch, EPOCHS):
+                for _, fake in gan.samples(range(STEPS) if node else None, lambda _: torch.zeros(1, 1)):
+                    descend(g_adam, fake.sum())
+                if epoch == last_epoch:
+                    raise KeyboardInterrupt
+        say(gan.step)
+    except (KeyboardInterrupt, PeerError) as error:
+        say(repr(error))
+
+
+@pytest.mark.parametrize("await_hub", [False, True])
+def test_sites_wait_for_an_interrupted_rank_0_only_on_request(await_hub, tmp_path):
+    with faults.nodes(partial(script_that_fails, await_hub, tmp_path), 0, 1, 2) as running:
+        running.tell(1, 0)
+        running.next(0)
+        if await_hub:
+            running.start(0)
+            running.tell(-1, 0)
+            assert list(running.next(0, 1, 2)) == [EPOCHS * STEPS] * 3
+        else:
+            for message in running.next(1, 2):
+                assert "G-Node (rank 0) was lost" in message
 
 
 def train_with_a_late_site(rank, main_has_data, lag, stop_step, return_step, folder):

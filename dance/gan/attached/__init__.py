@@ -80,6 +80,7 @@ def attach(
     min_sites: int = 1,
     recompute: bool = False,
     patience_s: float | None = None,
+    await_hub: bool = False,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -130,11 +131,12 @@ def attach(
         min_nodes: The run saves and raises an error once fewer nodes with data than this are left.
         min_sites: An alias of ``min_nodes``.
         recompute: With a pipeline, rank 0 keeps no activations, and runs the generator again when the
-            feedback
-            arrives. Its memory then hardly grows with the sites and the lag, and the gradients are the same.
+            feedback arrives. Its memory then hardly grows with sites and lag, and the gradients are the same.
         patience_s: With a pipeline, the others go on without a site that is so many seconds later than half
             of them, and it catches up by itself. Choose more than a step takes. Results depend on timing,
             and the script must call no collectives, since a site may skip whole epochs.
+        await_hub: With a pipeline and ``checkpoints``, sites wait ten minutes for a rank 0 that was killed.
+            This option lets them also wait for one whose script has raised an error, or was interrupted.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -187,6 +189,7 @@ def attach(
         sectors=sectors,
         recompute=bool(recompute),
         patience_s=patience_s,
+        await_hub=bool(await_hub),
         has_checkpoints=checkpoints is not None,
     )
     arguments.check_pipeline_options(options)

@@ -51,6 +51,7 @@ class Options:
     sectors: SectorKind | None = None
     recompute: bool = False
     patience_s: float | None = None
+    await_hub: bool = False
     has_checkpoints: bool = False
 
     @property
@@ -323,7 +324,12 @@ def check_extra_steps(extra_steps: int) -> None:
 
 
 def check_pipeline_options(options: Options) -> None:
-    """Raises ValueError unless ``recompute`` and ``patience_s`` are valid, and come with a pipeline."""
+    """Raises ValueError unless the options of a pipeline are valid, and come with one."""
+    if options.await_hub and not options.outlives_hub:
+        raise ValueError(
+            'attach: await_hub=True needs a pipeline and checkpoints; pass method="ac-gan", pipeline="auto", '
+            "checkpoints=FOLDER"
+        )
     patience_s = options.patience_s
     if patience_s is not None and not (type(patience_s) in (int, float) and 0 < patience_s < math.inf):
         raise ValueError(f"attach: expected patience_s to be a number of seconds above 0, got {patience_s!r}")

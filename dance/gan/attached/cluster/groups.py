@@ -152,6 +152,8 @@ class Cluster:
     def close(self, *, finished: bool) -> None:
         """Leaves the group. The run stays resumable, since only the script knows its number of epochs."""
         if self.recovery is not None:
+            if not finished:
+                self.recovery.announce_hub(has_quit=True)
             self.recovery.members.close(finished=finished, resumable=True)
         elif self._fixed_group is not None:
             destroy_group(self._fixed_group.message_group)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
@@ -26,6 +27,7 @@ from dance.gan.noise.sectors import Sectors
 _WAIT_S = 600.0  # for sites to start, for one to return if none is left, and for a restarted rank 0
 _POLL_S = 0.2
 _HAS_LEFT = "it has left"  # the reason of `Members.lost` for a node that has closed
+_HUB_NOTE = "gan/hub"
 _T = TypeVar("_T")
 
 
@@ -56,7 +58,17 @@ class GanRecovery(Recovery):
         """Waits for the first group, which has at least ``min_sites`` sites."""
         if self._options.min_sites > 1:
             least = self._options.min_sites + (not self._options.main_has_data)
+        self.announce_hub(has_quit=False)
         return super().enter(least=least)
+
+    def announce_hub(self, *, has_quit: bool) -> None:
+        """Lets rank 0 leave a note, by which the sites tell the end of its script from a kill."""
+        if self._options.outlives_hub and self.members.node == MAIN_RANK and not self.members.is_cut_off():
+            with suppress(RuntimeError):  # without a store the sites cannot wait
+                self.members.notes().set(_HUB_NOTE, "quit" if has_quit else "running")
+
+    def _has_hub_quit(self) -> bool:
+        return self.members.notes().get(_HUB_NOTE) == "quit"
 
     def attach(self, replica: Replica, *, begun: bool = False) -> None:
         self._attendance.record_group(self._get_step(), self.roster.nodes)
@@ -122,6 +134,11 @@ class GanRecovery(Recovery):
     def _await_hub(self, roster: Roster) -> None:
         """Waits a while in a group without rank 0. Raises PeerError when the nodes change."""
         if MAIN_RANK in roster.nodes:
+            return
+        if not self._options.await_hub and self._has_hub_quit():
+            LOG.warning(
+                "dance.gan: the script of rank 0 has ended; with await_hub=True the sites wait for it"
+            )
             return
         LOG.warning(
             f"dance.gan: rank 0 is gone; this site waits {_WAIT_S / 60:g} minutes for it to restart from its "
