@@ -165,6 +165,13 @@ def test_sites_wait_for_an_interrupted_rank_0_only_on_request(await_hub, tmp_pat
                 assert "G-Node (rank 0) was lost" in message
 
 
+@pytest.mark.parametrize("options", [{"checkpoints": "unused"}, {"method": "ac-gan", "pipeline": LAG}])
+def test_await_hub_is_refused_where_no_hub_can_return(options):
+    g, d = mlp(1, 8, 1), mlp(1, 8, 1)
+    with pytest.raises(ValueError, match="await_hub=True needs a pipeline and checkpoints"):
+        attach(g, d, *adams(g, d), await_hub=True, **options)
+
+
 def train_with_a_late_site(rank, main_has_data, lag, stop_step, return_step, folder):
     """Site 2 stops until site 1 has reached ``return_step``. The run ends eight epochs after its return."""
     g, d = torch.nn.Linear(1, 1), mlp(1, 8, 1)

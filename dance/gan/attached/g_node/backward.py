@@ -132,7 +132,8 @@ class BackwardPasses:
         earlier_grads = self._copy_grads()
         hooks = DeferredHooks(self._parameters if len(seeds) > 1 else ())
         try:
-            for graph_seeds in seeds.values():
+            for graph_seeds in sorted(seeds.values(), key=_find_first_pass):
+                hooks.release(before=_find_first_pass(graph_seeds))
                 _backpropagate(graph_seeds, hooks, may_continue=self._forward.retains)
             hooks.release()
         except Exception:
@@ -193,6 +194,10 @@ class BackwardPasses:
         if inverse_scale == 1.0:  # with a GradScaler, overflows are expected
             LOG.warning("dance.gan: the generator's gradients have NaN or infinity; it skips this step")
         return False
+
+
+def _find_first_pass(seeds: list[_Seed]) -> int:
+    return min(seed.pass_index for seed in seeds)
 
 
 def _backpropagate(seeds: list[_Seed], hooks: DeferredHooks, *, may_continue: bool) -> None:

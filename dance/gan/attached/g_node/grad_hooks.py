@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -32,9 +33,10 @@ class DeferredHooks:
                 if parameter.grad is not None:
                     sums[parameter] = parameter.grad
 
-    def release(self) -> None:
-        """Passes the sums through the hooks, and into the gradients."""
-        for _, sums in sorted(self._sums.items()):
+    def release(self, before: float = math.inf) -> None:
+        """Moves the sums of the passes ``before`` that index through the hooks, and into the gradients."""
+        for pass_index in sorted(index for index in self._sums if index < before):
+            sums = self._sums.pop(pass_index)
             parameters = [parameter for parameter in sums if parameter.requires_grad]
             if parameters:
                 torch.autograd.backward(parameters, [sums[parameter] for parameter in parameters])
