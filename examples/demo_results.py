@@ -130,7 +130,7 @@ def draw_link(figure: SubFigure, site_history: list[dict[str, Any]]) -> None:
     steps = [stats["steps"] for stats in site_history]
     rates.plot(steps, [stats["true_mbps"] for stats in site_history], color="gray", label="true rate")
     rates.plot(
-        steps, [stats["links"]["0"]["mbps"] for stats in site_history], label="estimate, site 1 to site 0"
+        steps, [stats["links"]["0"]["mbps"] for stats in site_history], label="estimate, site 1 to hub"
     )
     true_rates = sorted({stats["true_mbps"] for stats in site_history})
     rates.set_yscale("log")
