@@ -242,6 +242,12 @@ def test_a_faster_link_counts_at_once_unless_short_messages_have_overloaded_it(r
     assert history[1:] == [0, 3, 6]
 
 
+def test_shorter_steps_do_not_count_as_an_overloaded_link():
+    budget = Budget()
+    history = [renew(budget, mbps, 10_000, step_s) for mbps, step_s in [(2, 1.0), (1.5, 0.1), (100, 0.1)]]
+    assert history == [3, 0, 3]
+
+
 def test_slower_steps_raise_a_budget_only_if_they_last():
     budget = Budget()
     history = [renew(budget, 0.8, 20_000, step_s) for step_s in [1.0] + [1.5] * 16]

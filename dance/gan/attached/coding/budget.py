@@ -18,6 +18,7 @@ BUCKET_NBYTES = 1 << 14
 _BUCKET_GROWTH = 1.1  # of such messages in a window; the meter needs about five to notice a slow link
 _FIRST_HOLD_WINDOWS = 32
 _LATER_HOLD_WINDOWS = 256  # each try at a link that is still slow stalls all sites for about 20 steps
+_SLOWED_SHARE = 0.5  # of the last rate; shorter steps also cut a budget, but say nothing about the link
 _MAX_GROWTH = 2.0
 _FIRST_BITS = 3.0
 _MAX_BITS = 16.0
@@ -69,6 +70,7 @@ class Budget:
         self._matched_nbytes = 0
         self._num_steps = 0
         self._hold = _Hold()
+        self._last_rate_mbps = 0.0
         self._step_times_s: deque[float] = deque(maxlen=_PACE_WINDOWS)
 
     def count_message(self, nbytes: int) -> None:
@@ -96,8 +98,10 @@ class Budget:
         free_bits = 1e6 * rate_mbps * link_s - 8 * (self._nbytes - self._matched_nbytes)
         affordable_bits = max(free_bits / self._matched_numel, 0.0)
         sent_bits = 8 * self._matched_nbytes / self._matched_numel  # the coarsest may exceed the budget
-        if rate_mbps > 0 and _MAX_GROWTH * affordable_bits < min(self.bits, sent_bits):
+        has_slowed = 0 < rate_mbps < _SLOWED_SHARE * self._last_rate_mbps
+        if has_slowed and _MAX_GROWTH * affordable_bits < min(self.bits, sent_bits):
             self._hold.begin(rate_mbps)
+        self._last_rate_mbps = rate_mbps
         self.bits = round(min(affordable_bits, self._grow(sent_bits), _MAX_BITS), 2)
         self._nbytes = 0
         self._matched_numel = 0
