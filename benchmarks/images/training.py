@@ -182,8 +182,8 @@ def main() -> None:
     options = parser.parse_args()
     results: list[Result] = []
     strips = []
-    for name in options.tasks:
-        task = _TASKS[name]()
+    tasks = {name: _TASKS[name]() for name in options.tasks}  # missing data must show before the first run
+    for name, task in tasks.items():
         for seed in range(options.seeds):
             outcomes = [measure(name, Run(task, "gan.match", seed))]
             matched, _ = outcomes[0]
