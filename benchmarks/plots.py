@@ -55,6 +55,7 @@ REDUCERS = {
 GAN_LINES = {  # label, colour and style
     races.AC_GAN: ("AC-GAN (dance)", OURS[0], "-"),
     races.FL_GAN: ("FL-GAN", OTHERS[1], "-"),
+    "FL-GAN without augmentation": ("FL-GAN without augmentation", OTHERS[1], "--"),
     races.MD_GAN: ("MD-GAN", OTHERS[4], "-"),
     races.POOLED: ("pooled sites: one generator each", OTHERS[2], ":"),
 }
@@ -209,8 +210,8 @@ def paper(results: Path) -> Figure:
     records = read_records(Findings(**stored))
     figure = _figure("A GAN over sites behind recorded 3G links", stored, 3.8)
     shown = {
-        "4 sites with different classes": races.CLASSES,
-        "the same in colour": races.COLOUR,
+        "4 sites by class, in colour": races.COLOUR,
+        "the same in grey": races.CLASSES,
         "8 small sites that are alike": races.ALIKE,
     }
     panels = figure.subplots(1, len(shown), sharey=True)
@@ -224,7 +225,7 @@ def paper(results: Path) -> Figure:
         axes.set(title=title, xlabel="seconds", xlim=(0, None), ylim=(0, 300))
         axes.grid()
     panels[0].set_ylabel("Fréchet distance (lower is better)")
-    panels[1].legend(*panels[0].get_legend_handles_labels(), fontsize=8)
+    panels[0].legend(fontsize=8, labelspacing=0.2, loc="upper right")
     return figure
 
 

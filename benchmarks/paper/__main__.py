@@ -1,6 +1,6 @@
 """The paper's experiment: AC-GAN races its rivals over recorded mobile links; needs root.
 
-    python -m benchmarks.paper --traces FOLDER                                all missing runs; two hours
+    python -m benchmarks.paper --traces FOLDER                                all missing runs; three hours
     python -m benchmarks.paper --traces FOLDER --races colour --out my.json   one race
     python -m benchmarks.paper --report                                       only the tables
 
@@ -61,9 +61,8 @@ class Experiment:
         self._findings = load(out) or Findings(command=f"{COMMAND} --traces FOLDER", machine=machine())
 
     def run_race(self, race: Race, seed: int) -> None:
-        tuning_race = race.tuned_in or race
-        for trial in tuning_race.list_trials():
-            self.run(tuning_race, trial, TRIAL_SEED)
+        for trial in race.list_trials():
+            self.run(race, trial, TRIAL_SEED)
         if race.task.has_labels and not self._findings.of(real_images_of=race.name):
             self._store({"real_images_of": race.name, "accuracies": score_real_images(race.task)})
         for entry in race.entries.values():

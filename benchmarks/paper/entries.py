@@ -29,8 +29,6 @@ class Race:
     entries: Mapping[str, Entry]
     trials: Mapping[str, Sequence[Method]] = field(default_factory=dict)
     """The settings that each method tries. A single one needs no run."""
-    tuned_in: Race | None = None
-    """A race whose trials count in place of its own."""
 
     def list_trials(self) -> list[Method]:
         return [method for methods in self.trials.values() if len(methods) > 1 for method in methods]
@@ -41,8 +39,6 @@ class Race:
 
     def choose_method(self, entry: Entry, records: Sequence[Record]) -> Method | None:
         """The least product of distance and KID wins. Returns None while a trial is missing."""
-        if self.tuned_in is not None:
-            return self.tuned_in.choose_method(entry, records)
         methods = self.trials[entry.trials]
         runs = {method: self.find_run(method, TRIAL_SEED, records) for method in methods}
         scores = {method: run.distance * run.kid for method, run in runs.items() if run is not None}

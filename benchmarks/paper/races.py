@@ -26,17 +26,21 @@ _PUBLISHED_MD_GAN = {
     **dict.fromkeys(["image", "feedback", "swap_codec"], "none"),
     **dict.fromkeys(["has_sectors", "matches"], False),
 }
-_FIELD = {AC_GAN: Entry(AC_GAN, 3), FL_GAN: Entry(FL_GAN, 3), MD_GAN: Entry(MD_GAN), POOLED: Entry(POOLED, 3)}
-_COARSE_CODECS = {
-    "AC-GAN at 4 and 2 bits": Entry(AC_GAN, changes={"image": "int4", "feedback": "eden:bits=2"}),
-    "AC-GAN at 4 and 1 bits": Entry(AC_GAN, changes={"image": "int4", "feedback": "eden:bits=1"}),
-}
+_FIELD = {name: Entry(name, 3) for name in (AC_GAN, FL_GAN, MD_GAN, POOLED)}
+
+
+def _fix_codecs(image: str, feedback: str, seeds: int = 1) -> Entry:
+    return Entry(AC_GAN, seeds, {"image": image, "feedback": feedback})
+
+
 _PARTS = {
-    "AC-GAN without gossip": Entry(AC_GAN, changes={"every": NEVER}),
-    "AC-GAN without sectors": Entry(AC_GAN, changes={"has_sectors": False}),
-    "AC-GAN at lag 0": Entry(AC_GAN, changes={"pipeline": 0}),
-    "AC-GAN at 8 and 4 bits": Entry(AC_GAN, changes={"image": "int8", "feedback": "eden:bits=4"}),
-    **_COARSE_CODECS,
+    "AC-GAN without gossip": Entry(AC_GAN, 3, {"every": NEVER}),
+    "AC-GAN without sectors": Entry(AC_GAN, 3, {"has_sectors": False}),
+    "AC-GAN at lag 0": Entry(AC_GAN, 3, {"pipeline": 0}),
+    "AC-GAN at 8 and 4 bits": _fix_codecs("int8", "eden:bits=4"),
+    "AC-GAN at 4 and 2 bits": _fix_codecs("int4", "eden:bits=2", seeds=3),
+    "AC-GAN at 4 and 1 bits": _fix_codecs("int4", "eden:bits=1"),
+    "AC-GAN at 2 and 1 bits": _fix_codecs("eden:bits=2", "eden:bits=1"),
 }
 
 CLASSES = Race(
@@ -82,14 +86,23 @@ ALIKE = Race(
         MD_GAN: [MdGan(learning_rate=0.01, swap_every=every) for every in (20, _EPOCH)],
         POOLED: [Alone(learning_rate=rate, augments=True) for rate in (0.003, 0.01)],
     },
-    entries={**_FIELD, "AC-GAN, gossip every 160": Entry(AC_GAN, changes={"every": None})},
+    entries={**_FIELD, MD_GAN: Entry(MD_GAN), "AC-GAN, gossip every 160": Entry(AC_GAN, 3, {"every": None})},
 )
 LABELS = Race(
     name="labels",
     task=replace(ALIKE.task, data="mnist", has_labels=True),
     seconds=ALIKE.seconds,
-    tuned_in=ALIKE,
-    entries={name: Entry(name) for name in (AC_GAN, FL_GAN, POOLED)},
+    trials={  # the first of each has won in ALIKE
+        AC_GAN: [AcGan(learning_rate=0.01, every=20, gossip="eden:bits=1")],
+        FL_GAN: [
+            replace(_FL_GAN, learning_rate=0.01),
+            _FL_GAN,
+            replace(_FL_GAN, learning_rate=0.01, augments=True),
+        ],
+        MD_GAN: [MdGan(learning_rate=0.01, swap_every=20)],
+        POOLED: [Alone(learning_rate=rate, augments=True) for rate in (0.01, 0.003)],
+    },
+    entries={**_FIELD, MD_GAN: Entry(MD_GAN)},
 )
 COLOUR = Race(
     name="colour",
@@ -108,9 +121,11 @@ COLOUR = Race(
     },
     entries={
         **_FIELD,
-        MD_GAN: Entry(MD_GAN, 3),
         "FL-GAN without augmentation": Entry(FL_GAN, 3, {"augments": False}),
-        **_COARSE_CODECS,
+        "AC-GAN at 4 and 2 bits": _fix_codecs("int4", "eden:bits=2"),
+        "AC-GAN at 4 and 1 bits": _fix_codecs("int4", "eden:bits=1"),
+        "AC-GAN at 2 and 1 bits": _fix_codecs("eden:bits=2", "eden:bits=1", seeds=3),
+        "AC-GAN at 1 and 1 bits": _fix_codecs("eden:bits=1", "eden:bits=1", seeds=3),
     },
 )
 # No method gets beyond patches of colour in this time, so there are only trials.

@@ -179,7 +179,8 @@ class Tuner:
             self._notices.log_once(
                 "gossip",
                 f"each weight is gossiped once in {self._wanted_gossip_every} steps, which suits sites whose "
-                f"data differ; if yours are alike and the links fast, pass every={DEFAULT_GOSSIP_EVERY}",
+                f"data differ; if yours are alike, pass every={DEFAULT_GOSSIP_EVERY}, and on slow links also "
+                'codec={"discriminator": "eden:bits=1"}',
             )
 
     def limit_lag(self, fitting_lag: int) -> None:
