@@ -139,6 +139,15 @@ def script_that_fails(await_hub, folder, port, node, say, hear):
     g, d = mlp(1, 8, 1), mlp(1, 8, 1)
     g_adam, d_adam = adams(g, d)
     options = {"members": members, "checkpoints": folder, "await_hub": await_hub}
+    has_waited = False
+
+    def tell_first_wait(message, *_):
+        nonlocal has_waited
+        if "rank 0 is gone" in message and not has_waited:
+            has_waited = True
+            say("waits")
+
+    mock.patch.object(logging.getLogger("dance.gan"), "warning", tell_first_wait).start()
     try:
         with closing(attach(g, d, g_adam, d_adam, method="ac-gan", pipeline=LAG, **options)) as gan:
             for epoch in range(gan.epoch, EPOCHS):
@@ -157,6 +166,7 @@ def test_sites_wait_for_an_interrupted_rank_0_only_on_request(await_hub, tmp_pat
         running.tell(1, 0)
         running.next(0)
         if await_hub:
+            assert list(running.next(1, 2)) == ["waits"] * 2
             running.start(0)
             running.tell(-1, 0)
             assert list(running.next(0, 1, 2)) == [EPOCHS * STEPS] * 3
