@@ -16,7 +16,7 @@ from torch.nn import functional
 
 from benchmarks.own_gan.images import load_dataset
 from benchmarks.own_gan.scores import compute_frechet_distance
-from dance.gan.builtin.models.pretrained import normalize_for_imagenet
+from dance.gan.common.pretrained import normalize_for_imagenet
 
 _STILLS = ("astronaut", "chelsea", "coffee", "ihc", "motorcycle_left")
 _NOISE_SIZE = 64

@@ -16,9 +16,9 @@ from benchmarks.own_gan.outcome import Snapshot
 from benchmarks.own_gan.tasks import Task
 from dance.base.files import write_atomic
 from dance.data import cache_dir
-from dance.gan.builtin.metrics.judge import check_judge, compare_features
 from dance.gan.builtin.metrics.network import FeatureNetwork, cached_network, features_of, photograph_network
-from dance.gan.builtin.models.pretrained import normalize_for_imagenet
+from dance.gan.common.judge import check_judge, compare_features
+from dance.gan.common.pretrained import normalize_for_imagenet
 
 _KID_IMAGES = 1000
 _KID_SIDE = 56

@@ -16,8 +16,8 @@ from benchmarks.own_gan.records import encode_preview
 from benchmarks.own_gan.scores import compute_frechet_distance, measure_kid
 from benchmarks.paper.records import Scores
 from benchmarks.paper.tasks import Dcgan, Task, bleach, divide_images, load_test_images
-from dance.gan.builtin.metrics.copies import isolation_in_pixels, share_of_copies
 from dance.gan.builtin.metrics.network import FeatureNetwork, cached_network, features_of, photograph_network
+from dance.gan.common.copies import isolation_in_pixels, share_of_copies
 
 _SAMPLES = 1000
 _KID_SAMPLES = 500

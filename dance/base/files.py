@@ -56,6 +56,12 @@ def write_atomic(path: Path, data: bytes) -> None:
         raise
 
 
+def write_file(path: Path, data: bytes) -> None:
+    """Writes a file atomically, after creating its folder."""
+    make_folder(path.parent)
+    write_atomic(path, data)
+
+
 def make_folder(folder: Path) -> None:
     with explain_write_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)

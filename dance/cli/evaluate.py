@@ -61,8 +61,8 @@ examples:
     config = parse(EvaluateConfig, "dance evaluate", description, arguments)
     if config.sheet is not None and Path(config.sheet).suffix.lower() != ".png":
         raise ValueError(f"--sheet: expected the name of a .png file, got {config.sheet!r}")
+    from dance.base.files import write_file
     from dance.gan.builtin.output import judging
-    from dance.gan.builtin.output.report import write_file
 
     evaluation = judging.evaluate(
         config.runs,
@@ -88,8 +88,9 @@ examples:
 
 def evaluate_finished_run(folder: Path, device: str) -> None:
     """Prints the evaluation of a finished run, and keeps it in the run's folder unless the run is private."""
+    from dance.base.files import write_file
     from dance.gan.builtin.output import judging
-    from dance.gan.builtin.output.report import EVALUATION, write_file
+    from dance.gan.builtin.output.report import EVALUATION
 
     print()
     evaluation = judging.evaluate(folder, device=device)

@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from dance.gan.builtin.config.settings import GossipganConfig as GossipganConfig
     from dance.gan.builtin.config.settings import MdganConfig as MdganConfig
     from dance.gan.builtin.output.judging import evaluate as evaluate
-    from dance.gan.builtin.output.trained import TrainedGenerator as TrainedGenerator
     from dance.gan.builtin.output.trained import load_generator as load_generator
     from dance.gan.builtin.runner.engine import Result as Result
     from dance.gan.builtin.runner.engine import run as run
+    from dance.gan.common.trained import TrainedGenerator as TrainedGenerator
 
 __all__ = [
     "AcganConfig",
@@ -74,7 +74,7 @@ _LAZY_MODULES = {
     "MdganConfig": "builtin.config.settings",
     "Result": "builtin.runner.engine",
     "RunConfig": "builtin.config",
-    "TrainedGenerator": "builtin.output.trained",
+    "TrainedGenerator": "common.trained",
     "attach": "attached",
     "evaluate": "builtin.output.judging",
     "load_generator": "builtin.output.trained",

@@ -22,7 +22,7 @@ from torchmetrics.image.kid import poly_mmd
 from dance.cli import main
 from dance.errors import DanceError, NonFiniteError, UnavailableError
 from dance.gan import evaluate, load_generator
-from dance.gan.builtin.metrics.judge import Judge, compare_features
+from dance.gan.common.judge import Judge, compare_features
 
 pytestmark = [pytest.mark.usefixtures("dino", "one_thread"), pytest.mark.slow]
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from dance.data import ImageData
 from dance.gan.builtin.output.folder import STEPS, interpolate, real_images
-from dance.gan.builtin.output.pictures import beside_png, column_names, columns_for
+from dance.gan.common.pictures import beside_png, column_names, columns_for
 
 Image = pytest.importorskip("PIL.Image")
 

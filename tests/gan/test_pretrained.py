@@ -17,7 +17,7 @@ import torch
 from huggingface_hub import constants
 
 from dance.errors import UnavailableError
-from dance.gan.builtin.models.pretrained import RESNET18, REVISIONS, locate, resnet18
+from dance.gan.common.pretrained import RESNET18, REVISIONS, locate, resnet18
 
 pytestmark = pytest.mark.slow
 
@@ -105,7 +105,7 @@ def test_nodes_of_one_machine_download_once_and_then_need_no_server(tmp_path: Pa
         environment |= {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}"}
         environment |= {"HF_HOME": str(tmp_path / "home"), "DANCE_CACHE": str(tmp_path / "cache")}
         environment |= {"HF_HUB_ETAG_TIMEOUT": "120", "HF_HUB_DOWNLOAD_TIMEOUT": "120"}
-        code = "from dance.gan.builtin.models.pretrained import resnet18; print(resnet18().channels)"
+        code = "from dance.gan.common.pretrained import resnet18; print(resnet18().channels)"
 
         def start() -> subprocess.Popen[str]:
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}

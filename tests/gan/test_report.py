@@ -15,11 +15,12 @@ import pytest
 import torch
 
 from dance.errors import DanceError
-from dance.gan.builtin.output import pictures, report
+from dance.gan.builtin.output import report
 from dance.gan.builtin.output.progress import Progress, megabytes
 from dance.gan.builtin.output.report import RunWriter
 from dance.gan.builtin.output.sampling import write_sample
-from dance.gan.builtin.output.trained import TrainedGenerator
+from dance.gan.common import pictures
+from dance.gan.common.trained import TrainedGenerator
 
 Image = pytest.importorskip("PIL.Image")
 

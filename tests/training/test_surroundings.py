@@ -216,7 +216,7 @@ def test_a_gan_has_the_same_bits(tmp_path: Path) -> None:
 
 
 def test_tensors_of_the_library_name_their_dtype_and_device() -> None:
-    """GANs and their judge set torch's defaults for themselves (`builtin.models.torch_defaults`)."""
+    """GANs and their judge set torch's defaults for themselves (`common.torch_defaults`)."""
     makers = {"empty", "zeros", "ones", "full", "tensor", "arange", "rand", "randn", "randint", "randperm"}
     root = Path(dance.__file__).parent
     rooms = ("ddp", "distributed", "fsdp", "gossip", "local_sgd")

@@ -34,11 +34,11 @@ from dance.gan.builtin.models.gaussians import (
     Layout,
     fit,
 )
-from dance.gan.builtin.models.torch_defaults import rng
 from dance.gan.builtin.nodes.labels import cycle_labels
 from dance.gan.builtin.nodes.network import HUB, decode_packet
 from dance.gan.builtin.nodes.node_data import FOLDERS, NodeData, RunData
 from dance.gan.builtin.nodes.state import add_prefix
+from dance.gan.common.torch_defaults import rng
 
 MEGABYTES = 0.248  # the default size of a fit
 RANK = 11  # the maximum number of directions per cluster

@@ -33,7 +33,6 @@ from dance.gan.builtin.config.defaults import with_model_defaults
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.metrics import Evaluation
 from dance.gan.builtin.models.build import count_parameters, generator
-from dance.gan.builtin.models.torch_defaults import plain_torch
 from dance.gan.builtin.nodes.network import HUB, decode_packet
 from dance.gan.builtin.nodes.node_data import make_image_fit
 from dance.gan.builtin.output import checkpoint
@@ -43,6 +42,7 @@ from dance.gan.builtin.output.rows import file_row, make_line
 from dance.gan.builtin.output.trained import RELATIVE, export_run
 from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.stopping import Stop
+from dance.gan.common.torch_defaults import plain_torch
 
 _DIGEST_LENGTH = 16  # in the names of the copies of files without a plan
 

@@ -52,7 +52,6 @@ from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.models.gaussians import CODECS
-from dance.gan.builtin.models.torch_defaults import plain_torch
 from dance.gan.builtin.nodes.network import HUB, NONE, decode_packet, encode_packet
 from dance.gan.builtin.nodes.node_data import NodeData, RunData, make_image_fit
 from dance.gan.builtin.output import checkpoint
@@ -62,6 +61,7 @@ from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.resuming import Start
 from dance.gan.builtin.runner.stopping import Stop
 from dance.gan.builtin.runner.training import Result, Training
+from dance.gan.common.torch_defaults import plain_torch
 
 _CENTRES_CODEC = dance.codec("int8")
 # Centres come back rounded to 8 bits of values up to 1.

@@ -36,9 +36,9 @@ from dance.gan.builtin.config.model_specs import model_of
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS, refusal
 from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
-from dance.gan.builtin.models.torch_defaults import plain_torch
 from dance.gan.builtin.nodes.network import HUB, NONE, encode_packet
 from dance.gan.builtin.output.progress import say
+from dance.gan.common.torch_defaults import plain_torch
 
 _RUN_ID_LENGTH = 16
 

@@ -43,7 +43,6 @@ from dance.gan.builtin.by_hand.container import File, prepare_output, write
 from dance.gan.builtin.by_hand.fields import MAX_IMAGE_SIDE, check_name, describe_images, read_shape
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.models.torch_defaults import plain_torch
 from dance.gan.builtin.nodes.network import FP16, NONE, decode_packet
 from dance.gan.builtin.nodes.node_data import (
     FOLDERS,
@@ -54,6 +53,7 @@ from dance.gan.builtin.nodes.node_data import (
 )
 from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.output.trained import RELATIVE
+from dance.gan.common.torch_defaults import plain_torch
 
 KIND = "private"
 _MAX_CLASSES = 10_000

@@ -21,10 +21,10 @@ from dance.gan.builtin.by_hand.node_plan import NodePlan, read_plan, read_sketch
 from dance.gan.builtin.by_hand.private import load_private
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.named_settings import flatten_settings
-from dance.gan.builtin.models.torch_defaults import plain_torch, rng
 from dance.gan.builtin.nodes.network import decode_packet
 from dance.gan.builtin.nodes.node import build_generator
-from dance.gan.builtin.output.pictures import column_names, columns_for, samples_png
+from dance.gan.common.pictures import column_names, columns_for, samples_png
+from dance.gan.common.torch_defaults import plain_torch, rng
 
 _NUM_NETWORK_SAMPLES = 64
 _SAMPLES_PER_COLUMN = 8

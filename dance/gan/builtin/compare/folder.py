@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from dance.base.files import write_file
 from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import OUTPUT_AND_BUDGET_FIELDS
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.report import read_metrics, write_file
+from dance.gan.builtin.output.report import read_metrics
 
 # done: the run has spent its budget. diverged: it ended in NaN or infinity. begun: it has a checkpoint to
 # resume from. new: it has none. changed: the folder holds a run with other settings.

@@ -21,7 +21,7 @@ from dance.gan.builtin.compare.contents import Contents
 from dance.gan.builtin.compare.curves import curves_of
 from dance.gan.builtin.compare.folder import Finished, by_label
 from dance.gan.builtin.compare.tables import ResultTable
-from dance.gan.builtin.output.pictures import png_of
+from dance.gan.common.pictures import png_of
 
 _NUM_COLOURS = 8  # style.css has the classes c0 to c7
 _PICTURE_PIXELS = 440

@@ -7,7 +7,6 @@ so that results do not depend on the device.
 from __future__ import annotations
 
 import os
-import re
 import select
 import sys
 from collections.abc import Iterator
@@ -17,40 +16,14 @@ from typing import TYPE_CHECKING
 from dance.base.site_names import add_site_names
 from dance.base.write_text import escape_invisible
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.config.settings import refusal
+from dance.gan.common.devices import check_device as check_device
+from dance.gan.common.devices import choose_device
 
 if TYPE_CHECKING:
     import torch
 
-_DEVICE_PATTERN = re.compile(r"auto|cpu|cuda(:\d+)?")
 # While this environment variable is set nothing is printed, here and in child processes.
 SILENT = "DANCE_SILENT"
-
-
-def check_device(name: str) -> None:
-    """Raises ValueError, with the remedy, for a device that is unknown or not in this machine."""
-    if _DEVICE_PATTERN.fullmatch(name) is None:
-        raise refusal("device", f"unknown {name!r}; choose from auto, cpu, cuda or, by its number, cuda:0")
-    if not name.startswith("cuda"):
-        return
-    import torch  # not at the top, because --help and most checks of settings do not need it
-
-    if not torch.cuda.is_available():
-        version = torch.__version__
-        if torch.version.cuda or torch.version.hip:
-            reason = f"torch {version} finds no GPU, which `nvidia-smi` should list"
-        else:
-            reason = f"torch {version} is built for the CPU alone; install one for GPUs (https://pytorch.org)"
-        raise refusal("device", f"{name}: {reason}; or use --device cpu")
-
-    _, _, index_text = name.partition(":")
-    index = int(index_text) if index_text else 0
-    count = torch.cuda.device_count()
-    if index < count:
-        return
-    if count == 1:
-        raise refusal("device", f"{name}: torch finds 1 GPU; use cuda:0")
-    raise refusal("device", f"{name}: torch finds {count} GPUs; use cuda:0 to cuda:{count - 1}")
 
 
 def node_device(config: RunConfig) -> torch.device:
@@ -58,18 +31,8 @@ def node_device(config: RunConfig) -> torch.device:
 
     Processes that were started together take the machine's GPUs in turn, unless the config names one.
     """
-    import torch
-
-    name = config.device
-    check_device(name)
-    if name == "cpu" or (name == "auto" and not torch.cuda.is_available()):
-        return torch.device("cpu")
-    if ":" in name:
-        return torch.device(name)
-    if under_torchrun() and not config.simulate:
-        local_rank = int(os.environ.get("LOCAL_RANK", "0"))
-        return torch.device("cuda", local_rank % torch.cuda.device_count())
-    return torch.device("cuda", torch.cuda.current_device())
+    has_siblings = under_torchrun() and not config.simulate
+    return choose_device(config.device, int(os.environ.get("LOCAL_RANK", "0")) if has_siblings else None)
 
 
 @contextmanager

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from dance.data import ImageData
 from dance.errors import NonFiniteError
 from dance.gan.builtin.metrics.network import BATCH, cached_network, features_of, is_colour, reproducible
-from dance.gan.builtin.models.torch_defaults import plain_torch
+from dance.gan.common.torch_defaults import plain_torch
 
 if TYPE_CHECKING:
     from torchmetrics.image.fid import FrechetInceptionDistance

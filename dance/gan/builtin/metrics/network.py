@@ -25,7 +25,7 @@ from dance.base.files import write_atomic
 from dance.base.threads import use_torch_threads
 from dance.data import ImageData, cache_dir
 from dance.errors import DanceError
-from dance.gan.builtin.models.torch_defaults import plain_torch
+from dance.gan.common.torch_defaults import plain_torch
 
 # Part of the cache key: increase it whenever network or training change, and retrain the shipped networks.
 _VERSION = 1

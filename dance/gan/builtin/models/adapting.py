@@ -19,7 +19,7 @@ from dance.gan.builtin.config.settings import USE_ATTACH
 from dance.gan.builtin.models.copies import copy_module
 from dance.gan.builtin.models.custom import describe_model, factory_named
 from dance.gan.builtin.models.layers import NetShape
-from dance.gan.builtin.models.torch_defaults import seeded
+from dance.gan.common.torch_defaults import seeded
 
 Role = Literal["generator", "discriminator"]
 

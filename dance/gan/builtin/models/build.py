@@ -18,7 +18,7 @@ from dance.gan.builtin.models.adapting import build_adapted
 from dance.gan.builtin.models.flat import FlatModule
 from dance.gan.builtin.models.layers import NetShape
 from dance.gan.builtin.models.losses import loss_named
-from dance.gan.builtin.models.torch_defaults import seeded
+from dance.gan.common.torch_defaults import seeded
 
 # Either `generator` or `discriminator`.
 Builder = Callable[[RunConfig, Sequence[int]], nn.Module]

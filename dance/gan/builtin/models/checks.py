@@ -20,7 +20,7 @@ from dance.gan.builtin.models.copies import WARM_UP_PASSES, batch_norm_buffer_id
 from dance.gan.builtin.models.custom import describe_model
 from dance.gan.builtin.models.flat import FlatModule
 from dance.gan.builtin.models.losses import loss_named, r1_penalty
-from dance.gan.builtin.models.torch_defaults import seeded
+from dance.gan.common.torch_defaults import seeded
 
 _POWER_ITERATION_SUFFIXES = ("_u", "_v")  # of the names of spectral normalization's vectors
 _ROUNDING_TOLERANCE = 1e-5  # relative to the largest output

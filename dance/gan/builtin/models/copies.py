@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from dance.gan.builtin.models.torch_defaults import seeded
+from dance.gan.common.torch_defaults import seeded
 
 # Forward passes that let power iterations converge.
 WARM_UP_PASSES = 32

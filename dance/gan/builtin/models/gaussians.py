@@ -17,10 +17,11 @@ from dataclasses import dataclass
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
-from torch import Tensor, nn
+from torch import Tensor
 
 import dance
 from dance.gan.builtin.models.from_noise import uniform_from_angle
+from dance.gan.common.trained import ClassLearner
 
 # The codec of each tensor of a fit.
 CODECS = {"clusters": dance.codec("none"), "means": dance.codec("int8"), "directions": dance.codec("int4")}
@@ -256,7 +257,7 @@ def _cluster_bounds(counts: Tensor, labels: Tensor, num_classes: int) -> Tensor:
     return cdf[:, :-1].float()
 
 
-class Gaussians(nn.Module):
+class Gaussians(ClassLearner):
     """Maps standard normal noise (n, noise_size) and optional labels (n,) to images (n, c, h, w) in [-1, 1].
 
     It mixes the `fits` of one or several nodes, weighted by their numbers of images. The last two columns of
@@ -268,6 +269,7 @@ class Gaussians(nn.Module):
     bounds: Tensor
     owners: Tensor
     labels: Tensor
+    missing_class_remedy = f"add the generator of a node with {MIN_CLUSTER_IMAGES} images of it"
 
     def __init__(self, layout: Layout, fits: Sequence[Mapping[str, Tensor]], num_classes: int = 0) -> None:
         super().__init__()
@@ -291,6 +293,10 @@ class Gaussians(nn.Module):
         self.register_buffer("directions", torch.cat(directions)[is_used].flatten(0, 1))
         self.register_buffer("owners", torch.repeat_interleave(clusters_per_fit)[is_used])
         self.register_buffer("labels", labels[is_used].long())
+
+    def find_learned_classes(self) -> set[int]:
+        """A class without sketches would get those of others."""
+        return set(self.labels.tolist())
 
     def choose(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
         """Returns the cluster of each row of noise, (n,), int64."""

@@ -20,6 +20,7 @@ from dance.gan.builtin.config.model_specs import PAINTER_SPEC
 from dance.gan.builtin.models.from_noise import by_expert
 from dance.gan.builtin.models.gaussians import Gaussians, Layout
 from dance.gan.builtin.models.layers import NetShape, one_hot
+from dance.gan.common.filters import blur
 
 Fit = Mapping[str, Tensor]  # the Gaussians of one node, as `gaussians.fit` returns them
 
@@ -147,7 +148,7 @@ class Generator(nn.Module):
             maps = self.blocks[level](maps)
 
         cells = self.last(self.before_last(maps)).float()
-        detail = _blur(F.pixel_shuffle(cells, _CELL_SIDE))
+        detail = blur(F.pixel_shuffle(cells, _CELL_SIDE))
         _, height, width = self.shape.image
         detail = detail[:, :, :height, :width]
         if sketches.shape[2] == height:
@@ -166,13 +167,6 @@ class Generator(nn.Module):
             label_maps = one_hot(labels, self.shape.classes)[:, :, None, None]
             inputs.append(label_maps.expand(-1, -1, rows, columns))
         return _to_channels_last(torch.cat(inputs, 1))
-
-
-def _blur(images: Tensor) -> Tensor:
-    """Returns the means of 2 x 2 pixels, at the same size. They have no chequerboard pattern."""
-    images = F.pad(images, (0, 1, 0, 1), "replicate")
-    pair_sums = images[..., 1:] + images[..., :-1]
-    return 0.25 * (pair_sums[:, :, 1:] + pair_sums[:, :, :-1])
 
 
 class Sketched(nn.Module):

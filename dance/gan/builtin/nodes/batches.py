@@ -8,8 +8,8 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from dance.gan.builtin.models.torch_defaults import rng
 from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.common.torch_defaults import rng
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,6 @@ from typing import Any
 from dance.codecs.packet import derive_seed
 from dance.data import ImageData, from_dataset
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.models.torch_defaults import seeded
 from dance.gan.builtin.nodes.node_data import (
     FOLDERS,
     Folders,
@@ -22,6 +21,7 @@ from dance.gan.builtin.nodes.node_data import (
     hide_private_metadata,
     make_image_fit,
 )
+from dance.gan.common.torch_defaults import seeded
 
 _TEST = "test"
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.models.torch_defaults import rng
+from dance.gan.common.torch_defaults import rng
 
 
 def draw_labels(

@@ -45,12 +45,12 @@ from dance.gan.builtin.models.losses import (
 )
 from dance.gan.builtin.models.manual_backward import manual_discriminator, manual_generator
 from dance.gan.builtin.models.painter import Fit
-from dance.gan.builtin.models.torch_defaults import rng, seeded
 from dance.gan.builtin.nodes.augment import augment_images, mirror_images
 from dance.gan.builtin.nodes.batches import Batches
 from dance.gan.builtin.nodes.labels import cycle_labels, draw_labels
 from dance.gan.builtin.nodes.optimizers import Ema, Muon, Optimizer, Rates, compute_lr_scale, make_optimizer
 from dance.gan.builtin.nodes.state import D_STATE, G_STATE, add_prefix, strip_prefix
+from dance.gan.common.torch_defaults import rng, seeded
 
 
 class _Node:

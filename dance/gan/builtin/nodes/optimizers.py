@@ -10,14 +10,14 @@ import torch
 from torch import Tensor
 from torch.optim.adam import adam
 
+from dance.gan.common.muon import orthogonalise
+
 # The positions in `BlockAdam.counts`.
 _STEPS, _ROUNDS, _STEPS_IN_ROUND = range(3)
 
 _MUON_MIN_SIDE = 32
 _MUON_MOMENTUM = 0.5
 _MUON_LR_FACTOR = 10
-_NEWTON_SCHULZ_STEPS = 4
-_NEWTON_SCHULZ_COEFFICIENTS = (3.4445, -4.775, 2.0315)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -195,24 +195,10 @@ class Muon(Adam):
                 continue
             momentum.mul_(_MUON_MOMENTUM).add_(grad)
             nesterov_grad = grad.add(momentum, alpha=_MUON_MOMENTUM)
-            update = _orthogonalise(nesterov_grad.view(num_rows, num_columns))
+            update = orthogonalise(nesterov_grad.view(num_rows, num_columns))
             weight.sub_(update.view(-1), alpha=_MUON_LR_FACTOR * scale * self.rates.learning_rate)
             grad.zero_()  # Adam then leaves this weight alone.
         super().step(theta, adam_gradient, scale)
-
-
-def _orthogonalise(matrix: Tensor) -> Tensor:
-    """Returns the matrix with all singular values near 1. It overwrites its argument.
-
-    A Newton-Schulz iteration is X = a X + (b G + c G^2) X, with the Gram matrix G = X X^T.
-    """
-    a, b, c = _NEWTON_SCHULZ_COEFFICIENTS
-    matrix /= matrix.norm() + 1e-12
-    for _ in range(_NEWTON_SCHULZ_STEPS):
-        gram = matrix @ matrix.T
-        polynomial = torch.addmm(gram, gram, gram, beta=b, alpha=c)
-        matrix = torch.addmm(matrix, polynomial, matrix, beta=a)
-    return matrix
 
 
 class Sgd(Optimizer):

@@ -27,11 +27,11 @@ from dance.gan.builtin.models import NetShape
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Gaussians, fit
 from dance.gan.builtin.models.painter import THUMBNAIL, Fit, Generator, Sketched, layout, resized
-from dance.gan.builtin.models.pretrained import resnet18
-from dance.gan.builtin.models.torch_defaults import rng
 from dance.gan.builtin.nodes.labels import draw_labels
 from dance.gan.builtin.nodes.node import DNode, GNode
 from dance.gan.builtin.nodes.state import flatten_fits, unflatten_fits
+from dance.gan.common.pretrained import resnet18
+from dance.gan.common.torch_defaults import rng
 
 _LOG = logging.getLogger("dance.gan")
 

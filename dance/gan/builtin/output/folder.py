@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from dance.base.files import to_json_value, write_atomic
+from dance.base.files import to_json_value, write_atomic, write_file
 from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.algorithms.base import EvaluatedGenerator
@@ -22,16 +22,16 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.metrics import Evaluation, Evaluator, usefulness
 from dance.gan.builtin.metrics.network import BATCH
 from dance.gan.builtin.metrics.usefulness import MAX_TRAIN_IMAGES, membership
-from dance.gan.builtin.models.torch_defaults import rng, seeded
 from dance.gan.builtin.nodes.labels import cycle_labels
 from dance.gan.builtin.nodes.node_data import FOLDERS
 from dance.gan.builtin.output import collapse
 from dance.gan.builtin.output.following import Board, OnEvaluation
-from dance.gan.builtin.output.pictures import are_points, beside_png, column_names, columns_for, scatter_png
 from dance.gan.builtin.output.progress import say
-from dance.gan.builtin.output.report import RunWriter, write_file
+from dance.gan.builtin.output.report import RunWriter
 from dance.gan.builtin.output.rows import scores
 from dance.gan.builtin.output.trained import describe_error
+from dance.gan.common.pictures import are_points, beside_png, column_names, columns_for, scatter_png
+from dance.gan.common.torch_defaults import rng, seeded
 
 _ACCURACY_ROUNDS = 1000  # from which a run ends with a classifier trained on its samples
 _IMAGES = 100  # in samples.png

@@ -26,13 +26,14 @@ from dance.data.value_range import UnclearRangeError
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import check_device
-from dance.gan.builtin.metrics.judge import Judge, Judgement
-from dance.gan.builtin.models.pretrained import DINOV2
-from dance.gan.builtin.models.torch_defaults import plain_torch
 from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.pictures import are_points, rows_png
-from dance.gan.builtin.output.trained import ABOUT, PROGRAM, TrainedGenerator, load_generator
+from dance.gan.builtin.output.trained import load_generator
+from dance.gan.common.judge import Judge, Judgement
+from dance.gan.common.pictures import are_points, rows_png
+from dance.gan.common.pretrained import DINOV2
+from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.common.trained import ABOUT, PROGRAM, TrainedGenerator
 
 Source = str | Path | TrainedGenerator | Tensor
 _NUM_PREVIEWS = 16  # images of each row in the sheet

@@ -10,13 +10,14 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.files import clear_leftovers, explain_write_errors, make_folder, to_json_value, write_atomic
+from dance.base.files import clear_leftovers, explain_write_errors, to_json_value, write_atomic
+from dance.base.files import write_file as write_file
 from dance.errors import DanceError, UnavailableError
-from dance.gan.builtin.output.pictures import curves_png, samples_png
 
 # Names that programs import from here.
 from dance.gan.builtin.output.progress import Progress as Progress
 from dance.gan.builtin.output.progress import megabytes as megabytes
+from dance.gan.common.pictures import curves_png, samples_png
 from dance.policy import CallLog as CallLog
 
 if TYPE_CHECKING:
@@ -147,12 +148,6 @@ class RunWriter:
         for path in old_paths:
             path.rename(folder / path.name)
         self.set_aside = folder
-
-
-def write_file(path: Path, data: bytes) -> None:
-    """Writes a file atomically, after creating its folder."""
-    make_folder(path.parent)
-    write_atomic(path, data)
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:

@@ -18,12 +18,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dance.base.files import explain_write_errors
+from dance.base.files import explain_write_errors, write_file
 from dance.base.write_text import make_file_name
 from dance.errors import DanceError
-from dance.gan.builtin.output.pictures import are_points, column_names, columns_for, png_of, samples_png
-from dance.gan.builtin.output.report import write_file
-from dance.gan.builtin.output.trained import BLOCK, TrainedGenerator, export
+from dance.gan.common.pictures import are_points, column_names, columns_for, png_of, samples_png
+from dance.gan.common.trained import BLOCK, TrainedGenerator, export
 
 _PROGRAM = ".pt2"
 # Endings that ask for a file, not for a folder of that name.

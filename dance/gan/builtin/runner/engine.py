@@ -31,13 +31,12 @@ from dance.gan.builtin.config.validation import check_names, validate
 from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.custom import registered
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
-from dance.gan.builtin.models.torch_defaults import plain_torch
 from dance.gan.builtin.nodes.given_data import read_user_data
 from dance.gan.builtin.nodes.node_data import Folders, RunData, run_data
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.following import OnEvaluation, check_tensorboard
 from dance.gan.builtin.output.progress import say
-from dance.gan.builtin.output.trained import PROGRAM, export_run
+from dance.gan.builtin.output.trained import export_run
 from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.privacy import rename_private_data
 from dance.gan.builtin.runner.processes import train_in_processes
@@ -50,6 +49,8 @@ from dance.gan.builtin.runner.stopping import Stop
 from dance.gan.builtin.runner.stored_labels import recall_labels
 from dance.gan.builtin.runner.training import Result as Result
 from dance.gan.builtin.runner.training import Training
+from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.common.trained import PROGRAM
 
 _ONE_MACHINE = (
     "the Slurm job has several machines, but srun has not started this process, so all nodes train on this "

@@ -21,8 +21,8 @@ from dance.gan.builtin.config.defaults import (
 )
 from dance.gan.builtin.config.model_specs import PAINTER, PAINTER_SPEC, model_of, network_argument_settings
 from dance.gan.builtin.config.specs import SPECS, Algorithm, AlgorithmSpec
-from dance.gan.builtin.models.pretrained import resnet18
 from dance.gan.builtin.runner.resuming import find_restarted_job, load_resumed_config, resolve_auto_resume
+from dance.gan.common.pretrained import resnet18
 
 _DEFAULT_ALGORITHM = next(iter(SPECS))
 _GAUSSIANS = SPECS["gaussians"]

@@ -15,7 +15,6 @@ from dance.gan.builtin.config.model_specs import model_of
 from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
-from dance.gan.builtin.models.pretrained import resnet18
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node_data import RunData, adopt_num_classes
 from dance.gan.builtin.output.following import OnEvaluation
@@ -26,6 +25,7 @@ from dance.gan.builtin.runner.rendezvous import Rendezvous, RestartError
 from dance.gan.builtin.runner.resuming import Start
 from dance.gan.builtin.runner.stopping import Stop
 from dance.gan.builtin.runner.training import Result, Training
+from dance.gan.common.pretrained import resnet18
 
 _LOG = logging.getLogger("dance.gan")
 

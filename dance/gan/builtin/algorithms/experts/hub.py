@@ -29,12 +29,12 @@ from dance.gan.builtin.models.copies import for_inference
 from dance.gan.builtin.models.from_noise import Choice, FromNoise, by_expert
 from dance.gan.builtin.models.manual_backward import manual_generator
 from dance.gan.builtin.models.painter import Fit, Sketched
-from dance.gan.builtin.models.torch_defaults import rng, seeded
 from dance.gan.builtin.nodes.labels import cycle_labels
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node import build_generator
 from dance.gan.builtin.nodes.optimizers import Rates, compute_lr_scale, make_optimizer
 from dance.gan.builtin.nodes.state import G_STATE, add_prefix, flatten_fits, strip_prefix, unflatten_fits
+from dance.gan.common.torch_defaults import rng, seeded
 
 BATCH = 128
 # Factor on the GAN's learning rate: unlike a discriminator, the distillation target is fixed.

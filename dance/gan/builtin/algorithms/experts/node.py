@@ -28,12 +28,12 @@ from dance.gan.builtin.algorithms.experts.summary import (
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.models import FlatModule
 from dance.gan.builtin.models.painter import Fit, Generator, painting
-from dance.gan.builtin.models.torch_defaults import seeded
 from dance.gan.builtin.nodes.batches import Batches
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node import build_discriminator, build_generator
 from dance.gan.builtin.nodes.node_data import NodeData
 from dance.gan.builtin.nodes.painting import CriticNode
+from dance.gan.common.torch_defaults import seeded
 
 _NUM_SAMPLES = 500
 # Bisection steps for the scale: 1/32 of its range is below the sampling error of `_NUM_SAMPLES` images.

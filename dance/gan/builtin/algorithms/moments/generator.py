@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.models.from_noise import FromNoise
-from dance.gan.builtin.models.torch_defaults import rng
 from dance.gan.builtin.nodes.labels import cycle_labels
 from dance.gan.builtin.nodes.network import HUB
+from dance.gan.common.torch_defaults import rng
 
 _BATCH_SIZE = 1000
 

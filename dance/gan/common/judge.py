@@ -29,9 +29,9 @@ from dance.data import cache_dir
 from dance.data.images import format_count, format_shape
 from dance.data.reading import track_progress
 from dance.errors import DanceError, NonFiniteError, UnavailableError, remedy
-from dance.gan.builtin.metrics.copies import isolation_in_features, isolation_in_pixels, share_of_copies
-from dance.gan.builtin.models.pretrained import DINOV2, WEIGHTS, locate, normalize_for_imagenet
-from dance.gan.builtin.models.torch_defaults import plain_torch
+from dance.gan.common.copies import isolation_in_features, isolation_in_pixels, share_of_copies
+from dance.gan.common.pretrained import DINOV2, WEIGHTS, locate, normalize_for_imagenet
+from dance.gan.common.torch_defaults import plain_torch
 
 _KID_PARTS = 5  # KID's standard error is taken over this many parts of the images
 _MIN_IMAGES = 2 * _KID_PARTS  # per set
