@@ -17,8 +17,9 @@ from benchmarks.own_gan.tasks import Task
 from dance.base.files import write_atomic
 from dance.data import cache_dir
 from dance.gan.builtin.metrics.network import FeatureNetwork, cached_network, features_of, photograph_network
-from dance.gan.common.judge import check_judge, compare_features
+from dance.gan.common.dinov2 import check_judge
 from dance.gan.common.pretrained import normalize_for_imagenet
+from dance.gan.common.scores import compare_features
 
 _KID_IMAGES = 1000
 _KID_SIDE = 56

@@ -1,12 +1,11 @@
 """Scores by DINOv2, a pretrained network that takes no part in training, and tests for copies.
 
-KID: Binkowski et al. 2018. Recall: Kynkaanniemi et al. 2019. Coverage: Naeem et al. 2020. Features are
-standardised and images are small, so the scores do not compare with published ones.
+Features are standardised and images are small, so the scores do not compare with published ones.
 
 Generated images are compared with a reference set of real images. A control set of other real images is
 scored in the same way, and shows the best scores to expect.
 
-transformers and safetensors are optional, and are imported where they are needed.
+safetensors is optional, and is imported where it is needed.
 """
 
 from __future__ import annotations
@@ -16,52 +15,38 @@ import math
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, ClassVar, TypedDict
+from typing import ClassVar
 
 import torch
-import torch.nn.functional as F  # noqa: N812 - its usual name
-from torch import Tensor
+from torch import Tensor, nn
 
 from dance.base.files import write_atomic
 from dance.data import cache_dir
 from dance.data.images import format_count, format_shape
 from dance.data.reading import track_progress
-from dance.errors import DanceError, NonFiniteError, UnavailableError, remedy
+from dance.errors import DanceError, NonFiniteError
 from dance.gan.common.copies import isolation_in_features, isolation_in_pixels, share_of_copies
-from dance.gan.common.pretrained import DINOV2, WEIGHTS, locate, normalize_for_imagenet
+from dance.gan.common.dinov2 import (
+    PATCH_SIDE,
+    check_judge,
+    choose_side,
+    extract_features,
+    load_dinov2,
+    round_to_8_bits,
+)
+from dance.gan.common.pretrained import DINOV2, WEIGHTS
+from dance.gan.common.scores import MIN_IMAGES, compare_features
 from dance.gan.common.torch_defaults import plain_torch
 
-_KID_PARTS = 5  # KID's standard error is taken over this many parts of the images
-_MIN_IMAGES = 2 * _KID_PARTS  # per set
-_ENOUGH_REAL_IMAGES = 100  # with fewer, the scores are rough
-_COVERAGE_NEIGHBOURS = 5
-_RECALL_NEIGHBOURS = 3
-
-_FILES = ("config.json", WEIGHTS)
 _BATCH_SIZE = 50
-# Sides in pixels. Images up to MNIST's size get 4 x 4 patches, and others from 5 x 5 to 16 x 16.
-_PATCH_SIDE = 14
-_MNIST_SIDE = 28
-_MNIST_PATCHES = 4
-_MIN_PATCHES = 5
-_MAX_PATCHES = 16
+_ENOUGH_REAL_IMAGES = 100  # with fewer, the scores are rough
 
 # Numbers of images in the tests for copies.
 _PIXEL_TEST_SAMPLES = 500
 _MIN_FEATURE_TEST_SAMPLES = 200
 _MIN_TRAIN_IMAGES = 3
 _MAX_FEATURE_TEST_TRAIN_IMAGES = 2500
-
-
-class FeatureScores(TypedDict):
-    """The fields of `Judgement` that compare two sets of features."""
-
-    kid: float
-    kid_error: float
-    coverage: float
-    recall: float
 
 
 @dataclass(frozen=True)
@@ -107,13 +92,6 @@ def _format_share(share: float | None) -> str:
     return "-" if share is None else f"{share:.3f}"
 
 
-def check_judge(network: str | Path = DINOV2) -> Path:
-    """Returns the folder of the network, downloaded if need be. Raises UnavailableError with the remedy."""
-    if find_spec("transformers") is None:
-        raise UnavailableError(remedy("evaluating with DINOv2", ImportError(name="transformers")))
-    return locate(network, _FILES)
-
-
 class Judge:
     """Compares generated images with real ones. Equal images give equal results.
 
@@ -149,11 +127,11 @@ class Judge:
         network: str | Path = DINOV2,
         device: str = "cpu",
     ) -> None:
-        if count < _MIN_IMAGES:
-            raise ValueError(f"count: expected at least {_MIN_IMAGES} images, got {count}")
-        if side is not None and (side < _PATCH_SIDE or side % _PATCH_SIDE):
+        if count < MIN_IMAGES:
+            raise ValueError(f"count: expected at least {MIN_IMAGES} images, got {count}")
+        if side is not None and (side < PATCH_SIDE or side % PATCH_SIDE):
             raise ValueError(
-                f"side: expected a multiple of {_PATCH_SIDE} pixels, such as 70 or 224, got {side}"
+                f"side: expected a multiple of {PATCH_SIDE} pixels, such as 70 or 224, got {side}"
             )
         if held_out is train:
             held_out = None
@@ -163,7 +141,7 @@ class Judge:
         self.count = len(self._reference)
         self.shape = tuple(self._reference.shape[1:])
         self.num_images = max(self.count, _PIXEL_TEST_SAMPLES)
-        self.side = _choose_side(max(self.shape[1:])) if side is None else side
+        self.side = choose_side(max(self.shape[1:])) if side is None else side
 
         num_train = 0 if train is None else len(train)
         self._tests_pixels = num_train >= _MIN_TRAIN_IMAGES
@@ -178,17 +156,17 @@ class Judge:
         held_out = self._held_out
         num_train = 0 if train is None else len(train)
         num_held_out = 0 if held_out is None else len(held_out)
-        if train is not None and held_out is not None and min(num_train, num_held_out) >= _MIN_IMAGES:
+        if train is not None and held_out is not None and min(num_train, num_held_out) >= MIN_IMAGES:
             self._reference = held_out[_shuffle_indices(held_out)[-count:]]
             self._control = train[_shuffle_indices(train)[: len(self._reference)]]
             return []
 
         # One kind of images is too rare, so both sets come from the other kind.
-        images = held_out if num_held_out >= 2 * _MIN_IMAGES else train
-        if images is None or len(images) < 2 * _MIN_IMAGES:
+        images = held_out if num_held_out >= 2 * MIN_IMAGES else train
+        if images is None or len(images) < 2 * MIN_IMAGES:
             raise ValueError(
                 f"{format_count(num_train, 'training image')} and {num_held_out} held out are too few to "
-                f"evaluate by; give at least {_MIN_IMAGES} of each, or {2 * _MIN_IMAGES} of one kind"
+                f"evaluate by; give at least {MIN_IMAGES} of each, or {2 * MIN_IMAGES} of one kind"
             )
         order = _shuffle_indices(images)
         count = min(count, len(images) // 2)
@@ -231,9 +209,9 @@ class Judge:
             ValueError: They are fewer than 10, or have another shape than the real images.
             NonFiniteError: They hold NaN or infinity.
         """
-        if tuple(images.shape[1:]) != self.shape or len(images) < _MIN_IMAGES:
+        if tuple(images.shape[1:]) != self.shape or len(images) < MIN_IMAGES:
             raise ValueError(
-                f"expected {_MIN_IMAGES} or more images of {format_shape(self.shape)} as the real ones are, "
+                f"expected {MIN_IMAGES} or more images of {format_shape(self.shape)} as the real ones are, "
                 f"got a tensor of shape {tuple(images.shape)}"
             )
         indices = _shuffle_indices(images)[: self.num_images]
@@ -244,7 +222,7 @@ class Judge:
 
         copies = None
         if self._train is not None and baseline.pixels is not None:
-            isolation = isolation_in_pixels(_round_to_8_bits(images[:_PIXEL_TEST_SAMPLES]), self._train)
+            isolation = isolation_in_pixels(round_to_8_bits(images[:_PIXEL_TEST_SAMPLES]), self._train)
             copies = share_of_copies(isolation, baseline.pixels)
         feature_copies = None
         if baseline.features is not None:
@@ -320,7 +298,7 @@ class Judge:
 
         weights = (self._folder / WEIGHTS).resolve()
         digest = hashlib.sha256(f"{weights} {weights.stat().st_mtime_ns} {self.side} {images.shape}".encode())
-        digest.update(_round_to_8_bits(images).numpy().data)
+        digest.update(round_to_8_bits(images).numpy().data)
         file = cache_dir() / "features" / f"{digest.hexdigest()[:32]}.safetensors"
         with suppress(OSError, SafetensorError, KeyError):
             return load_file(file)["features"]
@@ -334,90 +312,12 @@ class Judge:
         """Returns DINOv2's pooled features of images, (n, d), on the CPU."""
         network = self._network  # loaded before the progress bar appears
         batches = torch.split(images, _BATCH_SIZE)
-        features = []
-        for batch in track_progress(batches, len(batches), f"DINOv2 looks at {len(images):,} images"):
-            pixels = _round_to_8_bits(batch)
-            pixels = F.interpolate(pixels, (self.side, self.side), mode="bilinear", antialias=True)
-            output = network(pixel_values=normalize_for_imagenet(pixels).to(self._device))
-            features.append(output.pooler_output.cpu())
-        return torch.cat(features)
+        tracked = track_progress(batches, len(batches), f"DINOv2 looks at {len(images):,} images")
+        return torch.cat([extract_features(network, batch, self.side) for batch in tracked])
 
     @cached_property
-    def _network(self) -> Any:
-        """The `Dinov2Model`, loaded at its first use. Raises UnavailableError if its files are damaged."""
-        from transformers import Dinov2Model
-        from transformers.utils import logging
-
-        had_progress_bar = logging.is_progress_bar_enabled()
-        logging.disable_progress_bar()
-        try:
-            network, loading_info = Dinov2Model.from_pretrained(
-                self._folder, dtype=torch.float32, local_files_only=True, output_loading_info=True
-            )
-            if loading_info["missing_keys"]:  # transformers would leave them random
-                raise ValueError(f"{len(loading_info['missing_keys'])} of its weights are missing")
-        except Exception as error:  # transformers raises whatever a damaged file makes its readers raise
-            cause, _, _ = str(error).strip().partition("\n")
-            # A folder in Hugging Face's cache holds only links, and a download reuses their targets.
-            files = " and ".join(str((self._folder / name).resolve()) for name in _FILES)
-            raise UnavailableError(
-                f"{self._folder} is damaged or no DINOv2 ({cause}); delete {files} and get {DINOV2} again"
-            ) from error
-        finally:
-            if had_progress_bar:
-                logging.enable_progress_bar()
-        return network.eval().to(self._device)
-
-
-def _choose_side(image_side: int) -> int:
-    """Returns the side at which DINOv2 sees images by default: theirs, in a bounded number of patches."""
-    if image_side <= _MNIST_SIDE:
-        return _MNIST_PATCHES * _PATCH_SIDE
-    patches = math.ceil(image_side / _PATCH_SIDE)
-    return min(max(_MIN_PATCHES, patches), _MAX_PATCHES) * _PATCH_SIDE
-
-
-def compare_features(reals: Tensor, fakes: Tensor) -> FeatureScores:
-    """Scores the features of generated images, (n, d), against those of real ones, (m, d)."""
-    centre = reals.double().mean(0)
-    scale = (reals - centre).std()
-    if scale < 1e-5 * centre.abs().max():
-        raise ValueError("the real images are all alike, so there is nothing to compare with; check the data")
-    reals = (reals - centre) / scale
-    fakes = (fakes - centre) / scale
-
-    distances = torch.cdist(reals, fakes)
-    is_covered = distances.amin(1) <= _neighbour_radii(reals, _COVERAGE_NEIGHBOURS)
-    is_recalled = (distances <= _neighbour_radii(fakes, _RECALL_NEIGHBOURS)).any(1)
-    parts = zip(reals.tensor_split(_KID_PARTS), fakes.tensor_split(_KID_PARTS), strict=True)
-    part_kids = torch.stack([_kid(real_part, fake_part) for real_part, fake_part in parts])
-    return FeatureScores(
-        kid=float(_kid(reals, fakes)),
-        kid_error=float(part_kids.std()) / math.sqrt(_KID_PARTS),
-        coverage=float(is_covered.double().mean()),
-        recall=float(is_recalled.double().mean()),
-    )
-
-
-def _neighbour_radii(points: Tensor, k: int) -> Tensor:
-    """Returns each point's distance from the k-th nearest other point."""
-    return torch.cdist(points, points).kthvalue(k + 1).values  # the nearest one is the point itself
-
-
-def _kid(reals: Tensor, fakes: Tensor) -> Tensor:
-    """Returns the unbiased squared MMD of a cubic kernel. That of torchmetrics needs sets of equal size."""
-    return _mean_kernel_within(reals) + _mean_kernel_within(fakes) - 2 * _cubic_kernel(reals, fakes).mean()
-
-
-def _cubic_kernel(x: Tensor, y: Tensor) -> Tensor:
-    return (x @ y.T / x.shape[1] + 1) ** 3
-
-
-def _mean_kernel_within(points: Tensor) -> Tensor:
-    """Returns the mean of the kernel over all pairs of two different points."""
-    kernel = _cubic_kernel(points, points).fill_diagonal_(0)
-    num_pairs = len(points) * (len(points) - 1)
-    return kernel.sum() / num_pairs
+    def _network(self) -> nn.Module:
+        return load_dinov2(self._folder).to(self._device)
 
 
 def _check_and_convert(images: Tensor) -> Tensor:
@@ -437,10 +337,3 @@ def _check_and_convert(images: Tensor) -> Tensor:
 def _shuffle_indices(images: Tensor) -> Tensor:
     """Returns a fixed permutation of the images' indices, as images often come sorted by class."""
     return torch.randperm(len(images), generator=torch.Generator().manual_seed(1), device="cpu")
-
-
-def _round_to_8_bits(images: Tensor) -> Tensor:
-    """Returns images in [-1, 1] as they would be after saving and loading them, on the CPU."""
-    images = images.detach().to("cpu", torch.float64)
-    levels = ((images + 1) * 127.5).round().clamp(0, 255)
-    return levels.float().contiguous() / 127.5 - 1

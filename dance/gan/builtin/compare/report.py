@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from os.path import relpath
 from pathlib import Path
 from typing import NamedTuple
@@ -21,9 +21,9 @@ from dance.gan.builtin.compare.contents import Contents
 from dance.gan.builtin.compare.curves import curves_of
 from dance.gan.builtin.compare.folder import Finished, by_label
 from dance.gan.builtin.compare.tables import ResultTable
+from dance.gan.common.page import assign_css_classes, load_template
 from dance.gan.common.pictures import png_of
 
-_NUM_COLOURS = 8  # style.css has the classes c0 to c7
 _PICTURE_PIXELS = 440
 
 
@@ -104,14 +104,6 @@ def _markdown_table(table: ResultTable) -> str:
 
 def render_html(contents: Contents) -> str:
     """Returns report.html, with its images and style inside."""
-    import jinja2
-
-    environment = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(Path(__file__).parent),
-        autoescape=True,
-        undefined=jinja2.StrictUndefined,
-        finalize=_escape_control_characters,
-    )
     runs_by_label = by_label(contents.runs)
     spans_by_label = {}
     codecs: list[str] = []
@@ -121,24 +113,19 @@ def render_html(contents: Contents) -> str:
             spans_by_label[label] = spans_by_kind
         for spans in spans_by_kind.values():
             codecs.extend(span.codec for span in spans)
-    return environment.get_template("report.html.jinja").render(
+    return load_template(Path(__file__).with_name("report.html.jinja")).render(
         vars(contents),
         methods=runs_by_label,
-        colours=_assign_css_classes(runs_by_label),
+        colours=assign_css_classes(runs_by_label),
         images=_collect_pictures(contents.runs),
         shares=_average_class_shares(contents.runs),
         spans=spans_by_label,
-        palette=_assign_css_classes(codecs),
+        palette=assign_css_classes(codecs),
         command=escape_invisible(contents.command, lines=True),
         charts=charts,
         curves_of=curves_of,
         zip=zip,
     )
-
-
-def _escape_control_characters(value: object) -> object:
-    """Filters every value that the template prints, unless it is marked as HTML already."""
-    return value if hasattr(value, "__html__") else escape_invisible(value)
 
 
 def _collect_pictures(runs: Sequence[Finished]) -> list[_Picture]:
@@ -171,16 +158,6 @@ def _find_run_with_file(runs: Sequence[Finished], file_name: str) -> Finished | 
         if (run.folder / file_name).exists():
             return run
     return None
-
-
-def _assign_css_classes(names: Iterable[str]) -> dict[str, str]:
-    """Gives each distinct name a colour, and dashes too once the colours repeat."""
-    css_classes = {}
-    for index, name in enumerate(dict.fromkeys(names)):
-        css_classes[name] = f"c{index % _NUM_COLOURS}"
-        if index >= _NUM_COLOURS:
-            css_classes[name] += " dashed"
-    return css_classes
 
 
 def find_codec_spans(lines: Sequence[Mapping[str, object]]) -> dict[str, list[CodecSpan]]:

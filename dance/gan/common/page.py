@@ -1,0 +1,42 @@
+"""The template of HTML reports. It escapes the control characters and the markup of all values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dance.base.write_text import escape_invisible
+
+if TYPE_CHECKING:
+    from jinja2 import Template
+
+_NUM_COLOURS = 8  # style.css has the classes c0 to c7
+
+
+def load_template(path: Path) -> Template:
+    """Returns a template that may extend page.html.jinja, and import from parts.html.jinja."""
+    import jinja2  # it is optional
+
+    environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader([path.parent, Path(__file__).parent]),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        finalize=_escape_control_characters,
+    )
+    return environment.get_template(path.name)
+
+
+def _escape_control_characters(value: object) -> object:
+    """Filters every value that the template prints, unless it is marked as HTML already."""
+    return value if hasattr(value, "__html__") else escape_invisible(value)
+
+
+def assign_css_classes(names: Iterable[str]) -> dict[str, str]:
+    """Gives each distinct name a colour, and dashes too once the colours repeat."""
+    css_classes = {}
+    for index, name in enumerate(dict.fromkeys(names)):
+        css_classes[name] = f"c{index % _NUM_COLOURS}"
+        if index >= _NUM_COLOURS:
+            css_classes[name] += " dashed"
+    return css_classes
