@@ -9,10 +9,10 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from dance.base.write_text import escape_invisible
+from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.dispatch import Command, NoConfig
 from dance.cli.parsing import parse
-from dance.data import available, fetch
+from dance.data import available, cells, fetch
 from dance.data.folder_tree import LEDGER
 
 if TYPE_CHECKING:
@@ -27,6 +27,8 @@ def _list_datasets(arguments: list[str]) -> int:
             print(f"{'':<15}not downloaded; `dance data fetch {dataset.name}`")
         else:
             print(f"{'':<15}{dataset.folder}")
+    print(f"{cells.NAME:<15}{cells.TITLE}")
+    print(f"{'':<15}`dance data fetch {cells.NAME}` downloads them if need be, and names their folders")
     print("\nYour own data: --data PATH of a folder of images (sub-folders are classes) or a file of arrays")
     print("(.npz, .npy, .pt ...); see docs/train/data.md. --partition folders: one folder per node.")
     return 0
@@ -35,7 +37,7 @@ def _list_datasets(arguments: list[str]) -> int:
 @dataclass(frozen=True, kw_only=True)
 class FetchConfig:
     name: str
-    """mnist, fashion-mnist or cifar10"""
+    """cells, mnist, fashion-mnist or cifar10"""
 
 
 def _fetch_dataset(arguments: list[str]) -> int:
@@ -47,6 +49,9 @@ example:
     config = parse(FetchConfig, "dance data fetch", description, arguments)
     folder = fetch(config.name)
     print(f"{config.name} is in {folder}")
+    if config.name == cells.NAME:
+        folders = " ".join(quote_for_shell(folder / site) for site in cells.SITES)
+        print(f"{cells.CREDITS}\nTo train on them: dance fit {folders} --turn --out run")
     return 0
 
 
@@ -108,6 +113,6 @@ def _print_account(account: Account, delta: float) -> None:
 
 COMMANDS = {
     "list": Command("list the built-in data sets and their folders", _list_datasets),
-    "fetch": Command("download mnist, fashion-mnist or cifar10", _fetch_dataset),
+    "fetch": Command("download cells, mnist, fashion-mnist or cifar10", _fetch_dataset),
     "spent": Command("show or limit the privacy budget of images", _show_budget),
 }

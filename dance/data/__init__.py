@@ -10,6 +10,7 @@ Terms:
 """
 
 from dance.data.dataset import from_dataset
+from dance.data.folder_index import FolderDataset, FolderIndex, index_folder
 from dance.data.folder_layout import node_folder
 from dance.data.idx import read_idx
 from dance.data.images import ImageData
@@ -22,12 +23,15 @@ __all__ = [
     "SOURCES",
     "Available",
     "Fit",
+    "FolderDataset",
+    "FolderIndex",
     "ImageData",
     "Source",
     "available",
     "cache_dir",
     "fetch",
     "from_dataset",
+    "index_folder",
     "load",
     "load_folder",
     "node_folder",

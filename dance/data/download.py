@@ -6,6 +6,7 @@ import gzip
 import hashlib
 import shutil
 import zlib
+from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -23,26 +24,34 @@ class DownloadError(Exception):
     """A download from one mirror failed; the message gives the reason."""
 
 
-def download(url: str, sha256: str, target: Path, show_progress: bool) -> None:
-    """Downloads a file beside `target`, and renames it once it is verified. Raises DownloadError."""
-    part_path = target.with_name(f"{target.name}.part")
-    is_resumed = part_path.exists() and part_path.stat().st_size > 0
-    _download_remainder(url, part_path, show_progress)
-    if compute_sha256(part_path) == sha256 or _remove_extra_gzip(part_path, sha256):
-        part_path.replace(target)
-        return
-    part_path.unlink()
-    if not is_resumed:
-        raise DownloadError("the SHA-256 does not match the published one")
-    download(url, sha256, target, show_progress)  # The resumed part was of another file, so start over.
-
-
 def compute_sha256(path: Path) -> str:
     digest = hashlib.sha256()
     with open(path, "rb") as file:
         while chunk := file.read(_CHUNK_NBYTES):
             digest.update(chunk)
     return digest.hexdigest()
+
+
+def download(
+    url: str,
+    sha256: str,
+    target: Path,
+    show_progress: bool,
+    *,
+    compute_digest: Callable[[Path], str] = compute_sha256,
+) -> None:
+    """Downloads a file beside `target`, and renames it once it is verified. Raises DownloadError."""
+    part_path = target.with_name(f"{target.name}.part")
+    is_resumed = part_path.exists() and part_path.stat().st_size > 0
+    _download_remainder(url, part_path, show_progress)
+    if compute_digest(part_path) == sha256 or _remove_extra_gzip(part_path, sha256):
+        part_path.replace(target)
+        return
+    part_path.unlink()
+    if not is_resumed:
+        raise DownloadError("the SHA-256 does not match the published one")
+    # The resumed part was of another file, so start over.
+    download(url, sha256, target, show_progress, compute_digest=compute_digest)
 
 
 def _download_remainder(url: str, part_path: Path, show_progress: bool) -> None:

@@ -64,6 +64,35 @@ def list_image_files(root: Folder) -> ImageFiles:
     """Returns the images of a scanned folder. Raises DanceError naming the folder at fault."""
     _leave_out_masks(root)
     splits, unused_counts = _find_splits(root)
+    return _label_files(splits, describe_left_out(root.count_left_out() + unused_counts))
+
+
+def list_site_files(root: Folder, *, has_labels: bool) -> ImageFiles:
+    """Like `list_image_files`, but `test` needs no `train`, and unlabelled images may lie anywhere."""
+    _leave_out_masks(root)
+    splits, unused_counts = _find_splits(root)
+    left_out = describe_left_out(root.count_left_out() + unused_counts)
+    if len(splits) == 1:
+        splits = _detach_test_folder(splits[0])
+    splits = [splits[0], *(split for split in splits[1:] if split.num_images)]
+    if has_labels or not splits[0].num_images:
+        return _label_files(splits, left_out)
+    paths = [list(split.iterate_images()) for split in splits]
+    return ImageFiles(splits=paths, labels=[None] * len(splits), class_names=(), left_out=left_out)
+
+
+def _detach_test_folder(folder: Folder) -> list[Folder]:
+    """Returns the folder without its test folder, and that one; or just the folder."""
+    candidates = [child for name, child in folder.folders.items() if name.lower() in _TEST_NAMES]
+    test = _find_by_name(candidates, _TEST_NAMES)
+    others = {name: child for name, child in folder.folders.items() if name.lower() not in _TEST_NAMES}
+    train = Folder(folder.path, folder.files, others)
+    if test is None or not train.num_images:
+        return [folder]
+    return [_unwrap_split(train), _unwrap_split(test)]
+
+
+def _label_files(splits: Sequence[Folder], left_out: tuple[str, ...]) -> ImageFiles:
     class_names: set[str] = set()
     for split in splits:
         _check_split(split)
@@ -73,7 +102,7 @@ def list_image_files(root: Folder) -> ImageFiles:
         splits=[list(split.iterate_images()) for split in splits],
         labels=[_list_labels(split, label_by_class) for split in splits],
         class_names=tuple(label_by_class),
-        left_out=describe_left_out(root.count_left_out() + unused_counts),
+        left_out=left_out,
     )
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dance.data import cifar, idx
+from dance.data import cells, cifar, idx
 from dance.data.download import DownloadError, compute_sha256, download
 from dance.data.images import ImageData
 from dance.data.reading import import_optional
@@ -243,7 +243,8 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
     Existing files are kept and partial downloads resumed. Concurrent calls wait for the first.
 
     Args:
-        name: "mnist", "fashion-mnist" or "cifar10".
+        name: "mnist", "fashion-mnist" or "cifar10"; or "cells", which has a folder of images for each of
+            three laboratories.
         show_progress: Show the progress of the download.
 
     Returns:
@@ -261,8 +262,8 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
     if name in BUILT_IN:
         raise ValueError(f"data {name!r} needs no download; use it as --data {name}")
     source = SOURCES.get(name)
-    if source is None:
-        raise ValueError(f"unknown data {name!r}; dance data fetch knows: {', '.join(SOURCES)}")
+    if source is None and name != cells.NAME:  # which is no source, since `load` takes it for a path
+        raise ValueError(f"unknown data {name!r}; dance data fetch knows: {', '.join(SOURCES)}, {cells.NAME}")
     data_root = os.environ.get("DANCE_DATA")
     folder = Path(data_root).expanduser() / name if data_root else cache_dir() / "data" / name
     try:
@@ -271,8 +272,11 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
             # Some file systems have no locks. Downloads are checked anyway.
             with suppress(OSError, NotImplementedError):
                 stack.enter_context(FileLock(folder.with_name(f".{name}.lock")))
-            for file in source.sha256:
-                _fetch_file(source, file, folder, show_progress)
+            if source is None:
+                cells.fetch_cells(folder, show_progress)
+            else:
+                for file in source.sha256:
+                    _fetch_file(source, file, folder, show_progress)
     except OSError as error:  # network errors are handled in _fetch_file
         raise DanceError(
             f"data {name!r}: cannot write to {folder} ({error.strerror or error}); make room there, or set "
