@@ -15,6 +15,7 @@ Terms:
 **Begin with `methods/ac_gan.py`**, which tells one round. The files at this level are what a script calls:
 `attach`, then `builder`, `gan` and `loop`. Each folder imports only those below it:
 
+    evaluation            the scores of `AttachedGan.evaluate`
     methods               one file or folder for each value of ``method``, and their registry
     main_site             a rank 0 that is both kinds of node
     g_node, d_node        the rank with the generator, and a site with data and a discriminator
@@ -49,6 +50,8 @@ from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.groups import runs_alone
+from dance.gan.attached.cluster.notes import open_notes
+from dance.gan.attached.evaluation.board import Board
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.launchers import connect_from_environment
 from dance.gan.attached.methods import MethodName, make_spec
@@ -213,8 +216,12 @@ def attach(
     with builder.leave_on_error(), arguments.name_tensors_in_errors(generators, discriminators):
         if checkpoints is not None:
             builder.load_checkpoint(checkpoints)
-        # Through this object the ranks tell each other how long their loaders are.
-        lengths = None if is_alone else LoaderLengths(builder.rank, members)
+        lengths = None
+        board = None
+        if not is_alone:
+            notes = open_notes(builder.rank, members)
+            lengths = LoaderLengths(builder.rank, members, notes)
+            board = Board(builder.rank, notes, members, patience_s)
         start = builder.agree_with_peers()
         role = builder.make_role()
     builder.resume(role, start)
@@ -233,6 +240,7 @@ def attach(
         g_optimizer=generators.optimizers[0] if options.is_model_parallel else None,
         watch=builder.make_watch(role),
         lengths=lengths,
+        board=board,
         checkpoints=builder.checkpoints,
         attendance=builder.attendance,
         patches=patches,

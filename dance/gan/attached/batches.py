@@ -14,11 +14,9 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-import torch.distributed as dist
-
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import PrefixStore, get_store
 from dance.errors import PeerError
+from dance.gan.attached.cluster.notes import NoteStore
 
 _UNSIZED = "unsized"
 _POLL_S = 0.05
@@ -72,12 +70,12 @@ class Batches(Iterator[_T]):
 
 
 class LoaderLengths:
-    """The lengths of all ranks' loaders. In a fault-tolerant run, ``members`` provides the store."""
+    """The lengths of all ranks' loaders."""
 
-    def __init__(self, rank: int, members: Members | None) -> None:
+    def __init__(self, rank: int, members: Members | None, notes: NoteStore) -> None:
         self._rank = rank
         self._members = members
-        self._store = _DefaultGroupStore(rank) if members is None else members.notes()
+        self._store = notes
         self._length_texts: dict[int, str] = {}  # by rank; this cache outlasts a restart of the store
         self._changed_epoch = 0  # in which the length of this rank's loader last changed
         self._changed_s = -math.inf
@@ -144,19 +142,3 @@ class LoaderLengths:
         if self._members is not None:
             awaited_ranks.intersection_update(self._members.alive())
         return sorted(awaited_ranks)
-
-
-class _DefaultGroupStore:
-    """Strings in the store of the default group, apart from those of other calls of `attach`."""
-
-    def __init__(self, rank: int) -> None:
-        store = get_store(dist.group.WORLD)
-        attach_count = store.add(f"dance/gan/count/{rank}", 1)
-        self._store = PrefixStore(f"dance/gan/{attach_count}", store)
-
-    def set(self, key: str, text: str) -> None:
-        self._store.set(key, text)
-
-    def get_all(self, keys: Sequence[str]) -> list[str]:
-        """Returns the values of ``keys``, which all ranks have set in `attach`."""
-        return [value.decode() for value in self._store.multi_get(list(keys))]

@@ -23,7 +23,7 @@ from dance.distributed.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.base.arguments import find_averaged_optimizer
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
-from dance.gan.attached.base.sampler import Sampler
+from dance.gan.attached.base.sampler import Sampler, use_eval_mode
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.diagnostics.habits import (
@@ -33,6 +33,10 @@ from dance.gan.attached.diagnostics.habits import (
 )
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.diagnostics.watch import ScriptWatch
+from dance.gan.attached.evaluation.board import Board
+from dance.gan.attached.evaluation.evaluator import Evaluation, Evaluator
+from dance.gan.attached.evaluation.scores import Scores
+from dance.gan.attached.evaluation.summary import Dinov2Features, Summarizer
 from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
 from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
@@ -70,6 +74,7 @@ class AttachedGan:
         g_optimizer: Optimizer | None = None,
         watch: ScriptWatch | None = None,
         lengths: LoaderLengths | None = None,
+        board: Board | None = None,
         checkpoints: Checkpoints | None = None,
         resumed_batches: int = 0,
         attendance: Attendance | None = None,
@@ -101,6 +106,9 @@ class AttachedGan:
             role, self._loop, warns_on_early_step=layout == "data-parallel" and not self._is_alone
         )
         self._losses = GeneratorLosses(role, g_optimizer)
+        self._board = board
+        self._evaluator = Evaluator(role, rank, board, is_served=layout == "model-parallel")
+        self._dinov2 = Dinov2Features(role.models.device)
         self._patches = patches or PatchSet()
         # The hook is global, since it also looks for optimizers that the script has not passed.
         self._patches.on_undo(register_optimizer_step_pre_hook(self._steps.before_step).remove)
@@ -261,7 +269,7 @@ class AttachedGan:
         return self._inputs
 
     def preview(self, *args: object, **kwargs: object) -> Any:
-        """Calls the generator in eval mode and without gradients, at any rank and at any time.
+        """Calls the generator in eval mode and without gradients, at any rank, in or between epochs.
 
         A site that lacks the generator waits for rank 0, and gets uncompressed samples.
 
@@ -276,13 +284,73 @@ class AttachedGan:
 
             save_image(gan.preview(fixed_noise), "samples.png")
         """
-        modes = {module: module.training for module in self._generator.modules()}
-        try:
-            with torch.no_grad():
-                return self._generator.eval()(*args, **kwargs)
-        finally:
-            for module, is_training in modes.items():
-                module.training = is_training
+        if self._is_closed and self._layout == "model-parallel" and self.rank != MAIN_RANK:
+            raise ValueError(
+                "attach: this GAN is closed, and only rank 0 has the generator; call gan.preview before "
+                "gan.close(), or under `if gan.is_main:`"
+            )
+        with torch.no_grad(), use_eval_mode(self._generator):
+            return self._generator(*args, **kwargs)
+
+    def evaluate(
+        self,
+        held_out: object,
+        inputs: Callable[[Any], object] | None = None,
+        *,
+        generator: nn.Module | None = None,
+        train: object = None,
+        count: int = 1000,
+        features: Callable[[Tensor], Tensor] | None = None,
+        value_range: tuple[float, float] = (-1.0, 1.0),
+        share: bool = True,
+    ) -> Scores:
+        """Scores the generator against the images of every site. All ranks call it, between two epochs.
+
+        A site sends only the generator's inputs and its scores. Sites that are away are left out, and the
+        global random generators keep their states.
+
+        Args:
+            held_out: At least ten images that this site has not trained on: a tensor, a pair of images and
+                labels, a Dataset or a loader. None at a rank that gives no scores.
+            inputs: As for `samples`. Its batches have the labels of ``held_out``, and NaN for all pixels.
+            generator: Another network to score, such as a moving average. In the model parallel layout only
+                that of rank 0 runs.
+            train: This site's training images in one of those forms, for the test for copies.
+            count: The samples for each site, from 10 to 5,000.
+            features: Maps a batch of images to a row for each, equally at all ranks. The default is DINOv2,
+                which needs transformers and is downloaded once.
+            value_range: The values of black and white.
+            share: Whether the others get this site's scores. They are in `Scores.own` in any case.
+
+        Returns:
+            The scores of all sites, with their mean and the worst site.
+
+        Raises:
+            ValueError: It was called inside the loop, the images do not fit the samples or ``value_range``,
+                or ``inputs`` uses their pixels.
+            UnavailableError: DINOv2 is missing.
+
+        Example::
+
+            scores = gan.evaluate(held_out, lambda real: gan.randn(len(real), 64), train=images)
+            if gan.is_main:
+                print(scores)
+        """
+        if self._loop.in_body or self._is_closed:
+            raise ValueError(
+                "attach: call gan.evaluate at all ranks after an epoch's loop, before gan.close()"
+            )
+        self._loop.finish()
+        evaluation = Evaluation(
+            held_out=held_out,
+            train=train,
+            inputs=inputs,
+            generator=self._generator if generator is None else generator,
+            summarizer=Summarizer(features, self._dinov2, value_range),
+            count=count,
+            share=share,
+        )
+        return self._evaluator.evaluate(evaluation)
 
     def _add_samples(
         self, batches: Generator[_T, None, None], sampler: Sampler
@@ -315,6 +383,8 @@ class AttachedGan:
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
         self._role.use_sampler(sampler)
+        if self._board is not None:
+            self._board.pass_epoch(self._loop.next_epoch)
         yield from self._loop.run(loader, length, self._sizes.compute_weight(loader, length))
         if self._checkpoints is not None and self.has_data and not self._steps.has_stepped:
             warn_about_idle_loop()
@@ -480,6 +550,8 @@ class AttachedGan:
             return
         self._is_closed = True
         self._sizes.close()
+        if self._board is not None:
+            self._board.pass_epoch(math.inf)
         atexit.unregister(self._close_at_exit)
         self._patches.undo()
         try:

@@ -61,6 +61,11 @@ class Loop:
             return self._progress.epoch + 1
         return self._progress.epoch
 
+    @property
+    def next_epoch(self) -> int:
+        """The epoch that `run` would begin."""
+        return self._progress.epoch + 1 if self.in_epoch else self._progress.epoch
+
     def run(self, loader: Iterable[_T], length: int | None, weight: float) -> Generator[_T, None, None]:
         """Yields the batches of an epoch, and saves the networks if the loader or the communication fails.
 

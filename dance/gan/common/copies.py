@@ -8,6 +8,7 @@ isolation is close to 1, and it does not count as a copy.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from itertools import product
 
 import torch
@@ -21,15 +22,27 @@ _SHORTLIST_LENGTH = 40
 _MIN_STD = 0.02  # a standard deviation of pixels that is mere noise, and is not amplified further
 # An isolation below this marks a copy, even if held-out images duplicate training images.
 _CERTAIN_COPY = 0.5
+_CERTAIN_COPY_AMONG_FEW = 0.25
 _FALSE_POSITIVE_RATE = 0.01
+_MANY_IMAGES = 200
+_MARGIN = 1.7  # relative to the quantile, for a single value; it shrinks with the root of their number
+MIN_RELIABLE_IMAGES = 20
 # Relative to a row's norm. The rounding error of cdist is up to half of this.
 _ROUNDING_TOLERANCE = 2e-3
 
 
-def share_of_copies(isolation: Tensor, unseen_isolation: Tensor) -> float:
-    """Returns the share of images whose isolation is lower than that of 99 % of unseen real images."""
-    non_duplicates = unseen_isolation[unseen_isolation >= _CERTAIN_COPY]
-    threshold = non_duplicates.quantile(_FALSE_POSITIVE_RATE) if len(non_duplicates) else _CERTAIN_COPY
+def share_of_copies(isolation: Tensor, unseen_isolation: Tensor, num_train: int = _MANY_IMAGES) -> float:
+    """Returns the share of images whose isolation is lower than that of 99 % of unseen real images.
+
+    Among few training images, an unseen one is often isolated just because only one of them is of its kind.
+    The quantile is then uncertain too, so the threshold keeps a margin below it.
+    """
+    floor = _CERTAIN_COPY if num_train >= _MANY_IMAGES else _CERTAIN_COPY_AMONG_FEW
+    non_duplicates = unseen_isolation[unseen_isolation >= floor]
+    threshold = floor
+    if len(non_duplicates):
+        margin = 0.0 if num_train >= _MANY_IMAGES else _MARGIN / math.sqrt(len(non_duplicates))
+        threshold = max(floor, (1 - margin) * float(non_duplicates.quantile(_FALSE_POSITIVE_RATE)))
     is_copy = isolation < threshold
     return float(is_copy.double().mean())
 
@@ -49,25 +62,30 @@ def isolation_in_features(
     return _compute_isolation(distances, len(train_features) - 1, features.norm(dim=1))
 
 
-def isolation_in_pixels(images: Tensor, train_images: Tensor, train_indices: Tensor | None = None) -> Tensor:
+def isolation_in_pixels(
+    images: Tensor, train_images: Tensor, train_indices: Tensor | None = None, *, turns: bool = False
+) -> Tensor:
     """Returns the isolation of images (n, c, h, w) by their pixels; see `isolation_in_features`.
 
     The distance is the minimum over mirroring and over shifts by up to an eighth of the side. Brightness and
     contrast do not count, or every smooth image would single out the palest photograph of its colour.
+    With `turns`, square images are also tried turned by right angles.
     """
     pool_size = math.ceil(min(train_images.shape[2:]) / _MAX_SIDE)
     images = _standardize(F.avg_pool2d(images, pool_size))
     train_images = _standardize(F.avg_pool2d(train_images, pool_size))
     height, width = train_images.shape[2:]
     margin = min(height, width) // 8
-    shortlists = _find_shortlists(images, train_images, margin, train_indices)
+    views = [images, images.flip(3)]
+    if turns:
+        views = [view.rot90(count, (2, 3)) for view in views for count in range(4)]
+    shortlists = _find_shortlists(views, train_images, margin, train_indices)
 
     # The centre of a training image is compared with every window of that size in the image.
     centres = train_images[:, :, margin : height - margin, margin : width - margin]
     distances = []
-    for image, shortlist in zip(images, shortlists, strict=True):
-        views = torch.stack([image, image.flip(2)])
-        windows = F.unfold(views, centres.shape[2:]).transpose(1, 2).flatten(0, 1)
+    for image_views, shortlist in zip(torch.stack(views, 1), shortlists, strict=True):
+        windows = F.unfold(image_views, centres.shape[2:]).transpose(1, 2).flatten(0, 1)
         window_distances = torch.cdist(centres[shortlist].flatten(1), windows)
         distances.append(window_distances.amin(1))
     return _compute_isolation(torch.stack(distances), shortlists.shape[1], images.flatten(1).norm(dim=1))
@@ -81,11 +99,11 @@ def _standardize(images: Tensor) -> Tensor:
 
 
 def _find_shortlists(
-    images: Tensor, train_images: Tensor, margin: int, train_indices: Tensor | None
+    views: Sequence[Tensor], train_images: Tensor, margin: int, train_indices: Tensor | None
 ) -> Tensor:
     """Returns for each image the indices of the training images with the nearest thumbnails.
 
-    Each image is also tried mirrored, and at three shifts per axis that cover `margin` pixels either way.
+    Each image is tried in all `views`, and at three shifts per axis that cover `margin` pixels either way.
     """
     step = math.ceil(2 * margin / 3)
     height = train_images.shape[2] - 2 * step
@@ -95,7 +113,6 @@ def _find_shortlists(
         crops = batch[:, :, top : top + height, left : left + width]
         return F.adaptive_avg_pool2d(crops, _THUMBNAIL_SIDE).flatten(1)
 
-    views = (images, images.flip(3))
     offsets = {0, step, 2 * step}  # tiny images have a step of 0
     variants = [crop_thumbnails(view, top, left) for view, top, left in product(views, offsets, offsets)]
     train_thumbnails = crop_thumbnails(train_images, step, step)

@@ -26,7 +26,12 @@ from dance.data import cache_dir
 from dance.data.images import format_count, format_shape
 from dance.data.reading import track_progress
 from dance.errors import DanceError, NonFiniteError
-from dance.gan.common.copies import isolation_in_features, isolation_in_pixels, share_of_copies
+from dance.gan.common.copies import (
+    MIN_RELIABLE_IMAGES,
+    isolation_in_features,
+    isolation_in_pixels,
+    share_of_copies,
+)
 from dance.gan.common.dinov2 import (
     PATCH_SIDE,
     check_judge,
@@ -144,6 +149,7 @@ class Judge:
         self.side = choose_side(max(self.shape[1:])) if side is None else side
 
         num_train = 0 if train is None else len(train)
+        self._num_train = num_train
         self._tests_pixels = num_train >= _MIN_TRAIN_IMAGES
         self._tests_features = self._tests_pixels and num_train <= _MAX_FEATURE_TEST_TRAIN_IMAGES
         self.notes = (*notes, *self._describe_limitations())
@@ -191,6 +197,8 @@ class Judge:
             notes.append(f"the row of real images has only {len(self._control)}, which lowers its coverage")
         if not self._tests_pixels:
             notes.append("copies are not measured: the training images are not here")
+        elif self._num_train < MIN_RELIABLE_IMAGES:
+            notes.append(f"{self._num_train} training images are too few for a reliable test for copies")
         elif not self._tests_features:
             notes.append(
                 f"copies in features are sought only among up to {_MAX_FEATURE_TEST_TRAIN_IMAGES:,} images"
@@ -223,10 +231,12 @@ class Judge:
         copies = None
         if self._train is not None and baseline.pixels is not None:
             isolation = isolation_in_pixels(round_to_8_bits(images[:_PIXEL_TEST_SAMPLES]), self._train)
-            copies = share_of_copies(isolation, baseline.pixels)
+            copies = share_of_copies(isolation, baseline.pixels, self._num_train)
         feature_copies = None
         if baseline.features is not None:
-            feature_copies = share_of_copies(self._measure_isolation(features), baseline.features)
+            feature_copies = share_of_copies(
+                self._measure_isolation(features), baseline.features, self._num_train
+            )
         return self._score(features[: self.count], copies, feature_copies)
 
     @plain_torch()
@@ -234,9 +244,15 @@ class Judge:
     def evaluate_real(self) -> Judgement:
         """Returns the best scores to expect: those of the control set, and for copies of unseen images."""
         baseline = self._unseen_isolations
-        copies = None if baseline.pixels is None else share_of_copies(baseline.pixels, baseline.pixels)
+        copies = (
+            None
+            if baseline.pixels is None
+            else share_of_copies(baseline.pixels, baseline.pixels, self._num_train)
+        )
         feature_copies = (
-            None if baseline.features is None else share_of_copies(baseline.features, baseline.features)
+            None
+            if baseline.features is None
+            else share_of_copies(baseline.features, baseline.features, self._num_train)
         )
         return self._score(self._cached_features(self._control), copies, feature_copies)
 

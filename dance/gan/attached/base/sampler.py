@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -58,3 +58,17 @@ def split_arguments(inputs: object) -> tuple[list[object], dict[str, object]]:
     if isinstance(inputs, (tuple, list)):
         return list(inputs), {}
     return [inputs], {}
+
+
+@contextmanager
+def use_eval_mode(network: nn.Module) -> Iterator[None]:
+    """Restores the modes after the block through ``train``, which layers such as adapters override."""
+    modes = {module: module.training for module in network.modules()}
+    try:
+        network.eval()
+        yield
+    finally:
+        for module, is_training in modes.items():  # parents come before their children
+            if module.training != is_training:
+                module.train(is_training)
+                module.training = is_training

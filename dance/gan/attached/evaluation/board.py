@@ -1,0 +1,130 @@
+"""Messages of an evaluation through the run's store, which no rank awaits from a peer that will not send.
+
+Each rank posts its *stage*: the epoch, and a count that rises when it enters or leaves an evaluation. A peer
+at a later stage has gone on, and so is not awaited.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from dance.base.packing import pack, unpack
+from dance.distributed.members import Members
+from dance.gan.attached.base.role import LOG
+from dance.gan.attached.cluster.notes import NoteStore
+
+_CHUNK_NBYTES = 1 << 16  # a request must end within the store's timeout, also on a slow link
+_MAX_CHUNKS = 1 << 14
+_FIRST_POLL_S = 0.02
+_LAST_POLL_S = 1.0
+_GRACE_S = 10.0  # for a peer that may be stuck in regrouping, where it waits for this rank
+_REMINDER_S = 60.0
+_TIMEOUT_S = 1800.0
+
+
+class Board:
+    def __init__(
+        self, rank: int, notes: NoteStore, members: Members | None, patience_s: float | None
+    ) -> None:
+        self._rank = rank
+        self._notes = notes
+        self._members = members
+        self._patience_s = math.inf if patience_s is None else patience_s
+        self._stage: list[float] = []
+        self._is_used = False
+        self._start_s = 0.0
+        self._absent_peers: set[int] = set()
+        self._post([])  # an earlier process of this rank may have used the store
+
+    def pass_epoch(self, epoch: float) -> None:
+        """Tells the peers that this rank evaluates no more before ``epoch``, if they may expect it to."""
+        if self._is_used or not self._stage:
+            self._post([epoch, math.inf])
+
+    @contextmanager
+    def meet(self, epoch: int) -> Iterator[None]:
+        """Lets the block send and receive the messages of the next evaluation before ``epoch``."""
+        count = self._stage[1] + 1 if self._stage[:1] == [epoch] else 0
+        self._is_used = True
+        self._start_s = time.monotonic()
+        self._absent_peers.clear()
+        self._post([epoch, count])
+        try:
+            yield
+        finally:
+            self._post([epoch, count + 1])
+
+    def _post(self, stage: list[float]) -> None:
+        self._stage = stage
+        if not self._is_cut_off():
+            with suppress(RuntimeError):  # training does not depend on the store
+                self._notes.set(f"stage/{self._rank}", json.dumps(stage))
+
+    def _is_cut_off(self) -> bool:
+        return self._members is not None and self._members.is_cut_off()
+
+    def send(self, peer: int, topic: str, message: object) -> None:
+        data = pack(message, f"attach: the {topic} of gan.evaluate")
+        if peer in self._absent_peers or self._is_cut_off():
+            return
+        key = f"{topic}/{self._stage}/{self._rank}/{peer}"
+        starts = range(0, len(data), _CHUNK_NBYTES)
+        with suppress(RuntimeError):
+            for index, start in enumerate(starts):
+                self._notes.set(f"{key}/{index}", data[start : start + _CHUNK_NBYTES])
+            self._notes.set(key, str(len(starts)))
+
+    def receive(self, peers: Sequence[int], topic: str) -> Iterator[tuple[int, Any]]:
+        """Yields each peer with its message as it arrives, until the remaining peers are absent."""
+        awaited = [peer for peer in peers if peer not in self._absent_peers]
+        poll_s = _FIRST_POLL_S
+        reminder_s = time.monotonic() + _REMINDER_S
+        while awaited and not self._is_cut_off():
+            for peer in list(awaited):
+                try:
+                    is_absent = self._is_absent(peer)  # first, since a peer sends before it leaves
+                    data = self._take(f"{topic}/{self._stage}/{peer}/{self._rank}")
+                except RuntimeError:
+                    self._absent_peers.update(awaited)
+                    return
+                if data is not None:
+                    awaited.remove(peer)
+                    yield peer, unpack(data)
+                elif is_absent:
+                    awaited.remove(peer)
+                    self._absent_peers.add(peer)
+            if awaited and time.monotonic() > reminder_s:
+                reminder_s = math.inf
+                LOG.warning(f"dance.gan: gan.evaluate waits for nodes {awaited}; all ranks must call it")
+            if awaited:
+                time.sleep(poll_s)
+                poll_s = min(1.3 * poll_s, _LAST_POLL_S)
+
+    def _take(self, key: str) -> bytearray | None:
+        count = self._notes.take(key)
+        if count is None:
+            return None
+        data = bytearray()
+        for index in range(min(int(count), _MAX_CHUNKS)):
+            chunk = self._notes.take(f"{key}/{index}")
+            if chunk is None:
+                raise RuntimeError("the store has lost a part of a message")
+            data += chunk
+        return data
+
+    def _is_absent(self, peer: int) -> bool:
+        members = self._members
+        if members is not None and (peer in members.lost() or peer not in members.alive()):
+            return True
+        [text] = self._notes.get_all([f"stage/{peer}"]) or ["[]"]
+        stage: list[float] = json.loads(text)
+        limit_s = _TIMEOUT_S
+        if stage < self._stage:
+            is_regrouping = members is not None and (members.is_called() or bool(members.lost()))
+            limit_s = min(self._patience_s, _GRACE_S if is_regrouping else _TIMEOUT_S)
+        return stage > self._stage or time.monotonic() - self._start_s > limit_s

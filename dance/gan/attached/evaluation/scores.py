@@ -1,0 +1,173 @@
+"""The scores of a site, and the table of all sites."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+
+import torch
+from torch import Tensor
+
+from dance.gan.attached.evaluation.summary import Summary
+from dance.gan.common.copies import MIN_RELIABLE_IMAGES, isolation_in_pixels, share_of_copies
+from dance.gan.common.scores import measure_coverage, measure_kid
+
+_MAX_KID_IMAGES = 5000  # its memory is quadratic
+_MAX_COVERAGE_IMAGES = 100
+_BASELINE_IMAGES = 200
+_COLOUR_QUANTILES = 19
+
+
+@dataclass(frozen=True)
+class SiteScores:
+    """How well the generator matches one site. Each ``_error`` is a standard error.
+
+    Attributes:
+        kid: The kernel distance between the features of samples and of held-out images. It is about 0 at
+            best, and infinite for samples with NaN.
+        coverage: The share of held-out images with a sample among their five nearest neighbours, in sets of
+            equal size; about 0.97 at best.
+        colour: How far the distributions of the channels' means and deviations differ, as a share of the
+            range from black to white. None for data other than images.
+        copies: The share of samples that single out one training image, also shifted, mirrored or turned; up
+            to about 0.02 without copying. None without 20 training images.
+    """
+
+    kid: float
+    kid_error: float
+    coverage: float
+    coverage_error: float
+    colour: float | None
+    copies: float | None
+    copies_error: float | None
+
+    def format_cells(self) -> dict[str, str]:
+        """Returns the texts of a table's row, by column."""
+        return {
+            "KID": f"{self.kid:.3f} ± {self.kid_error:.3f}",
+            "coverage": f"{self.coverage:.2f} ± {self.coverage_error:.2f}",
+            "colour": "-" if self.colour is None else f"{self.colour:.3f}",
+            "copies": "-" if self.copies is None else f"{self.copies:.2f} ± {self.copies_error:.2f}",
+        }
+
+
+@dataclass(frozen=True)
+class Scores:
+    """The result of `AttachedGan.evaluate`; ``print`` shows it as a table.
+
+    Attributes:
+        step: The step of the run.
+        sites: The scores of the sites that were present and have shared them, by rank.
+        own: Those of this site, even if it keeps them to itself; None without held-out images.
+    """
+
+    step: int
+    sites: Mapping[int, SiteScores]
+    own: SiteScores | None = None
+
+    @property
+    def mean(self) -> SiteScores | None:
+        """The scores averaged over `sites`, which count equally; None if there are none."""
+        rows = list(self.sites.values())
+        if not rows:
+            return None
+        colours = [row.colour for row in rows if row.colour is not None]
+        copies = [row.copies for row in rows if row.copies is not None]
+        copies_errors = [row.copies_error for row in rows if row.copies_error is not None]
+        return SiteScores(
+            kid=fmean(row.kid for row in rows),
+            kid_error=_combine_errors([row.kid_error for row in rows]),
+            coverage=fmean(row.coverage for row in rows),
+            coverage_error=_combine_errors([row.coverage_error for row in rows]),
+            colour=fmean(colours) if colours else None,
+            copies=fmean(copies) if copies else None,
+            copies_error=_combine_errors(copies_errors) if copies_errors else None,
+        )
+
+    @property
+    def worst_site(self) -> int | None:
+        """The rank with the highest KID."""
+        return max(self.sites, key=lambda site: self.sites[site].kid, default=None)
+
+    def __str__(self) -> str:
+        mean = self.mean
+        if mean is None:
+            return f"step {self.step}: no site has shared scores"
+        lines = [[f"step {self.step}", *mean.format_cells()]]
+        for site, row in self.sites.items():
+            mark = " (worst)" if site == self.worst_site and len(self.sites) > 1 else ""
+            lines.append([f"site {site}{mark}", *row.format_cells().values()])
+        lines.append(["mean", *mean.format_cells().values()])
+        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+        return "\n".join("   ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+
+
+def _combine_errors(errors: Sequence[float]) -> float:
+    return math.hypot(*errors) / len(errors)
+
+
+def score_site(real: Summary, fake: Summary, train_thumbnails: Tensor | None) -> SiteScores:
+    if real.features.shape[1] != fake.features.shape[1]:
+        raise ValueError(
+            f"attach: gan.evaluate has {real.features.shape[1]} features of a real image, but "
+            f"{fake.features.shape[1]} of a sample; pass the same `features` at all ranks"
+        )
+    if not fake.features.isfinite().all():
+        return SiteScores(math.inf, 0.0, 0.0, 0.0, None, None, None)
+    reals = _choose_rows(real.features, _MAX_KID_IMAGES).double()
+    fakes = _choose_rows(fake.features, _MAX_KID_IMAGES).double()
+    kid, kid_error = measure_kid(reals, fakes)
+    coverage = _cover_with_equal_sets(reals, fakes)
+    colour = None
+    if real.colours is not None and fake.colours is not None:
+        colour = _compare_colours(real.colours, fake.colours)
+    copies = None
+    copies_error = None
+    if fake.thumbnails is not None and train_thumbnails is not None:
+        copies = _measure_copies(fake.thumbnails, train_thumbnails)
+        copies_error = None if copies is None else _estimate_share_error(copies, len(fake.thumbnails))
+    coverage_error = _estimate_share_error(coverage, len(reals))
+    return SiteScores(kid, kid_error, coverage, coverage_error, colour, copies, copies_error)
+
+
+def _choose_rows(rows: Tensor, count: int) -> Tensor:
+    """Returns up to ``count`` rows in a fixed random order, as images often come sorted by class."""
+    return rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[:count]]
+
+
+def _cover_with_equal_sets(reals: Tensor, fakes: Tensor) -> float:
+    """Many samples would cover the few images of a small site, however poor they are."""
+    size = min(len(reals), len(fakes), _MAX_COVERAGE_IMAGES)
+    coverages = []
+    for start in range(0, max(len(reals), len(fakes)), size):
+        rows = torch.arange(start, start + size)
+        coverages.append(measure_coverage(reals[rows % len(reals)], fakes[rows % len(fakes)]))
+    return fmean(coverages)
+
+
+def _compare_colours(reals: Tensor, fakes: Tensor) -> float:
+    """Returns the Wasserstein distance in the column that differs most."""
+    levels = torch.linspace(0.05, 0.95, _COLOUR_QUANTILES)
+    gaps = reals.quantile(levels, dim=0) - fakes.quantile(levels, dim=0)
+    return float(gaps.abs().mean(0).max()) / 2
+
+
+def _measure_copies(thumbnails: Tensor, train_thumbnails: Tensor) -> float | None:
+    """Training images stand in for unseen ones, each compared with all others."""
+    if len(train_thumbnails) < MIN_RELIABLE_IMAGES:
+        return None
+    if thumbnails.shape[1:] != train_thumbnails.shape[1:]:
+        raise ValueError("attach: gan.evaluate needs the images of `train` in the size of the samples")
+    train = train_thumbnails / 127.5 - 1
+    indices = _choose_rows(torch.arange(len(train)), _BASELINE_IMAGES)
+    baseline = isolation_in_pixels(train[indices], train, indices, turns=True)
+    isolation = isolation_in_pixels(thumbnails / 127.5 - 1, train, turns=True)
+    return share_of_copies(isolation, baseline, len(train))
+
+
+def _estimate_share_error(share: float, count: int) -> float:
+    """Adds a hit and a miss, so that a share of 0 or 1 does not seem certain."""
+    smoothed = (share * count + 1) / (count + 2)
+    return math.sqrt(smoothed * (1 - smoothed) / count)
