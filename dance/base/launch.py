@@ -58,6 +58,7 @@ def launch(
     environment: Mapping[str, str] | None = None,
     poll: Callable[[], None] = lambda: None,
     restarts: int = 0,
+    memory_advice: str = "; use fewer --d-nodes, a smaller network or --simulate",
 ) -> bool:
     """Runs `python -m module arguments` in local processes; returns whether Ctrl-C or a signal ended them.
 
@@ -84,11 +85,14 @@ def launch(
 
     oom_kills_at_start = read_oom_kills()
     exit_codes, received_signals = supervise(start, num_processes, poll, restarts)
-    return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start)
+    return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
 
 
 def _check_exit_codes(
-    exit_codes: Mapping[int, int], received_signals: Sequence[int], oom_kills_at_start: list[str]
+    exit_codes: Mapping[int, int],
+    received_signals: Sequence[int],
+    oom_kills_at_start: list[str],
+    memory_advice: str,
 ) -> bool:
     """Raises for the rank that has made the run fail, if any. Returns whether the run was interrupted."""
     # Processes that were stopped, or only lost a peer, did not cause the failure.
@@ -108,9 +112,7 @@ def _check_exit_codes(
     code = failures[rank]
     text = f"failed with exit code {code}; its message is above"
     if code < 0:
-        text = describe_fatal_signal(
-            -code, oom_kills_at_start, "; use fewer --d-nodes, a smaller network or --simulate"
-        )
+        text = describe_fatal_signal(-code, oom_kills_at_start, memory_advice)
     raise DanceError(f"node {rank} of {len(exit_codes)} {text}")
 
 

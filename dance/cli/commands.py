@@ -20,6 +20,7 @@ from dance.cli import evaluate, gans, measuring, patches, run, sites
 from dance.cli.dispatch import EXIT_BAD_ARGUMENTS, EXIT_FAILURE, Command, NoConfig, dispatch
 from dance.cli.parsing import merge_repeats, parse
 from dance.errors import DanceError, remedy
+from dance.gan.fitting.config import FitConfig
 
 _WAIT_FOR_FIRST_RANK_S = 5.0
 _LAUNCHER_FLAGS = ("--local_rank=", "--local-rank=")  # deepspeed and torch.distributed.launch put them first
@@ -154,6 +155,7 @@ def _collect_config_classes() -> dict[str, type[Any]]:
         "calibrate gan": calibrate_gan.CalibrateGanConfig,
         "diff": patches.DiffConfig,
         "patch": patches.PatchConfig,
+        "fit": FitConfig,
         "train": gans.TrainConfig,
         "sample": gans.SampleConfig,
         "evaluate": evaluate.EvaluateConfig,
@@ -187,7 +189,8 @@ _CHECKPOINTS = "send checkpoints"
 _SETUP = "set up"
 
 COMMANDS = {
-    "train": Command("train an image generator across nodes or sites", gans.train, _GANS),
+    "fit": Command("train one generator on the image folders of several sites", gans.fit, _GANS),
+    "train": Command("train with the least traffic, privately, or by other algorithms", gans.train, _GANS),
     "by-hand": Command("train offline, by exchanging files", _run_by_hand, _GANS),
     "sample": Command("generate images with a trained generator", gans.sample, _GANS),
     "evaluate": Command("score generators by DINOv2, and test for copies", evaluate.evaluate, _GANS),

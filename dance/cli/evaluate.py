@@ -24,6 +24,8 @@ class EvaluateConfig:
     """Folders of runs or of checkpoints, exported generators (.pt2), or generated images (a folder, .npz)."""
     data: str | None = None
     """The training images, with held-out ones in DATA/test or DATA/val; None: those of the first run."""
+    site: str | None = None
+    """For runs of `dance fit`, the one site whose samples and images to compare; None: all."""
     count: int = 1000
     """Maximum number of images per set. Scores are comparable only at equal count and side."""
     side: int | None = None
@@ -76,6 +78,7 @@ examples:
         data_range=config.data_range,
         network=config.network,
         device=config.device,
+        site=config.site,
     )
     if config.json:
         print(json.dumps(evaluation.to_json(), indent=2))

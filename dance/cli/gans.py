@@ -1,4 +1,4 @@
-"""The commands for GANs: `dance train`, `sample` and `compare`.
+"""The commands for GANs: `dance fit`, `train`, `sample` and `compare`.
 
 Modules that need torch are imported after parsing, so that `--help` is fast.
 """
@@ -19,9 +19,33 @@ from dance.cli.evaluate import evaluate_finished_run
 from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import read_config_file, read_setting_names
+from dance.gan.fitting.config import FitConfig
 
 _REPEATABLE_FLAGS = ("--codecs", "--lose")  # flags that may be given several times
 _MAX_CLASSES_IN_ERROR = 20
+
+
+def fit(arguments: list[str]) -> int:
+    description = """Train one generator on the images of several sites, which keep them. It learns a style
+for each site, and each site scores it. The --out folder receives samples.png, report.html and the generator.
+Ctrl-C saves the run, and the same command resumes it. With invitations the hub decides the settings.
+`dance train` is the better choice for the least traffic, for private or offline runs, and for baselines.
+
+examples:
+  dance fit barcelona raabin bccd --out run             # all sites on this machine
+  dance fit --invitation hub.invitation --out run       # or at a hub,
+  dance fit photos --invitation clinic-a.invitation     # and at each site
+  dance sample run -n 100 --site raabin --out drawn"""
+    config = parse(FitConfig, "dance fit", description, arguments)
+    config.check()
+    if config.invitation is not None:
+        from dance.sites import running
+
+        running.before_torch()
+    from dance.gan.fitting import launching
+
+    launching.fit(**vars(config))
+    return 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +65,8 @@ def train(arguments: list[str]) -> int:
     description = """Train a generator on nodes that keep their images and send compressed messages. Each
 node is a process: on this machine, at a site (--invitation) or under torchrun or srun; --simulate runs all in
 one process, with the same results. The --out folder receives samples (latest.png at every evaluation),
-metrics, checkpoints and the generator. Ctrl-C saves the run.
+metrics, checkpoints and the generator. Ctrl-C saves the run. Prefer it to `dance fit` for the least
+traffic, for private or offline runs, and for baselines.
 
 examples:
   dance train --rounds 2000 --d-nodes 4 --out runs/first
@@ -131,7 +156,9 @@ class SampleConfig:
     seed: int = 0
     """Random seed; the same seed gives the same images."""
     classes: tuple[str, ...] = ()
-    """Classes to generate, by name or number, from a run with --conditional; if not given, all equally."""
+    """Classes to generate, by name or number, from a run with labels; if not given, all equally."""
+    site: str | None = None
+    """Site whose images to draw, from a run of `dance fit`; None: all equally."""
 
 
 def sample(arguments: list[str]) -> int:
@@ -141,6 +168,7 @@ size, channels and value range of the training images.
 examples:
   dance sample runs/first -n 1000 --out digits
   dance sample runs/first -n 1000 --out digits.npz --seed 1
+  dance sample run -n 100 --site raabin --out drawn
   dance sample runs/first --out generator.pt2    # for torch.export.load, without dance"""
     config = parse(SampleConfig, "dance sample", description, merge_repeats(arguments, ("--classes",)))
     if config.number < 1:
@@ -153,7 +181,7 @@ examples:
 
     out = Path(config.out or Path(config.run) / "generated")
     check_free(out)
-    generator = load_generator(config.run)
+    generator = load_generator(config.run, site=config.site)
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
     with Progress(console=Console(stderr=True), transient=True) as progress:
         task = progress.add_task("sampling", total=config.number)
@@ -178,7 +206,10 @@ examples:
 def _parse_class(text: str, names: Sequence[str]) -> int:
     """Returns the index of a class that is given by its name or its number."""
     if not names:
-        raise ValueError("--classes: the generator is unconditional; train with --conditional, or drop it")
+        raise ValueError(
+            "--classes: the generator is unconditional; train with --conditional, or drop it; "
+            "`dance fit` has --labels"
+        )
     if text in names:
         return names.index(text)
     if text.isdecimal() and int(text) < len(names):

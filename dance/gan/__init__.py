@@ -1,11 +1,11 @@
-"""Training GANs over edge nodes: your own with `attach`, or the built-in algorithms with `run`.
+"""Training GANs over edge nodes: on folders with `fit`, in your own script with `attach`, or with `run`.
 
-These are two products, which do not load each other:
-
+    fitting    `fit` and `dance fit`: a program on `attach`, with the networks of `styled`
     attached   `attach`: AC-GAN and other methods in your own script
-    builtin    `run` and `dance train`: complete programs with their own networks, algorithms and reports
+    builtin    `run` and `dance train`: an engine of its own, with further algorithms; it gets only repairs
 
-They share only `noise` and `skew`. The *skew* says how much of the differences between the nodes' updates
+The last two do not load each other. All share `common`, `noise` and `skew`.
+The *skew* says how much of the differences between the nodes' updates
 persists, which is a sign of non-IID data. A *count sketch* is the short random projection of a vector from
 which the skew is computed.
 """
@@ -18,8 +18,11 @@ from typing import TYPE_CHECKING
 from dance.errors import needed_by
 
 if TYPE_CHECKING:
+    from dance.gan import styled as styled
     from dance.gan.attached import AttachedGan as AttachedGan
     from dance.gan.attached import attach as attach
+    from dance.gan.attached.evaluation.scores import Scores as Scores
+    from dance.gan.attached.evaluation.scores import SiteScores as SiteScores
     from dance.gan.builtin import by_hand as by_hand
     from dance.gan.builtin import compare as compare
     from dance.gan.builtin import config as config
@@ -37,19 +40,25 @@ if TYPE_CHECKING:
     from dance.gan.builtin.runner.engine import Result as Result
     from dance.gan.builtin.runner.engine import run as run
     from dance.gan.common.trained import TrainedGenerator as TrainedGenerator
+    from dance.gan.fitting.config import FitConfig as FitConfig
+    from dance.gan.fitting.launching import fit as fit
 
 __all__ = [
     "AcganConfig",
     "AttachedGan",
     "ExpertsConfig",
+    "FitConfig",
     "FlganConfig",
     "GossipganConfig",
     "MdganConfig",
     "Result",
     "RunConfig",
+    "Scores",
+    "SiteScores",
     "TrainedGenerator",
     "attach",
     "evaluate",
+    "fit",
     "load_generator",
     "run",
 ]
@@ -69,14 +78,18 @@ _LAZY_MODULES = {
     "AcganConfig": "builtin.config.settings",
     "AttachedGan": "attached",
     "ExpertsConfig": "builtin.config.settings",
+    "FitConfig": "fitting.config",
     "FlganConfig": "builtin.config.settings",
     "GossipganConfig": "builtin.config.settings",
     "MdganConfig": "builtin.config.settings",
     "Result": "builtin.runner.engine",
     "RunConfig": "builtin.config",
+    "Scores": "attached.evaluation.scores",
+    "SiteScores": "attached.evaluation.scores",
     "TrainedGenerator": "common.trained",
     "attach": "attached",
     "evaluate": "builtin.output.judging",
+    "fit": "fitting.launching",
     "load_generator": "builtin.output.trained",
     "run": "builtin.runner.engine",
 }
@@ -88,6 +101,8 @@ if not TYPE_CHECKING:  # a type checker that saw this would accept any attribute
         """Imports a name on first access: `attach` and `run` stay apart, and configs need no torch."""
         if name in _BUILTIN_PACKAGES:  # programs use `dance.gan.config` after `import dance.gan`
             return import_module(f"dance.gan.builtin.{name}")
+        if name == "styled":
+            return import_module("dance.gan.styled")
         if name in _LAZY_MODULES:
             with needed_by(f"dance.gan.{name}"):
                 return getattr(import_module(f"dance.gan.{_LAZY_MODULES[name]}"), name)

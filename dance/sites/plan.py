@@ -10,6 +10,8 @@ from typing import Any
 
 from dance.errors import DanceError
 
+FIT_SETTINGS = "fit"  # the only key in the settings of `dance fit`
+
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
@@ -31,6 +33,14 @@ class Plan:
         """Returns whether the processes that the site ``name`` has started for ``before`` can continue."""
         return self.ranks_of(name) == before.ranks_of(name) and self.settings == before.settings
 
+    def describe_command(self) -> str:
+        """Returns the remedy for a site that has come with another command than the hub."""
+        if FIT_SETTINGS in self.settings:
+            return "the hub runs `dance fit`; take part with `dance fit FOLDER --invitation FILE`"
+        if self.settings:
+            return "the hub runs `dance train`; take part with `dance train --invitation FILE`"
+        return "the hub runs `dance join`; take part with `dance join FILE PROGRAM`"
+
     def line(self) -> bytes:
         return json.dumps(asdict(self)).encode() + b"\n"
 
@@ -48,7 +58,7 @@ class Plan:
 
 
 class Job:
-    """The program of `dance join`; `dance train` has a subclass.
+    """The program of `dance join`; `dance fit` and `dance train` have subclasses.
 
     Args:
         command: The command line of each rank. Without one the ranks run the module that `begin` names.
@@ -80,7 +90,7 @@ class Job:
     def check(self, plan: Plan) -> None:
         """Raises ValueError or DanceError if this site cannot, or must not, take part."""
         if plan.settings:
-            raise ValueError("the hub runs `dance train`; take part with `dance train --invitation FILE`")
+            raise ValueError(plan.describe_command())
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         """Returns ``-m MODULE`` and its arguments for the ranks; ``folder`` is private and temporary."""

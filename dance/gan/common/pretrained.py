@@ -172,6 +172,8 @@ class FrozenResNet:
             if stage != "layer1":
                 norm_by_conv[f"{stage}.0.downsample.0"] = f"{stage}.0.downsample.1"
         self._convs = {conv: _fold_batch_norm(weights, conv, norm) for conv, norm in norm_by_conv.items()}
+        weight, bias = self._convs["conv1"]
+        self._convs["unshuffled"] = _Convolution(F.pixel_unshuffle(F.pad(weight, (1, 0, 1, 0)), 2), bias)
         self._converted_convs: dict[tuple[str, torch.device, torch.dtype], _Convolution] = {}
         self.channels = tuple(len(self._convs[f"{stage}.1.conv2"].bias) for stage in self._stages)
 
@@ -190,6 +192,17 @@ class FrozenResNet:
             maps.append(x)
         return maps
 
+    def extract_early_maps(self, images: Tensor) -> list[Tensor]:
+        """Like a call, but it ends within the third stage, which is cheaper. The sides must be even."""
+        # The first convolution runs on squares of 2 x 2 pixels: a backward pass to three channels is slow.
+        x = F.pixel_unshuffle(F.pad(normalize_for_imagenet(images), (4, 2, 4, 2)), 2)
+        weight, bias = self._convert("unshuffled", x)
+        x = F.conv2d(x.contiguous(memory_format=torch.channels_last), weight, bias)
+        x = F.max_pool2d(x, 3, stride=2, padding=1).relu()
+        first = self._run_block(self._run_block(x, "layer1.0"), "layer1.1")
+        second = self._run_block(self._run_block(first, "layer2.0"), "layer2.1")
+        return [first, second, self._run_block(second, "layer3.0")]
+
     def _run_block(self, x: Tensor, block: str) -> Tensor:
         """Applies the residual block of that name."""
         downsamples = f"{block}.downsample.0" in self._convs
@@ -200,15 +213,18 @@ class FrozenResNet:
         return residual.add_(shortcut).relu_()
 
     def _convolve(self, x: Tensor, name: str, stride: int) -> Tensor:
-        """Applies the convolution of that name. Its weights are converted once per device and dtype."""
+        weight, bias = self._convert(name, x)
+        return F.conv2d(x, weight, bias, stride, padding=weight.shape[-1] // 2)
+
+    def _convert(self, name: str, x: Tensor) -> _Convolution:
+        """Returns the convolution of that name, converted once to the device and the dtype of ``x``."""
         key = (name, x.device, x.dtype)
         if key not in self._converted_convs:
             conv = self._convs[name]
             with torch.inference_mode(False):  # a later call may need gradients
                 weight = conv.weight.to(x.device, x.dtype).contiguous(memory_format=torch.channels_last)
                 self._converted_convs[key] = _Convolution(weight, conv.bias.to(x.device, x.dtype))
-        weight, bias = self._converted_convs[key]
-        return F.conv2d(x, weight, bias, stride, padding=weight.shape[-1] // 2)
+        return self._converted_convs[key]
 
 
 def resnet18(source: str | Path = RESNET18, stages: int = 3) -> FrozenResNet:

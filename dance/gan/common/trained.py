@@ -157,11 +157,11 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
     opens in the version of torch that writes it and in later ones.
     name: of the program's file; the parameters have the same one, ending in .safetensors.
     """
-    _export_parameters(generator, (folder / name).with_suffix(".safetensors"))
+    export_parameters(generator, (folder / name).with_suffix(".safetensors"))
     _export_program(generator, folder / name)
 
 
-def _export_parameters(generator: TrainedGenerator, path: Path) -> None:
+def export_parameters(generator: TrainedGenerator, path: Path) -> None:
     from safetensors.torch import save
 
     # Without the wrapper around `net`, the keys are those of the user's own network.

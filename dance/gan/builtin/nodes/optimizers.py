@@ -10,14 +10,12 @@ import torch
 from torch import Tensor
 from torch.optim.adam import adam
 
-from dance.gan.common.muon import orthogonalise
+from dance.gan.common.muon import LR_FACTOR, compute_update
 
 # The positions in `BlockAdam.counts`.
 _STEPS, _ROUNDS, _STEPS_IN_ROUND = range(3)
 
 _MUON_MIN_SIDE = 32
-_MUON_MOMENTUM = 0.5
-_MUON_LR_FACTOR = 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,10 +191,8 @@ class Muon(Adam):
             num_columns = len(weight) // num_rows
             if min(num_rows, num_columns) < _MUON_MIN_SIDE:
                 continue
-            momentum.mul_(_MUON_MOMENTUM).add_(grad)
-            nesterov_grad = grad.add(momentum, alpha=_MUON_MOMENTUM)
-            update = orthogonalise(nesterov_grad.view(num_rows, num_columns))
-            weight.sub_(update.view(-1), alpha=_MUON_LR_FACTOR * scale * self.rates.learning_rate)
+            update = compute_update(grad.view(num_rows, -1), momentum.view(num_rows, -1))
+            weight.sub_(update.view(-1), alpha=LR_FACTOR * scale * self.rates.learning_rate)
             grad.zero_()  # Adam then leaves this weight alone.
         super().step(theta, adam_gradient, scale)
 

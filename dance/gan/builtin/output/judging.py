@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -28,12 +29,14 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import check_device
 from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.fitted import find_folders, load_site_images
 from dance.gan.builtin.output.trained import load_generator
 from dance.gan.common.judge import Judge, Judgement
 from dance.gan.common.pictures import are_points, rows_png
 from dance.gan.common.pretrained import DINOV2
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import ABOUT, PROGRAM, TrainedGenerator
+from dance.gan.styled.runs import read_info
 
 Source = str | Path | TrainedGenerator | Tensor
 _NUM_PREVIEWS = 16  # images of each row in the sheet
@@ -83,6 +86,7 @@ def evaluate(
     data_range: tuple[float, float] | None = None,
     network: str | Path = DINOV2,
     device: str = "cpu",
+    site: str | None = None,
 ) -> Judged:
     """Scores generators by KID, coverage and recall in DINOv2's features, and tests them for copies.
 
@@ -101,6 +105,7 @@ def evaluate(
         data_range: Those in the files of `data`; None: as in the first run, or inferred.
         network: The DINOv2 model, by its name on huggingface.co or as a folder.
         device: The model's device: cpu, cuda or auto.
+        site: For runs of `dance fit`, the one site whose samples and images to compare.
 
     Returns:
         The scores of each source and of real images.
@@ -123,21 +128,37 @@ def evaluate(
         device = "cuda" if torch.cuda.is_available() else "cpu"
 
     fit = Fit(size=image_size, value_range=image_range, pad=image_fit == "pad")
-    candidates = {}
+    candidates: dict[str, TrainedGenerator | Tensor] = {}
     configs = []
+    fitted_runs = {}
     for name, source in _name_sources(sources).items():
+        if isinstance(source, (str, Path)) and (info := read_info(Path(source).expanduser())):
+            fitted_runs[name] = (Path(source).expanduser(), info)
+            candidates[name] = load_generator(source, site=site)
+            continue
         candidates[name], run_config = _open_source(source, fit)
         if run_config is not None:
             configs.append(run_config)
     first_source = _check_shapes(candidates)
 
-    if data is None:
-        data = _find_run_data(configs)
+    if site is not None and not fitted_runs:
+        raise ValueError("--site: no source is a run of `dance fit`; drop it")
+    site_images = None
     config = configs[0] if configs else RunConfig()
+    train_images: Tensor | None
     try:
-        train_images, test_images = _load_real_images(
-            data, first_source, config, value_range=data_range, image_fit=image_fit
-        )
+        if fitted_runs and (data is None or (site is not None and os.path.isdir(str(data)))):
+            _, info = next(iter(fitted_runs.values()))
+            folders = find_folders(info, site) if data is None else {str(site): str(data)}
+            site_images = load_site_images(info, folders, data_range)
+            train_images, test_images = site_images.train, site_images.held_out
+            data = ", ".join(folders)
+        else:
+            if data is None:
+                data = _find_run_data(configs)
+            train_images, test_images = _load_real_images(
+                data, first_source, config, value_range=data_range, image_fit=image_fit
+            )
     except UnclearRangeError as error:
         raise _with_option(error, "data_range") from None
     judge = Judge(train_images, test_images, count=count, side=side, network=network, device=device)
@@ -146,6 +167,8 @@ def evaluate(
     previews = {}
     notes = list(judge.notes)
     for name, source in candidates.items():
+        if site_images is not None and name in fitted_runs:
+            source = site_images.draw_samples(*fitted_runs[name], judge.num_images, seed)
         images = source if isinstance(source, Tensor) else source.sample(judge.num_images, seed=seed)
         try:
             rows[name] = judge.evaluate(images)

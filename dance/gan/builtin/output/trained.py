@@ -29,6 +29,7 @@ from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.progress import say
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator, export
+from dance.gan.styled.runs import load_fitted, read_info
 
 # Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
 RELATIVE = "relative_choice"
@@ -88,6 +89,7 @@ def load_generator(
     raw: bool = False,
     models: Models | None = None,
     image_shape: Sequence[int] | None = None,
+    site: str | None = None,
 ) -> TrainedGenerator:
     """Loads the generator from a run's newest checkpoint.
 
@@ -96,6 +98,7 @@ def load_generator(
         raw: Without the moving average of its weights; for distilled experts, their mixture.
         models: The custom networks that `dance.gan.run` was given.
         image_shape: (channels, height, width), only for a run of dance 0.1 whose data is gone.
+        site: In a run of `dance fit`, the site whose images to draw; None: all sites equally.
 
     Returns:
         The generator, on the CPU and in eval mode.
@@ -108,7 +111,16 @@ def load_generator(
         images = load_generator("runs/first").sample(1000, seed=1)
     """
     folder = Path(run).expanduser()
+    info = read_info(folder)
+    if info is not None:
+        if raw:
+            raise ValueError(
+                f"{folder} is a run of `dance fit`, which gives only the moving average; drop raw"
+            )
+        return load_fitted(folder, info, site)
     round_folder = _find_newest_round(folder)
+    if site is not None:
+        raise ValueError(f"--site: {folder} is a run of `dance train`, which has no styles; drop it")
     state = checkpoint.load(round_folder, 0)
     config = checkpoint.config_of(round_folder, state)
     image_meta = state.meta.get("images") or {}  # from `describe_images`; version 0.1 saved none
@@ -173,7 +185,7 @@ def _find_newest_round(folder: Path) -> Path:
     elif (folder / "config.json").exists():
         remedy = "the run has saved no round yet; wait for its first checkpoint (--checkpoint-every)"
     else:
-        remedy = "give the --out folder of a run of `dance train`"
+        remedy = "give the --out folder of a run of `dance train`, or of the hub of `dance fit`"
     raise DanceError(f"{folder} holds no generator: {remedy}")
 
 

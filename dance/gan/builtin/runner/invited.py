@@ -25,7 +25,7 @@ from dance.gan.builtin.config.named_settings import flatten_settings, parse_sett
 from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.config.validation import validate
 from dance.sites.invitation import HUB, Invitation
-from dance.sites.plan import Job, Plan
+from dance.sites.plan import FIT_SETTINGS, Job, Plan
 from dance.sites.tunnel import say
 
 if TYPE_CHECKING:
@@ -185,8 +185,8 @@ class SiteJob(Job):
 
     def config_for(self, plan: Plan) -> RunConfig:
         """Returns the settings of this site's node. Raises ValueError if it rejects one of the hub's."""
-        if not plan.settings:
-            raise ValueError("the hub runs `dance join`; take part with `dance join FILE PROGRAM`")
+        if not plan.settings or FIT_SETTINGS in plan.settings:
+            raise ValueError(plan.describe_command())
         config_json = self._config.to_json()
         site_settings = _flatten_settings(self._config)
         type_by_name = setting_types()

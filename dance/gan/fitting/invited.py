@@ -1,0 +1,81 @@
+"""`dance fit --invitation`: the jobs of the hub, which decides the settings, and of a site."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+
+from dance.base.files import lock_folder, make_folder
+from dance.base.launch import EXIT_INTERRUPTED
+from dance.data.folder_index import add_labels
+from dance.errors import DanceError
+from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
+from dance.gan.fitting.preparing import MAX_RESTARTS, RANK_MODULE, Work, find_earlier_run, prepare_machine
+from dance.sites import invitation, running
+from dance.sites.plan import FIT_SETTINGS, Job, Plan
+
+
+def run_invited(config: FitConfig, path: Path) -> bool:
+    """Returns whether the run was interrupted."""
+    party = invitation.read(path)
+    if not party.is_hub and not config.folders:
+        raise ValueError("a site needs the folder of its images, as in: dance fit photos --invitation FILE")
+    job = _FitJob(config, party.name)
+    make_folder(Path(config.out))
+    with lock_folder(Path(config.out), uuid.uuid4().hex) if party.is_hub else nullcontext():
+        code = running.run(path, job)
+    if code not in (0, EXIT_INTERRUPTED):
+        raise DanceError("the run has failed here, as the message above says; the same command resumes it")
+    return code == EXIT_INTERRUPTED
+
+
+class _FitJob(Job):
+    restarts = MAX_RESTARTS
+    grows = False  # the generator has a style for each site
+
+    def __init__(self, config: FitConfig, name: str) -> None:
+        self._config = config
+        self._name = name
+        earlier_run = find_earlier_run(config) if name == invitation.HUB else None
+        if earlier_run is not None:
+            self.earlier = [name, *(site.name for site in earlier_run.sites)]
+            if earlier_run.folders or self.earlier.count(name) != self.num_ranks(name, 1):
+                raise ValueError(
+                    f"the run in {config.out} had other folders here; give those, or another --out"
+                )
+        self._indexes = dict(zip([name], prepare_machine(config), strict=False))
+
+    def num_ranks(self, name: str, invited: int) -> int:
+        return 1 + len(self._config.folders) if name == invitation.HUB else 1
+
+    def settings(self, ranks: Sequence[str]) -> Mapping[str, object]:
+        return {FIT_SETTINGS: {name: getattr(self._config, name) for name in HUB_SETTINGS}}
+
+    def check(self, plan: Plan) -> None:
+        if self._adopt_settings(plan).labels and not all(
+            index.class_names for index in self._indexes.values()
+        ):
+            self._indexes[self._name] = add_labels(self._indexes[self._name], self._config.folders[0])
+
+    def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
+        config = self._adopt_settings(plan)
+        work = Work(config, plan.ranks[1:], self._indexes, config.evaluate and self._config.evaluate)
+        return ["-m", RANK_MODULE, work.write(folder)]
+
+    def _adopt_settings(self, plan: Plan) -> FitConfig:
+        """Raises ValueError if the hub's settings are invalid, or contradict a flag of this site."""
+        settings = plan.settings.get(FIT_SETTINGS)
+        if settings is None:
+            raise ValueError(plan.describe_command())
+        if set(settings) != set(HUB_SETTINGS):
+            raise ValueError("the hub has sent unknown settings; install the same version at all sites")
+        for name, value in settings.items():
+            own_value = getattr(self._config, name)
+            if name != "evaluate" and own_value not in (value, getattr(FitConfig, name)):
+                raise ValueError(f"{name_flag(name)}: the hub's run has {value}, not {own_value}; drop it")
+        config = replace(self._config, **settings)
+        config.check()
+        return config

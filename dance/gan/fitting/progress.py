@@ -1,0 +1,138 @@
+"""What happens between epochs: a line, the hub's generator and picture, and now and then the scores."""
+
+from __future__ import annotations
+
+import copy
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+
+from dance.base.files import write_file
+from dance.base.write_text import quote_for_shell
+from dance.distributed.members import Members
+from dance.gan.attached import AttachedGan
+from dance.gan.common.pictures import rows_png
+from dance.gan.common.trained import export, export_parameters
+from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.preparing import say
+from dance.gan.fitting.report import PAGE, PICTURE, Report, Traffic, format_scores
+from dance.gan.fitting.site import Site
+from dance.gan.styled import Generator
+from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, load_fitted, wrap_generator
+
+_BEST = "best"
+_EVALUATION_STEPS = 400
+_EVALUATION_SAMPLES = 150
+_COLUMNS = 12
+
+
+class Progress:
+    """Leaving its block ends the run with scores and an export, or after an error just saves."""
+
+    def __init__(
+        self,
+        gan: AttachedGan,
+        config: FitConfig,
+        info: RunInfo,
+        average: Generator,
+        site: Site | None,
+        members: Members,
+    ) -> None:
+        self._gan = gan
+        self._config = config
+        self._info = info
+        self._average = average
+        self._site = site
+        self._out = Path(config.out)
+        self._traffic = Traffic(gan, members)
+        self._first_step = gan.step
+        self._start_s = time.monotonic()
+        gan.register_for_checkpointing(traffic=self._traffic)
+        if site is None and gan.step == 0 and (self._out / WEIGHTS).exists():
+            raise ValueError(
+                f"{self._out} has a generator, but no checkpoints; restore them, or choose another --out"
+            )
+
+    def __enter__(self) -> Progress:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if self._site is None and self._gan.step > 0:
+            self._save(self._out)
+        if error_type is not None:
+            return
+        self._evaluate()
+        if self._site is None:
+            export(load_fitted(self._out, self._info), self._out)
+            result = self._out / (PAGE if self._config.evaluate else PICTURE)
+            say(f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}")
+
+    def end_epoch(self) -> None:
+        step = self._gan.step
+        if self._site is None:
+            self._save(self._out)
+        if self._site is None or self._config.invitation is not None:
+            self._print_line()
+        if step % _EVALUATION_STEPS == 0 and step < self._config.steps:
+            self._evaluate()
+
+    def _print_line(self) -> None:
+        step = self._gan.step
+        step_s = (time.monotonic() - self._start_s) / max(step - self._first_step, 1)
+        left = timedelta(seconds=round(step_s * max(self._config.steps - step, 0)))
+        names = ["hub", *(site.name for site in self._info.sites)]
+        stats = self._gan.stats()
+        links = []
+        for peer, link in stats["links"].items():
+            bits = [
+                link["coding"][kind]["bits_per_value"]
+                for kind in ("image", "feedback")
+                if kind in link["coding"]
+            ]
+            if bits:
+                text = " + ".join(f"{value:.1f}" for value in bits) if peer in stats["nodes"] else "away"
+                links.append(f"{names[peer]} {text}")
+        say(
+            f"step {step} of {self._config.steps}, {left} left; "
+            f"bits per value of samples + feedback: {', '.join(links)}"
+        )
+
+    def _save(self, folder: Path) -> None:
+        """Writes the moving average, and a picture with a row of its samples for each site."""
+        net = copy.deepcopy(self._average).cpu()
+        export_parameters(wrap_generator(net, self._info, self._gan.step), folder / WEIGHTS)
+        write_file(folder / DESCRIPTION, self._info.to_json().encode())
+        noise = torch.randn(_COLUMNS, net.noise_size, generator=torch.Generator().manual_seed(0))
+        rows = {}
+        for number, site in enumerate(self._info.sites):
+            names = site.class_names[:_COLUMNS]
+            classes = torch.tensor([self._info.class_names.index(name) for name in names] or [0])
+            labels = classes[torch.arange(_COLUMNS) * len(classes) // _COLUMNS]
+            title = f"{site.name}: {', '.join(names)}" if names else site.name
+            rows[title] = net(noise, torch.full_like(labels, number), labels)
+        write_file(folder / PICTURE, rows_png(rows))
+
+    def _evaluate(self) -> None:
+        if not self._config.evaluate:
+            return
+        site = self._site
+        self._traffic.publish()
+        scores = self._gan.evaluate(
+            site.held_out if site else None,
+            site.make_inputs if site else None,
+            generator=self._average,
+            train=site.copy_sources if site else None,
+            count=_EVALUATION_SAMPLES,
+            share=self._config.share_scores,
+        )
+        if site is None:
+            report = Report(self._out, self._info)
+            if report.add(scores):
+                self._save(self._out / _BEST)
+            report.write(self._traffic, self._gan.stats()["step_shares"])
+        elif scores.own is not None and (
+            self._config.invitation is not None or not self._config.share_scores
+        ):
+            say(format_scores(self._info.sites[self._gan.rank - 1].name, scores.own))

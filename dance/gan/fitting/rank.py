@@ -1,0 +1,105 @@
+"""One process of `dance fit`. The sites describe their images to the hub, which describes the run to them."""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import secrets
+import sys
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+
+import torch
+
+from dance.base.files import write_file
+from dance.base.launch import EXIT_INTERRUPTED, EXIT_PEERS_LOST, interrupt_on_stop_signals
+from dance.data.held_out import Split, hold_out
+from dance.distributed.members import Members
+from dance.errors import DanceError, PeerError
+from dance.gan.common.devices import choose_device
+from dance.gan.fitting.preparing import Work, say
+from dance.gan.fitting.site import Site
+from dance.gan.fitting.training import train
+from dance.gan.styled.runs import DESCRIPTION, RunInfo, SiteInfo, read_info
+
+_WAIT_S = 600.0
+_POLL_S = 0.2
+
+
+def run_rank(work: Work) -> None:
+    torch.set_flush_denormal(True)
+    device = choose_device(work.config.device, int(os.environ["LOCAL_RANK"]))
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    members = Members.from_env()
+    if members.node == 0:
+        train(work.config, _describe_run(work, members), None, members, device)
+        return
+    name = work.site_names[members.node - 1]
+    index = work.indexes[name]
+    split = hold_out(index) if work.gives_scores else Split(index.train, [], "none held out")
+    say(f"{name}: {len(split.train):,} training images; {split.description}")
+    site_info = SiteInfo(
+        name=name,
+        channels=index.channels,
+        class_names=index.class_names,
+        value_range=None if index.value_range is None else list(index.value_range),
+        holds_out=bool(split.held_out),
+    )
+    info = RunInfo.parse(_read_note(members, 0, own_note=json.dumps(asdict(site_info))))
+    new_classes = sorted(set(index.class_names) - set(info.class_names))
+    if new_classes:
+        raise ValueError(f"the run lacks {name}'s classes {new_classes}; remove them, or start another run")
+    train(work.config, info, Site(work, info, name, split, device), members, device)
+
+
+def _describe_run(work: Work, members: Members) -> RunInfo:
+    config = work.config
+    info = read_info(Path(config.out))
+    if info is None:
+        sites = [
+            SiteInfo(**json.loads(_read_note(members, rank)) | {"name": name})
+            for rank, name in enumerate(work.site_names, 1)
+        ]
+        folders = [] if config.invitation else [os.path.abspath(folder) for folder in config.folders]
+        number = secrets.randbits(32)
+        info = RunInfo(
+            number=number, image_size=config.image_size, pad=config.pad, sites=sites, folders=folders
+        )
+        write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
+    members.notes().set("fit/0", info.to_json())
+    return info
+
+
+def _read_note(members: Members, rank: int, own_note: str = "") -> str:
+    """Waits for the note of ``rank``. ``own_note`` is repeated, since a restarted hub has a new store."""
+    notes = members.notes()
+    deadline_s = time.monotonic() + _WAIT_S
+    while time.monotonic() < deadline_s:
+        with suppress(RuntimeError):
+            notes.set(f"fit/{members.node}", own_note)
+            if text := notes.get(f"fit/{rank}"):
+                return text
+        time.sleep(_POLL_S)
+    raise PeerError(f"node {rank} has not come within {_WAIT_S:g} s; start all sites again")
+
+
+def main() -> int:
+    try:
+        with interrupt_on_stop_signals():
+            run_rank(pickle.loads(Path(sys.argv[1]).read_bytes()))
+    except KeyboardInterrupt:
+        return EXIT_INTERRUPTED
+    except (DanceError, ValueError) as error:
+        if os.environ.get("DANCE_TRACEBACK", "") not in ("", "0"):
+            raise
+        say(f"dance: node {os.environ['RANK']}: {error}")
+        return EXIT_PEERS_LOST if isinstance(error, PeerError) else 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

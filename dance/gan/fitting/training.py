@@ -1,0 +1,84 @@
+"""The training loop of `dance fit`. It uses only public names of `gan.attach` and of `dance.gan.styled`."""
+
+from __future__ import annotations
+
+import copy
+from contextlib import closing
+from pathlib import Path
+
+import torch
+
+from dance.distributed.members import Members
+from dance.gan.attached import attach
+from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.progress import Progress
+from dance.gan.fitting.site import Site
+from dance.gan.styled import Discriminator, Features, Generator, Muon
+from dance.gan.styled.runs import RunInfo
+
+_RATE = 2e-3
+_BETAS = (0.0, 0.99)
+_DECAY_SHARE = 0.4  # of the steps, in which the generator's rate falls
+_AVERAGE_WEIGHT = 0.02
+_FIRST_EPOCH_STEPS = 10  # only a hub that has saved can return
+_EPOCH_STEPS = 100
+
+
+def train(
+    config: FitConfig, info: RunInfo, site: Site | None, members: Members, device: torch.device
+) -> None:
+    """Trains at one rank; ``site`` is None at the hub, which skips the body of the inner loop."""
+    torch.manual_seed(config.seed)
+    generator = info.build_generator().to(device)
+    average = copy.deepcopy(generator).requires_grad_(False)
+    discriminator = Discriminator(info.channels, info.image_size, len(info.sites), len(info.class_names)).to(
+        device
+    )
+    features = Features()
+    g_optimizer = Muon(generator.parameters(), _RATE, _BETAS)
+    d_optimizer = torch.optim.Adam(discriminator.parameters(), _RATE, _BETAS, fused=True)
+    gan = attach(
+        generator,
+        discriminator,
+        g_optimizer,
+        d_optimizer,
+        method="ac-gan",
+        pipeline="auto",
+        members=members,
+        checkpoints=Path(config.out, "checkpoints", f"{info.number:08x}"),
+        await_hub=config.invitation is not None,
+    )
+    torch.manual_seed(1000 * config.seed + gan.rank)
+    if gan.is_main:
+        gan.register_for_checkpointing(average=average)
+        g_optimizer.register_step_post_hook(lambda *_: _update_average(average, generator, gan.step))
+
+    with closing(gan), Progress(gan, config, info, average, site, members) as progress:
+        while gan.step < config.steps:
+            loader = site.make_loader(_count_epoch_steps(gan.step, config.steps)) if site else None
+            for (real, labels), fake in gan.samples(loader, inputs=site.make_inputs if site else list):
+                _, sites, _ = gan.inputs
+                real_maps = features(gan.match(real))
+                fake_maps = features(fake)
+                d_optimizer.zero_grad()
+                discriminator.compute_loss(real_maps, fake_maps, sites, labels).backward()
+                d_optimizer.step()
+                g_optimizer.param_groups[0]["lr"] = _RATE * min(
+                    1, (1 - gan.step / config.steps) / _DECAY_SHARE
+                )
+                g_optimizer.zero_grad()
+                discriminator.compute_generator_loss(fake_maps, sites, labels).backward()
+                g_optimizer.step()
+            progress.end_epoch()
+
+
+def _count_epoch_steps(step: int, total_steps: int) -> int:
+    steps = _EPOCH_STEPS - step % _EPOCH_STEPS if step else _FIRST_EPOCH_STEPS
+    return min(steps, total_steps - step)
+
+
+@torch.no_grad()
+def _update_average(average: Generator, generator: Generator, step: int) -> None:
+    weight = max(_AVERAGE_WEIGHT, 9 / (10 + step))  # so that the first pictures forget the initial weights
+    for mean, parameter in zip(average.parameters(), generator.parameters(), strict=True):
+        mean.lerp_(parameter, weight)

@@ -1,0 +1,10 @@
+"""The networks of `dance fit`, for your own loop: one generator with a style for each site and class."""
+
+from dance.errors import needed_by
+
+with needed_by("dance.gan.styled"):
+    from dance.gan.common.muon import Muon
+    from dance.gan.styled.discriminator import Discriminator, Features
+    from dance.gan.styled.generator import Generator
+
+__all__ = ["Discriminator", "Features", "Generator", "Muon"]

@@ -1,0 +1,136 @@
+"""A residual generator without BatchNorm, so that a sample does not depend on the other sites' batches."""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise
+
+import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
+from torch import Tensor, nn
+
+from dance.gan.common.filters import blur
+
+# Each level has twice the side of the one before. Images above 64 pixels add levels like the last.
+_WIDTHS = (64, 48, 24)
+_DEPTHS = (2, 2, 1)
+_FIRST_SIDE = 8
+_FIRST_NOISE_MAPS = 16
+_DETAIL_NOISE_MAPS = 2
+_STYLE_NOISE_SIZE = 16
+_STYLE_GAIN = 3.0  # makes sites and classes learn that much faster
+
+
+class _StyledNorm(nn.Module):
+    """GroupNorm with a gain and an offset from the style, and SiLU. Sites and classes begin alike."""
+
+    def __init__(self, width: int, style_size: int) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(style_size, 2 * width))
+        nn.init.normal_(self.weight[:_STYLE_NOISE_SIZE], std=0.03)
+        self.norm = nn.GroupNorm(8, width)
+
+    def forward(self, maps: Tensor, style: Tensor) -> Tensor:
+        gain, offset = (style @ self.weight)[:, :, None, None].chunk(2, 1)
+        return F.silu(torch.addcmul(offset, self.norm(maps), 1 + gain))
+
+
+class _NoiseMaps(nn.Module):
+    """Maps from a fixed projection of the noise. Without them, fine textures become regular hatching."""
+
+    projection: Tensor
+
+    def __init__(self, count: int, side: int, width: int) -> None:
+        super().__init__()
+        self._shape = (side, side, count)
+        self.register_buffer(
+            "projection", F.normalize(torch.randn(Generator.noise_size, count * side**2), dim=0)
+        )
+        self.weight = nn.Parameter(0.12 * torch.randn(count, width))
+
+    def forward(self, noise: Tensor) -> Tensor:
+        return (torch.unflatten(noise @ self.projection, 1, self._shape) @ self.weight).permute(0, 3, 1, 2)
+
+
+class _Level(nn.Module):
+    def __init__(self, noise_maps: int, side: int, width: int, depth: int, style_size: int) -> None:
+        super().__init__()
+        self.noise_maps = _NoiseMaps(noise_maps, side, width)
+        self.norms = nn.ModuleList(_StyledNorm(width, style_size) for _ in range(depth))
+        self.convs = nn.ModuleList(nn.Conv2d(width, width, 3, padding=1) for _ in range(depth))
+
+    def forward(self, maps: Tensor, noise: Tensor, style: Tensor) -> Tensor:
+        maps = self.noise_maps(noise) + maps
+        for norm, conv in zip(self.norms, self.convs, strict=True):
+            maps = maps + conv(norm(maps, style))
+        return maps
+
+
+class Generator(nn.Module):
+    """Maps noise (n, 64), sites (n,) and optional labels (n,) to images, which may exceed [-1, 1] a little.
+
+    Args:
+        channels: 1 or 3.
+        image_size: Pixels per side.
+        num_sites: The number of styles. Sites count from 0.
+        num_classes: 0 without labels.
+
+    Example::
+
+        images = Generator(3, 64, num_sites=2)(torch.randn(8, 64), torch.full((8,), 1))
+    """
+
+    noise_size = 64
+    coordinates: Tensor
+
+    def __init__(self, channels: int, image_size: int, num_sites: int, num_classes: int = 0) -> None:
+        super().__init__()
+        self.image_size = image_size
+        self.num_sites = num_sites
+        self.num_classes = num_classes
+        num_levels = max(len(_WIDTHS), round(math.log2(image_size / _FIRST_SIDE)))
+        side = math.ceil(image_size / 2**num_levels)
+        widths = _WIDTHS + _WIDTHS[-1:] * (num_levels - len(_WIDTHS))
+        depths = _DEPTHS + _DEPTHS[-1:] * (num_levels - len(_DEPTHS))
+        style_size = _STYLE_NOISE_SIZE + num_sites + num_classes
+
+        line = torch.linspace(-1, 1, side)
+        rows, columns = torch.meshgrid(line, line, indexing="ij")
+        self.register_buffer(
+            "coordinates", torch.stack([3 * torch.hypot(rows, columns) - 2.4, rows, columns])[None]
+        )
+        self.first = nn.Conv2d(3, widths[0], 1)
+        nn.init.normal_(self.first.weight, std=0.14)
+        nn.init.zeros_(self.first.get_parameter("bias"))
+        self.levels = nn.ModuleList()
+        for index, (width, depth) in enumerate(zip(widths, depths, strict=True)):
+            noise_maps = _DETAIL_NOISE_MAPS if index else _FIRST_NOISE_MAPS
+            self.levels.append(_Level(noise_maps, side * 2**index, width, depth, style_size))
+        self.narrowings = nn.ModuleList(nn.Conv2d(wide, narrow, 1) for wide, narrow in pairwise(widths))
+        self.last_norm = _StyledNorm(widths[-1], style_size)
+        self.last = nn.Conv2d(widths[-1], 4 * channels, 3, padding=1, bias=False)
+        self.tints = nn.Parameter(torch.zeros(num_sites, channels, 1, 1))
+        with torch.no_grad():  # the four pixels of each position begin equal
+            self.last.weight.copy_(0.5 * self.last.weight[:channels].repeat_interleave(4, 0))
+
+    def forward(self, noise: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:
+        """Returns images (n, channels, image_size, image_size)."""
+        conditions = encode_conditions(sites, labels, self.num_sites, self.num_classes).to(noise.dtype)
+        style = torch.cat([noise[:, :_STYLE_NOISE_SIZE], conditions], 1)
+        maps = self.first(self.coordinates)
+        for index, level in enumerate(self.levels):
+            if index:
+                maps = F.interpolate(self.narrowings[index - 1](maps), scale_factor=2, mode="bilinear")
+            maps = level(maps, noise, style)
+        images = blur(F.pixel_shuffle(self.last(self.last_norm(maps, style)), 2))
+        return images[:, :, : self.image_size, : self.image_size] + _STYLE_GAIN * self.tints[sites]
+
+
+def encode_conditions(sites: Tensor, labels: Tensor | None, num_sites: int, num_classes: int) -> Tensor:
+    """Returns scaled one-hot rows, (n, num_sites + num_classes)."""
+    rows = sites[:, None] == torch.arange(num_sites, device=sites.device)
+    if num_classes:
+        if labels is None:
+            raise ValueError(f"this network has {num_classes} classes; pass the labels after the sites")
+        rows = torch.cat([rows, labels[:, None] == torch.arange(num_classes, device=sites.device)], 1)
+    return _STYLE_GAIN * rows

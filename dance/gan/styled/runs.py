@@ -1,0 +1,128 @@
+"""The folder of a run of `dance fit`: its description in fit.json, and its generator."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from dance.base.read_text import read_text
+from dance.data.reading import reading
+from dance.errors import DanceError
+from dance.gan.common.trained import ClassLearner, TrainedGenerator
+from dance.gan.styled.generator import Generator
+
+DESCRIPTION = "fit.json"
+WEIGHTS = "generator.safetensors"
+_VERSION = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteInfo:
+    """What a site tells the others of its images."""
+
+    name: str
+    channels: int
+    class_names: list[str]
+    value_range: list[float] | None
+    holds_out: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunInfo:
+    number: int  # random; it keeps a site's checkpoints of different runs apart
+    image_size: int
+    pad: bool
+    sites: list[SiteInfo]
+    folders: list[str]  # of the sites, if all are on the hub's machine
+
+    @property
+    def channels(self) -> int:
+        return 3 if any(site.channels == 3 for site in self.sites) else 1
+
+    @property
+    def class_names(self) -> list[str]:
+        return sorted({name for site in self.sites for name in site.class_names})
+
+    def build_generator(self) -> Generator:
+        return Generator(self.channels, self.image_size, len(self.sites), len(self.class_names))
+
+    def find_site(self, name: str) -> int:
+        names = [site.name for site in self.sites]
+        if name not in names:
+            raise ValueError(f"--site: unknown {name!r}; choose from {', '.join(names)}")
+        return names.index(name)
+
+    def to_json(self) -> str:
+        return json.dumps({"version": _VERSION, **asdict(self)}, indent=2) + "\n"
+
+    @staticmethod
+    def parse(text: str) -> RunInfo:
+        values = json.loads(text)
+        if values.pop("version") != _VERSION:
+            raise DanceError("a later version of dance has made this run; upgrade dance")
+        return RunInfo(**values | {"sites": [SiteInfo(**site) for site in values["sites"]]})
+
+
+def read_info(folder: Path) -> RunInfo | None:
+    """Returns None unless ``folder`` holds the hub's part of a run."""
+    if not (folder / DESCRIPTION).is_file() or (folder / "config.json").exists():  # as `dance train` writes
+        return None
+    with reading(folder / DESCRIPTION, "restore it, or train into another folder"):
+        return RunInfo.parse(read_text(folder / DESCRIPTION))
+
+
+class SiteMixture(ClassLearner):
+    """Further columns of noise choose a class, and one of the ``sites`` that have it."""
+
+    has_class: Tensor  # (classes, sites); one row without labels
+    missing_class_remedy = "take a site that has images of it"
+
+    def __init__(self, net: Generator, info: RunInfo, sites: list[SiteInfo]) -> None:
+        super().__init__()
+        self.net = net
+        rows = [[name in site.class_names for site in info.sites] for name in info.class_names]
+        is_chosen = torch.tensor([site in sites for site in info.sites])
+        self.register_buffer("has_class", torch.tensor(rows or [[True]]) & is_chosen)
+        self.noise_size = net.noise_size + sum(self.has_class.shape)
+
+    def find_learned_classes(self) -> set[int]:
+        return set(self.has_class.any(1).nonzero().flatten().tolist())
+
+    def forward(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
+        noise, class_votes, site_votes = torch.split(noise, [self.net.noise_size, *self.has_class.shape], 1)
+        if labels is None:
+            labels = class_votes.masked_fill(~self.has_class.any(1), -torch.inf).argmax(1)
+        sites = site_votes.masked_fill(~self.has_class[labels], -torch.inf).argmax(1)
+        return torch.clamp(self.net(noise, sites, labels), -1, 1)
+
+
+def wrap_generator(net: Generator, info: RunInfo, step: int, site: str | None = None) -> TrainedGenerator:
+    """Returns a generator of one site's images, or of all sites' in equal shares."""
+    sites = info.sites if site is None else [info.sites[info.find_site(site)]]
+    value_range = None
+    if sites[0].value_range and all(each.value_range == sites[0].value_range for each in sites):
+        black, white = sites[0].value_range
+        value_range = (black, white)
+    shape = (info.channels, info.image_size, info.image_size)
+    mixture = SiteMixture(net, info, sites)
+    return TrainedGenerator(mixture, shape, class_names=info.class_names, value_range=value_range, round=step)
+
+
+def load_fitted(folder: Path, info: RunInfo, site: str | None = None) -> TrainedGenerator:
+    from safetensors import safe_open
+
+    if not (folder / WEIGHTS).exists():
+        raise DanceError(f"{folder} holds no generator yet; wait for the first steps of `dance fit`")
+    with torch.random.fork_rng(devices=[]):
+        net = info.build_generator().requires_grad_(False)
+    with (
+        reading(folder / WEIGHTS, "remove it, and repeat `dance fit`"),
+        safe_open(folder / WEIGHTS, "pt") as file,
+    ):
+        net.load_state_dict({name: file.get_tensor(name) for name in net.state_dict()})
+        step = int(file.metadata()["round"])
+    return wrap_generator(net, info, step, site).eval()
