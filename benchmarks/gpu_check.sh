@@ -3,10 +3,11 @@
 #   benchmarks/gpu_check.sh prepare      with a network: fetches what the stages need into wheels/, for PYTHON_VERSION (3.12)
 #                                        and MACHINE (this one's: x86_64 or aarch64)
 #   benchmarks/gpu_check.sh [STAGE...]   on a machine with nvcc, torch and a GPU, with or without a network. Stages:
-#     build lowrank images train test two bench memcheck   the default: 25 minutes and the build at most
+#     build lowrank images train fit test two bench memcheck   the default: 30 minutes and the build at most
 #       lowrank                       its bits beside the CPU's, with and without TF32
 #       images                        the image codec's bits beside the CPU's, and its speed
 #       train                         dance.attach, a synchronous GAN and a pipelined AC-GAN, at two ranks
+#       fit                           dance fit at two sites; needs the packages of the extra `fit`, and a network or DANCE_PRETRAINED
 #       two                           if there are two GPUs: a machine of two ranks, overlap, and two levels, all over NCCL
 #     race sync full                  other tools of compute-sanitizer; every codec at three sizes
 #     ncu init                        counters of the main kernels; reads of memory that nobody has written
@@ -95,10 +96,10 @@ sanitize() {
   stage "$1" "$2" "${tool[@]}" "${tests[@]}" -x -k 'slices or packets_travel or hostile or mix_equals'
 }
 
-[ $# -gt 0 ] || set -- build lowrank images train test two bench memcheck
+[ $# -gt 0 ] || set -- build lowrank images train fit test two bench memcheck
 for each in "$@"; do
-  case $each in build | lowrank | images | train | test | two | bench | memcheck | race | sync | full | ncu | init) ;; *)
-    echo "gpu-check: unknown stage $each; choose from build lowrank images train test two bench memcheck race sync full ncu init, or prepare" >&2
+  case $each in build | lowrank | images | train | fit | test | two | bench | memcheck | race | sync | full | ncu | init) ;; *)
+    echo "gpu-check: unknown stage $each; choose from build lowrank images train fit test two bench memcheck race sync full ncu init, or prepare" >&2
     exit 2 ;;
   esac
 done
@@ -127,6 +128,7 @@ for each in "$@"; do
       stage attach 120 "${two[@]}" benchmarks.gpu.training attach
       stage gan 120 "${two[@]}" benchmarks.gpu.training gan
       stage ac-gan 120 "${two[@]}" benchmarks.gpu.training ac-gan ;;
+    fit) stage fit 300 "$python" -m benchmarks.gpu.fit ;;
     test) stage test 120 "${tests[@]}" ;;
     two)
       if "$python" -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)'; then

@@ -23,8 +23,10 @@ import dance
 from benchmarks.gpu import report as gpu_report
 from dance import cli
 from dance.cli import bench, measuring
+from dance.cli.parsing import parse
 from dance.cli.roofline import TimedCall
 from dance.codecs import _native
+from dance.gan import FitConfig
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ROOT = simulated_gpu.ROOT
@@ -364,12 +366,19 @@ def test_the_notebook_writes_a_whole_page_although_a_check_fails(tmp_path, monke
     monkeypatch.setitem(sys.modules, "google.colab.files", files)
 
     cells, names = json.loads((ROOT / "docs" / "gpu_benchmarks.ipynb").read_text())["cells"], {}
-    *first_cells, last_cell = ("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    *first_cells, last_cell, fit_cell = (
+        "".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"
+    )
     for cell in first_cells:
         exec(cell, names)
     names["OPTIONS"] = ["--numel", str(NUMEL), "--codec", "int8", "sign", "--repetitions", "1"]
     with pytest.raises(RuntimeError, match=r"benchmarks\.gpu\.report .* failed"):
         exec(last_cell, names)
+
+    monkeypatch.setitem(sys.modules, "IPython.display", mock.Mock())
+    monkeypatch.setenv("DANCE_DATA", "")
+    exec(fit_cell, names | {"run": (run := mock.Mock())})  # tests/gan/test_fit.py trains on the simulated GPU
+    assert parse(FitConfig, "dance fit", "", list(run.call_args.args[4:])).device == "cuda"
 
     printed = capsys.readouterr().out
     assert f"pip install -v -e {tmp_path}/dance-source/dance-main[torch]" in printed

@@ -144,7 +144,7 @@ def test_gpu_check_runs_all_stages_although_one_fails(tmp_path, num_gpus):
     variables = {"PATH": f"{tmp_path}:/usr/bin:/bin", "OUT": str(tmp_path / "out")}
     assert subprocess.run(["bash", check], env=variables, check=False).returncode == 1
     summary = (tmp_path / "out" / "summary.txt").read_text()
-    stages = ["lowrank", "gan", "test", "bench", "memcheck-lowrank", "memcheck"]
+    stages = ["lowrank", "gan", "fit", "test", "bench", "memcheck-lowrank", "memcheck"]
     assert all(f"== {stage}: exit code 0" in summary for stage in stages)
     assert "== attach: exit code 1" in summary
     assert ("== machine: exit code 0" in summary) == (num_gpus == 2)

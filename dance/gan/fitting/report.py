@@ -24,7 +24,7 @@ from dance.gan.styled.runs import RunInfo
 PAGE = "report.html"
 PICTURE = "samples.png"
 _HISTORY = "scores.json"
-_MAX_COPIES = 0.03
+_MAX_COPIES = 0.05
 _MAX_KID_RATIO = 2.0  # of a site to the median of the others
 _MIN_STEP_SHARE = 0.8
 

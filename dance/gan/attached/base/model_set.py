@@ -62,6 +62,9 @@ class ModelSet:
             tensors.extend(module.buffers())
         return _drop_repeats(tensors)
 
+    def list_buffers(self) -> list[Tensor]:
+        return _drop_repeats([buffer for module in self.modules for buffer in module.buffers()])
+
     def layers(self) -> list[nn.Module]:
         """Returns the networks and all their submodules, each once."""
         layers: list[nn.Module] = []

@@ -7,12 +7,13 @@ parallel layout all train both.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from dance.distributed.members import Group
 from dance.distributed.recovery import transfer
@@ -190,7 +191,14 @@ def _share_networks(
     sites = [rank for rank in statuses if rank != MAIN_RANK or settings["main_has_data"]]
     discriminator_ages = {site: statuses[site].discriminator_age for site in sites}
     if sites and discriminator_ages[sites[0]] == _UNTRAINED:
-        _send_most_trained(group, discriminator_ages, sites[:1], discriminators, "discriminator")
+        _send_most_trained(
+            group,
+            discriminator_ages,
+            sites[:1],
+            discriminators,
+            "discriminator",
+            set(discriminators.list_buffers()),
+        )
 
 
 def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:
@@ -219,25 +227,38 @@ def _check_generator_exists(statuses: Mapping[int, Status]) -> None:
 
 
 def _send_most_trained(
-    group: Group, ages: Mapping[int, _Age], receivers: list[int], models: ModelSet, name: str
+    group: Group,
+    ages: Mapping[int, _Age],
+    receivers: list[int],
+    models: ModelSet,
+    name: str,
+    kept: Set[Tensor] = frozenset(),
 ) -> None:
     """Copies ``models``, with the optimizers, from the most trained rank in ``ages`` to ``receivers``.
 
-    All ranks of ``group`` call it. ``name`` describes the networks in the log.
+    All ranks of ``group`` call it. ``name`` describes the networks in the log. The tensors ``kept`` stay.
     """
     donor = max(ages, key=lambda rank: ages[rank])
     donors = {rank: donor for rank in receivers if rank != donor}
     max_nbytes = _STATE_OVERHEAD_NBYTES
     for tensor in models.tensors():
         max_nbytes += _MAX_STATE_FACTOR * tensor.nbytes + _TENSOR_OVERHEAD_NBYTES
-    state: ModelState | None = transfer(
-        group.message_group, group.nodes, donors, models.state_dict, max_nbytes
-    )
+    kept_tensors = {index: tensor for index, tensor in enumerate(models.tensors()) if tensor in kept}
+
+    def make_state() -> ModelState:
+        copies = models.state_dict()
+        for index in kept_tensors:
+            copies["tensors"][index].zero_()
+        return copies
+
+    state: ModelState | None = transfer(group.message_group, group.nodes, donors, make_state, max_nbytes)
     if state is None:  # this rank is no receiver
         return
     for optimizer_state, optimizer in zip(state["optimizers"], models.optimizers, strict=True):
         # The hyperparameters belong to the local schedulers.
         optimizer_state["param_groups"] = optimizer.state_dict()["param_groups"]
+    for index, tensor in kept_tensors.items():
+        state["tensors"][index] = tensor
     models.load_state_dict(state)
     receiver = group.nodes[group.message_group.rank()]
     LOG.warning(

@@ -30,7 +30,7 @@ from dance.gan.attached.base.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Prog
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster, SiteStatus, check_main_is_present
 from dance.gan.attached.d_node.remote_generator import GeneratorState, RemoteGenerator
-from dance.gan.attached.diagnostics.advice import hash_random_state
+from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.diagnostics.stalls import refuse_collectives
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.protocol.failures import Failure
@@ -52,6 +52,7 @@ from dance.gan.attached.protocol.requests import (
     decode_answer,
     encode_requests,
 )
+from dance.gan.attached.sharing.donation import PrivateBuffers
 from dance.gan.attached.sharing.gossip import GossipState
 from dance.gan.attached.sharing.mean import MeanState
 from dance.gan.attached.sharing.shared_discriminator import SharedDiscriminator
@@ -113,6 +114,7 @@ class DNode(Role):
             links.matcher,
         )
         self.sharing = SharedDiscriminator(discriminator, links, options, self.sectors)
+        self._private_buffers = PrivateBuffers(discriminator, options.choice, progress, cluster.start_step)
         self.norm = self.sharing.norms.offsets
         self._labels = LabelReporter(self.sectors)
         self._step_hooks: list[RemovableHandle] = []
@@ -322,7 +324,7 @@ class DNode(Role):
             return None
         if self.is_behind_run:
             return None
-        request = Begin(length, float(weight), self.progress.step, hash_random_state(), self._is_following)
+        request = Begin(length, float(weight), self.progress.step, tell_seed(), self._is_following)
         [answer] = self._exchange(request)
         if answer is None and self._is_following:
             self.must_follow = False
@@ -422,7 +424,9 @@ class DNode(Role):
         latest_step = max((status["round"] for status in roster.statuses.values()), default=0)
         first_gossip_step = latest_step + 1 if roster.statuses else 0
         sites = roster.nodes if self._main_has_data else roster.nodes[1:]
-        neighbours = self.sharing.restart(roster, sites, first_gossip_step)
+        neighbours = self.sharing.restart(
+            roster, sites, first_gossip_step, self._private_buffers.find(roster)
+        )
         if MAIN_RANK in roster.statuses:
             self.run_epoch = roster.statuses[MAIN_RANK]["epoch"]
         node = self._links.node

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import secrets
 import warnings
-import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -24,6 +24,7 @@ from dance.plan import plan
 _RING_NEIGHBOURS = 2
 _COMPARED_STEPS = 10  # over which the traffic of the model parallel layout is measured
 _MAX_NOISE_WIDTH = 1024
+_PUBLIC_SEEDS = 100_000
 
 
 def log_layout_traffic(layout: str, nbytes: float, other_nbytes: float) -> None:
@@ -72,16 +73,18 @@ def log_skipped_gossip(sites: list[int], step: int) -> None:
     )
 
 
-def hash_random_state() -> int:
-    """Returns 24 bits that are equal at ranks whose torch would draw the same random numbers."""
-    checksum = zlib.crc32(torch.get_rng_state().numpy().tobytes())
-    return checksum >> 8  # the data parallel layout sends it in float32, where 32 bits would be rounded
+def tell_seed() -> int:
+    """Returns torch's seed if it is so small that anyone could guess it, and otherwise a random number."""
+    seed = torch.initial_seed()
+    if seed < _PUBLIC_SEEDS:
+        return seed
+    return _PUBLIC_SEEDS + secrets.randbits(23)  # the data parallel layout sends it in float32
 
 
-def warn_about_equal_seeds(digests: Mapping[int, int]) -> None:
-    """Warns if several sites have the same result of `hash_random_state`; ``digests`` is by site."""
-    counts = Counter(digests.values())
-    ranks = [str(site) for site in sorted(digests) if counts[digests[site]] > 1]
+def warn_about_equal_seeds(seeds: Mapping[int, int]) -> None:
+    """Warns if several sites have the same result of `tell_seed`; ``seeds`` is by site."""
+    counts = Counter(seeds.values())
+    ranks = [str(site) for site in sorted(seeds) if counts[seeds[site]] > 1]
     if ranks:
         warnings.warn(
             f"attach: ranks {', '.join(ranks)} share a random seed, so torch.randn and dropout draw the "

@@ -37,8 +37,8 @@ class EpochPlanner:
             points = {site: EpochAndStep(epochs[site], request.step) for site, request in requests.items()}
             resume_at = self._align_progress(points, all_sites_begin=len(requests) == num_sites)
             if progress.epoch == 0:
-                digests = {site: request.noise_digest for site, request in requests.items() if request.weight}
-                warn_about_equal_seeds(digests)
+                seeds = {site: request.public_seed for site, request in requests.items() if request.weight}
+                warn_about_equal_seeds(seeds)
             self.until_step = progress.step + max(request.loader_length for request in requests.values())
         sectors = self._g_node.sectors
         sectors.set_weights(self._division.weights)

@@ -46,7 +46,7 @@ class Begin:
     loader_length: int
     weight: float  # the site's share in the result; 0 without data
     step: int
-    noise_digest: int  # a hash of its random state, which reveals equal seeds
+    public_seed: int  # from `tell_seed`
     has_failed: bool = False  # whether its script has ended after a `Failure`, so that it only follows
 
 

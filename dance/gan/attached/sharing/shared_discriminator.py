@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from torch import Tensor
 
-from dance.distributed.recovery import Roster, lacking, take_finite, transfer
+from dance.distributed.recovery import Roster
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import AVERAGE_EVERY, MEAN_CODEC, Method, may_average, resolve_method
 from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.sharing.donation import copy_tensors
 from dance.gan.attached.sharing.gossip import KIND, DiscriminatorGossip, GossipState
 from dance.gan.attached.sharing.mean import Mean, MeanSite, MeanState, WeightChange
 from dance.gan.attached.sharing.site_norms import SiteNorms
 from dance.gan.noise.sectors import Sectors
-
-_TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in a transfer
 
 
 class SharedDiscriminator:
@@ -49,7 +48,9 @@ class SharedDiscriminator:
         """Whether no peer has had a discriminator for this returning site, or none that suits its data."""
         return self._sectors.is_used and not (self.method.sharing == "mean" and self._has_donor)
 
-    def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
+    def restart(
+        self, roster: Roster, sites: Sequence[int], first_step: int, private: Set[Tensor]
+    ) -> Sequence[int]:
         """Continues with the ``sites`` of a new group at ``first_step``; returns the neighbours on the ring.
 
         New sites copy the first site that is up to date, or at the start of a run the first one.
@@ -65,7 +66,7 @@ class SharedDiscriminator:
             if len(current_sites) > 1:  # the last mean may not have reached all of them
                 copy_tensors([self.mean.shared], roster, donor, current_sites)
                 tensors.append(self.mean.shared)
-        copy_tensors(tensors, roster, donor, new_sites)
+        copy_tensors(tensors, roster, donor, new_sites, private)
         self.norms.copy_layout(roster, donor, sites)
         if self.mean is not None and len(current_sites) <= 1:
             self.mean.start_from_weights()
@@ -108,15 +109,3 @@ class SharedDiscriminator:
         self.gossip.load_state_dict(gossip)
         if self.mean is not None:
             self.mean.load_state_dict(mean)
-
-
-def copy_tensors(tensors: Sequence[Tensor], roster: Roster, donor: int, receivers: Sequence[int]) -> None:
-    """Copies the finite values of the ``tensors`` of ``donor``. Digests spare those that are equal."""
-    donors = {site: donor for site in receivers if site != donor}
-    named_tensors = {str(index): tensor.data for index, tensor in enumerate(tensors)}
-    group = roster.group.message_group
-    missing_tensors = lacking(group, roster.nodes, donors, named_tensors)
-    max_nbytes = sum(tensor.nbytes + _TENSOR_OVERHEAD_NBYTES for tensor in tensors)
-    donor_tensors = transfer(group, roster.nodes, donors, lambda: missing_tensors, max_nbytes)
-    if donor_tensors is not None:
-        take_finite(named_tensors, donor_tensors)

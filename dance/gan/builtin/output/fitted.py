@@ -29,7 +29,6 @@ class SiteImages:
         parts = [
             load_fitted(run, info, site).sample(math.ceil(share * count), seed=seed + number)
             for number, (site, share) in enumerate(self.shares.items())
-            if share > 0
         ]
         return torch.cat(parts)
 
@@ -50,7 +49,7 @@ def load_site_images(
 ) -> SiteImages:
     """Reads the folders as the run did, and holds the same images out."""
     train = {}
-    held_out = {}
+    tests = {}
     for name, folder in folders.items():
         site = info.sites[info.find_site(name)]
         bounds = value_range or site.value_range
@@ -62,14 +61,18 @@ def load_site_images(
             split = hold_out(index)
             index = replace(index, train=split.train, test=split.held_out)
         train[name] = _read(thin_out(index.train, _MAX_TRAIN_IMAGES // len(folders)), fit)
-        if index.test:
-            held_out[name] = _read(thin_out(index.test, _MAX_TRAIN_IMAGES // len(folders)), fit)
-    references = held_out or train
-    total = sum(map(len, references.values()))
+        tests[name] = (index.test, fit)
+    # The sites get equal shares in both sets, since training images are scored as a control.
+    ratio = min(1, *(len(images) / len(train[name]) for name, (images, _) in tests.items()))
+    held_out = None
+    if ratio > 0:
+        counts = {name: math.ceil(ratio * len(images)) for name, images in train.items()}
+        held_out = torch.cat(
+            [_read(thin_out(images, counts[name]), fit) for name, (images, fit) in tests.items()]
+        )
+    all_train = torch.cat(list(train.values()))
     return SiteImages(
-        train=torch.cat(list(train.values())),
-        held_out=torch.cat(list(held_out.values())) if held_out else None,
-        shares={name: len(images) / total for name, images in references.items()},
+        all_train, held_out, {name: len(images) / len(all_train) for name, images in train.items()}
     )
 
 

@@ -7,7 +7,7 @@ A rank without data has weight 0, and only receives the result. This module deci
 With ``extra_steps`` a round runs in the background, while the site trains on batches that do not count as
 steps of the epoch.
 
-A row's ``digest_or_wait_ms`` is a hash of the rank's random state in the first round of an epoch, and later
+A row's ``seed_or_wait_ms`` is the result of `tell_seed` in the first round of an epoch, and later
 the total time that it has waited.
 """
 
@@ -200,7 +200,7 @@ class Worker(Role):
             is_done=False,
             model_parallel_nbytes=0,
             weight=self._weight,
-            digest_or_wait_ms=advice.hash_random_state(),
+            seed_or_wait_ms=advice.tell_seed(),
             is_halved=self.sectors.is_halved,
             uses_sectors=self.sectors.is_used,
         )
@@ -225,8 +225,8 @@ class Worker(Role):
 
     def _warn_about_setup(self, opening_rows: Mapping[int, Row]) -> None:
         """Warns at rank 0 if sites share a random seed, or if this rank has no data."""
-        digests = {site: opening_rows[site].digest_or_wait_ms for site in list_sites(opening_rows)}
-        advice.warn_about_equal_seeds(digests)
+        seeds = {site: opening_rows[site].seed_or_wait_ms for site in list_sites(opening_rows)}
+        advice.warn_about_equal_seeds(seeds)
         if self._weight == 0:
             LOG.warning(
                 "dance.gan: rank 0 has no data, so a moving average that the loop updates stays "
@@ -343,7 +343,7 @@ class Worker(Role):
             is_done=is_done,
             model_parallel_nbytes=model_parallel_nbytes,
             weight=self._weight,
-            digest_or_wait_ms=round(1000 * self._averager.wait_s),
+            seed_or_wait_ms=round(1000 * self._averager.wait_s),
             is_halved=self.sectors.is_halved,
             uses_sectors=self.sectors.is_used,
         )
@@ -365,7 +365,7 @@ class Worker(Role):
         is_epoch_over = self._ends_epoch(rows)
         self._is_epoch_open = not is_epoch_over
         sites = list_sites(rows)
-        self.site_waits = {site: rows[site].digest_or_wait_ms / 1000 for site in sites}
+        self.site_waits = {site: rows[site].seed_or_wait_ms / 1000 for site in sites}
         if self._max_extra_steps > 0:
             self.site_paces = {site: float(self._shared_state.paces[site]) for site in sites}
         if self._only_site is None:

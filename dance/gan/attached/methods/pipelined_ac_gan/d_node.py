@@ -27,7 +27,7 @@ from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
 from dance.gan.attached.d_node.node import DNodeState, refuse_third_optimizer
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
-from dance.gan.attached.diagnostics.advice import hash_random_state
+from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.methods.pipelined_ac_gan.gossip import SlicedGossip, SlicedGossipState
 from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Uplink
@@ -57,7 +57,7 @@ from dance.gan.attached.protocol.requests import (
     Begin,
     Close,
 )
-from dance.gan.attached.sharing.shared_discriminator import copy_tensors
+from dance.gan.attached.sharing.donation import PrivateBuffers, copy_tensors
 
 _T = TypeVar("_T")
 
@@ -101,6 +101,9 @@ class PipelinedDNode(Role):
             links,
             self._levels[0]["discriminator"],
             max_rounds=None if setup.options.patience_s is None else get_max_lag(setup.options) + 2,
+        )
+        self._private_buffers = PrivateBuffers(
+            setup.discriminators, setup.options.choice, setup.progress, setup.cluster.start_step
         )
         self._nodes: tuple[int, ...] = ()
         self._begin: Begin | None = None  # of the latest epoch in which this site has taken part
@@ -230,7 +233,7 @@ class PipelinedDNode(Role):
         if weight:
             self._writer.require_sampler()
         if not self.is_behind_run:
-            self._begin = Begin(length, float(weight), self.progress.step, hash_random_state())
+            self._begin = Begin(length, float(weight), self.progress.step, tell_seed())
             self._run(self._say_hello)
         return None if self._start is None or self.is_behind_run else self._start.plan.until_step
 
@@ -317,7 +320,9 @@ class PipelinedDNode(Role):
         sites = roster.nodes if self._setup.options.main_has_data else roster.nodes[1:]
         new_sites = [site for site in sites if site in roster.joined]
         donor = next((site for site in sites if site not in new_sites), sites[0])
-        copy_tensors(self._setup.discriminators.tensors(), roster, donor, new_sites)
+        copy_tensors(
+            self._setup.discriminators.tensors(), roster, donor, new_sites, self._private_buffers.find(roster)
+        )
         self._gossip.restart(sites, are_equal=not roster.statuses)
         if roster.statuses:
             run_status = find_run_status(roster)

@@ -224,7 +224,7 @@ class SynchronousSite(Role):
         def make_table(round_: Round) -> Tensor:
             table = torch.zeros(len(round_.nodes), 2, dtype=torch.float32, device="cpu")
             table[round_.nodes.index(self._cluster.node)] = torch.tensor(
-                [length, advice.hash_random_state()], device="cpu"
+                [length, advice.tell_seed()], device="cpu"
             )
             return table.flatten()
 
@@ -233,10 +233,10 @@ class SynchronousSite(Role):
         )
         if table is None:
             return False
-        lengths, seed_digests = table.view(-1, 2).T.long().tolist()
+        lengths, seeds = table.view(-1, 2).T.long().tolist()
         self._epoch.until_step = self.progress.step + max(lengths)
         if self._cluster.node == MAIN_RANK and self.progress.epoch == 0:
-            advice.warn_about_equal_seeds(dict(zip(self._lockstep.team.nodes, seed_digests, strict=False)))
+            advice.warn_about_equal_seeds(dict(zip(self._lockstep.team.nodes, seeds, strict=False)))
         return True
 
     def advance(self, is_done: bool) -> bool:

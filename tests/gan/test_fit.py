@@ -1,0 +1,254 @@
+"""`dance fit`, with random networks in place of the pretrained ones."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import simulated_gpu
+import tiny_dino
+import tiny_resnet
+import torch
+from PIL import Image
+from processes import HANGS_S, wait_for
+
+from benchmarks.gpu.fit import COLOURS, write_discs
+from benchmarks.sites import behind_nat
+from benchmarks.testbed.namespaces import NatTestbed
+from benchmarks.testbed.profiles import Profile
+from dance.cli import main
+from dance.errors import DanceError
+from dance.gan import FitConfig, Scores, SiteScores, evaluate, fit, load_generator
+from dance.gan.fitting.report import Report
+from dance.gan.styled.runs import read_info
+
+pytestmark = pytest.mark.processes
+MARKUP = "<b>red & 1"
+FLAGS = ["--image-size", "32", "--batch-size", "2"]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def networks(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("networks")
+    tiny_resnet.write(folder, width=64)
+    tiny_dino.write(folder)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DANCE_PRETRAINED", str(folder))
+        patch.setenv("HF_HUB_OFFLINE", "1")
+        yield folder
+
+
+@pytest.fixture
+def discs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return [str(write_discs(Path(site), colour)) for site, colour in COLOURS.items()]
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    """A site in colour with a damaged file, and a small one with dark scans of 16 bits and unequal sizes."""
+    root = tmp_path_factory.mktemp("fit")
+    (write_discs(root / MARKUP / "disc", COLOURS["red"]) / "damaged.png").write_bytes(b"\x89PNG")
+    (root / "scans" / "noise").mkdir(parents=True)
+    for number in range(20):
+        pixels = np.random.default_rng(number).integers(20000, size=(30 + number, 40), dtype=np.uint16)
+        Image.fromarray(pixels).save(root / "scans" / "noise" / f"{number}.png")
+    return fit(
+        [root / MARKUP, root / "scans"], out=root / "run", steps=60, image_size=32, batch_size=2, labels=True
+    )
+
+
+def test_each_site_has_its_own_colour_class_and_depth(run, tmp_path):
+    for site in (MARKUP, "scans"):
+        assert main(["sample", str(run), "-n", "8", "--site", site, "--out", f"{tmp_path}/{site}.npz"]) == 0
+    red, scans = np.load(tmp_path / f"{MARKUP}.npz"), np.load(tmp_path / "scans.npz")
+    assert (red["images"].dtype, scans["images"].dtype) == (np.uint8, np.uint16)
+    assert (set(red["labels"]), set(scans["labels"])) == ({0}, {1})
+    assert red["images"][..., 0].mean() > 128 > red["images"][..., 2].mean()
+    assert scans["images"][..., 0].mean() < 2**15
+
+
+def test_the_export_and_the_best_generator_equal_the_loaded_one(run):
+    generator = load_generator(run)
+    inputs = torch.randn(3, generator.noise_size), torch.tensor([0, 1, 1])
+    assert generator.round == 60
+    torch.testing.assert_close(torch.export.load(run / "generator.pt2").module()(*inputs), generator(*inputs))
+    assert torch.equal(load_generator(run / "best")(*inputs), generator(*inputs))
+
+
+@pytest.mark.parametrize("site", [None, "scans"])
+def test_dance_evaluate_finds_the_images_of_the_run(run, site):
+    judged = evaluate(run, site=site)
+    assert judged.settings["count"] == (10 if site else 35)  # half of the training images
+    assert judged.rows[str(run)].kid > judged.real.kid
+
+
+def test_the_page_has_all_sites_as_text_and_only_the_generated_picture(run):
+    page = (run / "report.html").read_text()
+    assert MARKUP not in page
+    assert "&lt;b&gt;red &amp; 1" in page
+    assert "against its training images" in page
+    assert page.count("<img") == 1
+    stored = json.loads((run / "scores.json").read_text())
+    assert list(stored["scores"]["60"]) == [MARKUP, "scans"]
+    assert all(counts["bytes_sent"] > 0 for counts in stored["traffic"].values())
+
+
+def test_the_report_keeps_the_best_step_and_warns(run, tmp_path, capsys):
+    shutil.copy(run / "samples.png", tmp_path)
+    good = SiteScores(1.0, 0.01, 0.9, 0.01, 0.0, 0.0, 0.01)
+    history = [  # the sites' scores and shares of the steps, whether they are the best, and the warning
+        ({1: good, 2: replace(good, kid=3.0)}, {}, True, "scans is left behind: its KID"),
+        ({1: replace(good, kid=1.5)}, {2: 0.5}, False, "trained in 50%"),
+        ({}, {}, False, ""),
+        ({1: good, 2: replace(good, copies=0.2)}, {}, True, "copy"),
+    ]
+    for step, (sites, shares, is_best, words) in enumerate(history, 1):
+        report = Report(tmp_path, read_info(run))
+        assert report.add(Scores(step, sites)) == is_best
+        report.write(SimpleNamespace(fetch=lambda rank: {}), shares)
+        printed = capsys.readouterr().out
+        assert printed.count("warning") == bool(words)
+        assert words in printed
+        assert words in (tmp_path / "report.html").read_text()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("", "give a folder for each site"),
+        ("red missing", "does not exist"),
+        ("red ./red", "occurs twice"),
+        ("red --labels", "have no classes"),
+        ("red --image-size 512", "32 to 256"),
+        ("red --out red/run", "among the images"),
+        ("red --device gpu", "choose from"),
+        ("red --out RUN", "--image-size: the run in"),
+        ("red --out RUN --image-size 32 --labels", "has the sites"),
+        ("missing --invitation a.invitation", "does not exist"),
+        ("--invitation a.invitation", "needs the folder"),
+    ],
+)
+def test_mistakes_are_named_before_a_process_starts(discs, run, capsys, arguments, words):
+    main(["invite", "127.0.0.1:29500", "a"])
+    assert main(["fit", *arguments.replace("RUN", str(run)).split()]) in (1, 2)
+    assert words in capsys.readouterr().err
+    assert not Path("runs").exists()
+
+
+@pytest.mark.parametrize("name", ["resnet18.a1_in1k", "dinov2-small"])
+def test_a_site_without_weights_does_not_connect(discs, networks, monkeypatch, name):
+    shutil.copytree(networks, "networks", copy_function=os.symlink)
+    Path("networks", name, "model.safetensors").unlink()
+    monkeypatch.setenv("DANCE_PRETRAINED", "networks")
+    main(["invite", "127.0.0.1:29500", "a"])
+    with pytest.raises(DanceError, match=f"{name} lacks"):
+        fit("red", invitation="a.invitation")
+
+
+def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
+    from dance.gan.fitting.invited import _FitJob
+    from dance.sites.plan import Plan
+
+    site = _FitJob(FitConfig(folders=("red",), invitation="a", image_size=32), "a")
+    settings = site.settings([])["fit"]
+    site.check(Plan(settings={"fit": settings | {"steps": 5}}))
+    for change, words in (("image_size", "has True, not 32"), ("out", "unknown"), ("labels", "no classes")):
+        with pytest.raises((ValueError, DanceError), match=words):
+            site.check(Plan(settings={"fit": settings | {change: True}}))
+    with pytest.raises(ValueError, match="dance join"):
+        site.check(Plan())
+
+
+@pytest.mark.slow
+def test_ctrl_c_saves_and_the_same_command_resumes(discs):
+    command = [sys.executable, "-m", "dance", "fit", *discs, *FLAGS, "--no-evaluate", "--steps"]
+    with subprocess.Popen([*command, "100000"], stderr=subprocess.PIPE, text=True) as process:
+        wait_for(Path("runs/fit/samples.png").exists, process)
+        process.send_signal(signal.SIGINT)
+        assert "Traceback" not in process.communicate(timeout=HANGS_S)[1]
+    assert process.returncode == 130
+    step = load_generator("runs/fit").round
+    samples = []
+    for _ in range(2):  # the second time it is finished
+        resumed = subprocess.run([*command, str(step + 15)], capture_output=True, text=True, timeout=HANGS_S)
+        assert resumed.returncode == 0, resumed.stdout + resumed.stderr
+        assert min(map(int, re.findall(r"resumed from step (\d+)", resumed.stderr))) >= step - 1
+        assert load_generator("runs/fit").round == step + 15
+        samples.append(load_generator("runs/fit").sample(2))
+    assert torch.equal(*samples)
+
+
+@pytest.mark.slow
+def test_one_site_trains_at_256_pixels_and_keeps_its_scores(discs, capfd):
+    run = fit("red", steps=2, image_size=256, batch_size=2, turn=True, share_scores=False)
+    assert load_generator(run).sample(1).shape == (1, 3, 256, 256)
+    assert "red: KID" in capfd.readouterr().out
+    assert json.loads((run / "scores.json").read_text())["scores"] == {"2": {}}
+
+
+ON_GPU = f"""
+import atexit, sys
+sys.path.append("{simulated_gpu.ROOT}/tests/support")
+import simulated_gpu
+simulated_gpu.start(simulated_gpu.build())
+atexit.register(lambda: print("GPU", simulated_gpu.host_waits() > 0, simulated_gpu.faults()[:3]))
+"""
+
+
+@pytest.mark.slow
+def test_the_check_for_gpus_passes_on_a_simulated_one(tmp_path):
+    simulated_gpu.require()
+    (tmp_path / "sitecustomize.py").write_text(ON_GPU)
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{simulated_gpu.ROOT}"}
+    command = [sys.executable, "-m", "benchmarks.gpu.fit"]
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=4 * HANGS_S)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.count("GPU True []") == 3, result.stdout
+
+
+class InvitedFit(behind_nat.Run):
+    def start(self, node):
+        arguments = [[*FLAGS, "--steps", "500"], ["red"], ["blue"]][node]
+        command = [sys.executable, "-m", "dance", "fit", *arguments, "--out", f"at-{node}"]
+        command += ["--invitation", f"{self.names[node]}.invitation"]
+        with open(f"{node}.log", "ab") as log:
+            self.processes[node] = subprocess.Popen(
+                self.testbed.command(node, command), stdout=log, stderr=log
+            )
+
+
+@pytest.mark.slow
+@pytest.mark.shaped
+def test_a_killed_site_and_a_killed_hub_return_over_a_lossy_link(discs, tmp_path):
+    if reason := behind_nat.unavailable():
+        pytest.skip(reason)
+    with NatTestbed.of(3, Profile(up_mbps=10, down_mbps=10, round_trip_s=0.05, loss=0.005)) as bed:
+        run = InvitedFit(bed, tmp_path, [], ranks=1)
+        try:
+            for node in range(3):
+                run.start(node)
+            run.wait(lambda: "step 10 of" in run.log(2))
+            run.kill(2)
+            run.start(2)
+            run.wait(lambda: "resumed" in run.log(2) and "00 of 500" in run.log(2))
+            run.kill(0)
+            saved_step = load_generator("at-0").round
+            run.start(0)
+            run.finish()
+        finally:
+            for node in list(run.processes):
+                run.kill(node)
+    assert int(re.search(r"resumed from step (\d+)", run.log(0))[1]) >= saved_step
+    assert list(json.loads(Path("at-0/scores.json").read_text())["scores"]["500"]) == ["site-1", "site-2"]
+    for site, channel in (("site-1", 0), ("site-2", 2)):
+        assert load_generator("at-0", site=site).sample(20).mean((0, 2, 3)).argmax() == channel
+    assert not any("Traceback" in run.log(node) for node in range(3))
