@@ -74,6 +74,7 @@ MODULES = [
     "dance.bandwidth",
     "dance.data",
     "dance.gan",
+    "dance.gan.styled",
     "dance.gan.by_hand",
     "dance.race",
     "dance.errors",

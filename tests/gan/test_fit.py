@@ -18,7 +18,7 @@ import tiny_dino
 import tiny_resnet
 import torch
 from PIL import Image
-from processes import HANGS_S, wait_for
+from processes import HANGS_S, run_ranks, wait_for
 
 from benchmarks.gpu.fit import COLOURS, write_discs
 from benchmarks.sites import behind_nat
@@ -252,3 +252,17 @@ def test_a_killed_site_and_a_killed_hub_return_over_a_lossy_link(discs, tmp_path
     for site, channel in (("site-1", 0), ("site-2", 2)):
         assert load_generator("at-0", site=site).sample(20).mean((0, 2, 3)).argmax() == channel
     assert not any("Traceback" in run.log(node) for node in range(3))
+
+
+def _run_script(rank, code):
+    exec(code, names := {})
+    return names["gan"].step, bool(rank or names["G"].tints.all())
+
+
+@pytest.mark.slow
+def test_the_script_of_the_manual_trains_both_styles(networks):
+    [code] = re.findall(
+        r"```python\n(.*?)```", (simulated_gpu.ROOT / "docs" / "fit.md").read_text(), re.DOTALL
+    )
+    setup = f"import os; os.environ['DANCE_PRETRAINED'] = {str(networks)!r}\n"
+    assert run_ranks(_run_script, 2, setup + code) == [(10, True)] * 2

@@ -61,13 +61,13 @@ def train(
                 real_maps = features(gan.match(real))
                 fake_maps = features(fake)
                 d_optimizer.zero_grad()
-                discriminator.compute_loss(real_maps, fake_maps, sites, labels).backward()
+                discriminator.compute_loss(real_maps, fake_maps, sites, labels).backward()  # type: ignore[no-untyped-call]
                 d_optimizer.step()
                 g_optimizer.param_groups[0]["lr"] = _RATE * min(
                     1, (1 - gan.step / config.steps) / _DECAY_SHARE
                 )
                 g_optimizer.zero_grad()
-                discriminator.compute_generator_loss(fake_maps, sites, labels).backward()
+                discriminator.compute_generator_loss(fake_maps, sites, labels).backward()  # type: ignore[no-untyped-call]
                 g_optimizer.step()
             progress.end_epoch()
 

@@ -1,4 +1,4 @@
-"""Small heads on a thumbnail and on the maps of a frozen ResNet-18 (Sauer et al. 2021, Projected GANs)."""
+"""Small heads on a thumbnail, on fine detail, and on a frozen ResNet-18 (Sauer et al. 2021)."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from dance.gan.styled.generator import encode_conditions
 _VIEW_SIDE = 64
 _MAX_SHIFT = 4
 _THUMBNAIL_SIDE = 16
+_DETAIL_GAIN = 8.0
 _HEAD_WIDTH = 128
 
 
@@ -77,7 +78,13 @@ class Features:
         views = torch.cat([_cut_views(_resize(images, side)) for side in _list_zooms(images.shape[2])])
         for maps, (mean, std) in zip(self._resnet.extract_early_maps(views), self._scales, strict=True):
             outputs += torch.split((maps - mean) / std, len(images))
-        return outputs
+        # ResNet hardly sees the grain of an image.
+        detail = views - _resize(F.avg_pool2d(views, 4), _VIEW_SIDE)
+        patches = F.pixel_unshuffle(detail[:, :, 1:, 1:], 3)  # a side of 3 fits no grid of the generator
+        return [
+            *outputs,
+            *torch.split(_DETAIL_GAIN * patches.contiguous(memory_format=torch.channels_last), len(images)),
+        ]
 
 
 def _build_layer(in_width: int, out_width: int, kernel: int, stride: int = 1, padding: int = 0) -> nn.Module:
@@ -111,6 +118,9 @@ class Discriminator(nn.Module):
             self.heads.extend(
                 _build_layer(width, _HEAD_WIDTH, kernel, kernel) for _ in _list_zooms(image_size)
             )
+        for _ in _list_zooms(image_size):
+            layers = (_build_layer(9 * channels, 32, 2), _build_layer(32, _HEAD_WIDTH, 3, 2))
+            self.heads.append(nn.Sequential(*layers))
         self.common = nn.Parameter(torch.randn(len(self.heads), 1, _HEAD_WIDTH) / math.sqrt(_HEAD_WIDTH))
         self.conditional = nn.Parameter(torch.zeros(len(self.heads), num_sites + num_classes, _HEAD_WIDTH))
 

@@ -1,0 +1,148 @@
+"""The manual lists every field that leaves a site, and what it says stays does stay."""
+
+import re
+import sys
+import warnings
+from dataclasses import fields, is_dataclass
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import get_args, get_type_hints
+
+import faults
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_ranks
+from torch import nn
+
+from dance.distributed.members import Members
+from dance.gan import SiteScores, attach
+from dance.gan.attached.cluster.groups import PipelineStatus
+from dance.gan.attached.cluster.start import Status
+from dance.gan.attached.coding import headers
+from dance.gan.attached.coding.matching import Allowance
+from dance.gan.attached.diagnostics.advice import tell_seed
+from dance.gan.attached.evaluation.evaluator import SampleOrder
+from dance.gan.attached.links.link_report import LinkReport
+from dance.gan.attached.methods.local_sgd.round_tensors import Row
+from dance.gan.attached.methods.pipelined_ac_gan.messages import SiteMessage
+from dance.gan.attached.protocol import requests
+from dance.gan.styled.runs import SiteInfo
+
+MESSAGES = [SiteMessage, requests.Envelope, requests.Header, requests.Leftover, headers.Header, Allowance]
+MESSAGES += [LinkReport, Row, Status, PipelineStatus, SampleOrder, SiteScores, SiteInfo]
+
+
+def list_fields(hint):
+    """Yields the class and the name of all fields, also of nested records. Inherited ones count once."""
+    for argument in get_args(hint):
+        yield from list_fields(argument)
+    if isinstance(hint, type) and hint.__module__.startswith("dance.gan"):
+        inherited = {field.name for base in hint.__bases__ if is_dataclass(base) for field in fields(base)}
+        for name, field_hint in get_type_hints(hint).items():
+            if name not in inherited:
+                yield hint.__name__, name
+            yield from list_fields(field_hint)
+
+
+def test_the_list_has_exactly_the_fields_of_the_messages():
+    page = (Path(__file__).parents[2] / "docs" / "own_gan.md").read_text()
+    section = page.partition("## What others see")[2].partition("\n## ")[0]
+    records = re.findall(r"(\w+)\(([\w ]+)\)", " ".join(re.findall(r"<!--(.*?)-->", section)))
+    listed = {(record, name) for record, names in records for name in names.split()}
+    assert listed == {field for message in MESSAGES for field in list_fields(message)}
+
+
+def test_nothing_travels_that_would_confirm_a_secret_seed():
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(7)
+        assert tell_seed() == 7
+        torch.manual_seed(123_456_789)
+        assert len({tell_seed() for _ in range(3)}) > 1
+
+
+def start(rank, **options):
+    """The discriminator has statistics of two kinds, and a constant that differs in each new process."""
+    torch.seed()
+    g, d = nn.Linear(2, 2), nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 1))
+    d.register_buffer("peak", torch.zeros(()))
+    d.register_buffer("projection", torch.randn(4))
+    optimizers = [torch.optim.Adam(each.parameters()) for each in (d, g)]
+    gan = attach(g, d, *optimizers[::-1], **options)
+
+    def train():
+        for real, fake in gan.samples(torch.rand(3, 8, 2) + 5 if rank else None, lambda _: torch.randn(8, 2)):
+            d.peak.data.copy_(real.max())
+            (d(real) * d(fake)).mean().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+                optimizer.zero_grad()
+
+    return gan, d, train
+
+
+def has_statistics(d):
+    return bool(d.peak or d[0].running_mean.any())
+
+
+METHODS = [{}, {"method": "ac-gan", "pipeline": 1}]
+
+
+def resumes_without_a_disk(rank, folder):
+    results = []
+    for index, options in enumerate(METHODS):
+        for site in (1, 2):
+            for attempt in range(2):
+                own_folder = folder / f"{index} {site} {attempt if rank == site else 0}"
+                gan, d, train = start(rank, checkpoints=own_folder, **options)
+                results += [has_statistics(d)] * gan.epoch
+                train()
+                gan.close()
+    return results
+
+
+@pytest.mark.processes
+def test_a_site_that_has_lost_its_checkpoint_gets_no_statistics_of_a_peer(tmp_path):
+    assert run_ranks(resumes_without_a_disk, 3, tmp_path)[1:] == [[False, True] * 2, [True, False] * 2]
+
+
+def trains_on(options, port, node, say, hear):
+    members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=faults.SILENCE_S)
+    gan, d, train = start(node, members=members, **options)
+    at_start = has_statistics(d), d.projection.tolist()
+    for _ in range(gan.epoch, 2):
+        train()
+    say(at_start)
+    while True:
+        train()
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize("options", METHODS)
+def test_a_returning_site_gets_constants_but_no_statistics(options):
+    with faults.nodes(partial(trains_on, options), 0, 1, 2) as nodes:
+        first, second = nodes.next(1, 2)
+        nodes.signal(9, 2)
+        nodes.start(2)
+        assert nodes.next(2) == [first] == [second]
+
+
+def with_opacus_marks(rank):
+    sys.modules.setdefault("opacus", ModuleType("opacus"))
+    gan, d, train = start(rank)
+    counts = []
+    for _ in range(3):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            train()
+        counts.append(sum("epsilon" in str(each.message) for each in caught))
+        d[1].weight.summed_grad = None  # as the constructor of its optimizer does
+    gan.close()
+    return counts
+
+
+@pytest.mark.processes
+def test_a_site_with_opacus_is_warned_once():
+    assert run_ranks(with_opacus_marks, 2)[1] == [0, 1, 0]
