@@ -14,6 +14,7 @@ from dance.gan.attached.coding.deflate import deflate
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import (
     Floats,
+    has_background,
     measure_ranges,
     measure_rms,
     unify_scales,
@@ -81,9 +82,12 @@ class Contest:
 
 
 def encode_source(images: Tensor, packets: ColumnCodec) -> Encoding:
-    """Returns a source image with at most a packet's error in each channel, so masks stay exact."""
+    """Returns a source image with at most a packet's error in each channel, so masks stay exact.
+
+    An image with a background keeps the packet, since the cosine codec would spread noise over it.
+    """
     packet = packets.encode(images)
-    if packet.header["form"] == "ranged":
+    if packet.header["form"] == "ranged" and not has_background(images):
         errors = measure_errors(packet, images)
         ranges = measure_ranges(images)
         steps = [_STEP_PER_ERROR * error for error in unify_scales(errors)]

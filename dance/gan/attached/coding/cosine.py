@@ -93,14 +93,17 @@ class CosineCodec(TensorCodec):
         return CosineCodec(Rounding(*_native.read_image_rounding(memoryview(encoding.data), channels)))
 
     def round(self, tensor: Tensor) -> Tensor:
-        """Needs no entropy coder. If this codec clamps, ``tensor`` is clamped to its own range."""
-        images = _copy_for_core(tensor)
+        """Needs no entropy coder. If this codec clamps, ``tensor`` is clamped to its own range.
+
+        NaN and infinity stay in their places, and no value leaves the range of the dtype.
+        """
+        images = _copy_for_core(tensor).nan_to_num_(*[self.rounding.centers[0]] * 3)
         codec = self
         if self.rounding.lows:
             ranges = measure_ranges(images)
             codec = replace(self, rounding=self.rounding._replace(lows=ranges.lows, highs=ranges.highs))
         codec._run(_Pass.ROUND, images, codes=0)
-        return images.to(tensor)
+        return torch.where(tensor.isfinite(), images.to(tensor).nan_to_num_(), tensor)
 
     def _run(self, number: _Pass, images: Tensor, codes: int) -> None:
         """Does nothing if the rounding is invalid."""

@@ -12,6 +12,7 @@ from torch import Tensor
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.gan.attached.base.codecs import LIMITS, Codecs, count_bits
+from dance.gan.attached.base.role import Notices
 from dance.gan.attached.coding.budget import Budget
 from dance.gan.attached.coding.choosers import (
     Contest,
@@ -46,6 +47,7 @@ class Encoder:
     def __init__(self, peer: int, codecs: Codecs, own_allowances: Mapping[Shape, Allowance]) -> None:
         self.budget = Budget()
         self._peer = peer
+        self._notices = Notices()
         self._codecs = codecs
         self._own_allowances = own_allowances
         self._peer_allowances: Mapping[Shape, Allowance] = {}
@@ -99,7 +101,14 @@ class Encoder:
         if is_fast and not allowance.has_max_error:
             return replace(fine_packets, seed=seed).encode(images)
         encoding = self._samples[shape].encode(images, allowance, bits, seed)
-        return encoding or encode_all([Leaf(images, packets.kind, None, 0)])[0]
+        if encoding is not None:
+            return encoding
+        self._notices.log_once(
+            "raw",
+            f"some samples for node {self._peer} travel uncompressed, since they have NaN or lie thousands "
+            "of rounding steps from its real images; check the generator's range, or raise max_error",
+        )
+        return encode_all([Leaf(images, packets.kind, None, 0)])[0]
 
 
 def encode_messages(leaves_by_encoder: Mapping[Encoder, Sequence[Leaf]], step: int) -> list[list[Encoding]]:

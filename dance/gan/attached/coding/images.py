@@ -19,6 +19,7 @@ BLOCK_SIDE = 8
 _MIN_MASK_DIMENSIONS = 3  # a map of classes has no channels
 _HEIGHT = 3  # reducing this dimension first is fast in every memory format
 _OTHER_DIMENSIONS = (0, 2, 3)  # beside the channels, after that reduction
+_BACKGROUND_SHARE = 0.01
 _SIMILAR_RATIO = 2.0  # between the scales of colours
 
 
@@ -90,6 +91,16 @@ def measure_spreads(images: Tensor, unit: float) -> Floats:
     volumes = view_as_volumes(images).float()
     means = volumes.mean(_HEIGHT).mean(_OTHER_DIMENSIONS)
     return measure_rms(volumes - means.view(-1, 1, 1, 1), unit)
+
+
+def has_background(images: Tensor) -> bool:
+    """Returns whether many pixels have the least or the greatest value of a channel that is not constant."""
+    volumes = view_as_volumes(images)
+    dimensions = (0, 2, 3, 4)
+    is_least = volumes == volumes.amin(dimensions, keepdim=True)
+    is_greatest = volumes == volumes.amax(dimensions, keepdim=True)
+    count = int(_download((is_least ^ is_greatest).sum(dimensions).amax()))
+    return count - 2 > _BACKGROUND_SHARE * volumes[:, 0].numel()  # any image has two extremes
 
 
 def unify_scales(scales: Floats) -> Floats:

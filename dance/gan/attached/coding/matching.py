@@ -6,10 +6,11 @@ Real images and samples are paired by their shape without the batch.
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import MutableMapping, Sequence
 from dataclasses import dataclass, field
-from operator import is_
+from operator import is_, mul, truediv
+from statistics import fmean, median_low
 from typing import NamedTuple
 
 import torch
@@ -34,6 +35,8 @@ AllowanceRow = tuple[Shape, Floats, Floats, float, bool]  # in a message
 MAX_SHAPES = 32
 _MEASURE_STEPS = 8  # after so many first batches, one in so many is measured, since that waits for a GPU
 _MEMORY_BATCHES = 8
+_OUTLIER_RATIO = 4.0
+_ROUNDING = 1e-6  # a channel that varies by a smaller share of its value is constant
 _STEP_PER_MAX_ERROR = 2.0  # stochastic rounding has a standard deviation of at most half a step
 _MIN_NEWS = 0.1  # the relative change of a step that is worth a message
 
@@ -75,6 +78,7 @@ class _RealImages:
         self.spreads: Floats = ()
         self.widths: Floats = ()
         self.centers: Floats = ()
+        self._recent: deque[tuple[Floats, Floats, Floats]] = deque(maxlen=_MEMORY_BATCHES)  # of those three
         self._num_batches = 0
 
     def observe(self, images: Tensor) -> None:
@@ -83,14 +87,33 @@ class _RealImages:
             return
         ranges = measure_ranges(images)
         spreads = measure_spreads(images, unit=max(ranges.widths))
-        if any(ranges.widths) and 0 < sum(spreads) < math.inf:
-            self.spreads = self._blend(self.spreads, unify_scales(spreads))
-            self.widths = self._blend(self.widths, unify_scales(ranges.widths))
-            self.centers = self._blend(self.centers, ranges.centers)
+        if not ranges.is_finite or not math.isfinite(sum(spreads)):
+            return
+        varies = [
+            width > _ROUNDING * abs(center)
+            for width, center in zip(ranges.widths, ranges.centers, strict=True)
+        ]
+        spreads = unify_scales(list(map(mul, spreads, varies)))
+        if all(spreads):
+            self._recent.append(
+                (spreads, unify_scales(list(map(mul, ranges.widths, varies))), ranges.centers)
+            )
+            self.spreads, self.widths, self.centers = map(
+                _average_rows, zip(*self._list_typical(), strict=True)
+            )
 
-    def _blend(self, means: Floats, values: Floats) -> Floats:
-        weight = 1 / min(self._num_batches, _MEMORY_BATCHES)
-        return [mean + weight * (value - mean) for mean, value in zip(means or values, values, strict=True)]
+    def _list_typical(self) -> list[tuple[Floats, Floats, Floats]]:
+        """Leaves out the batches in which extreme values have greatly widened a channel."""
+        usual_widths = [
+            median_low(column) for column in zip(*(widths for _, widths, _ in self._recent), strict=True)
+        ]
+        excesses = [max(map(truediv, widths, usual_widths)) for _, widths, _ in self._recent]
+        limit = max(_OUTLIER_RATIO, min(excesses))
+        return [batch for batch, excess in zip(self._recent, excesses, strict=True) if excess <= limit]
+
+
+def _average_rows(rows: Sequence[Floats]) -> Floats:
+    return [fmean(column) for column in zip(*rows, strict=True)]
 
 
 def _make_allowance(reals: Sequence[_RealImages]) -> Allowance:

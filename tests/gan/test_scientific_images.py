@@ -1,0 +1,84 @@
+"""Scans with empty channels, backgrounds, outliers, missing values and extreme ranges in the image codec."""
+
+import math
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from torch.nn.functional import interpolate
+
+import dance
+from dance.gan.attached.coding.choosers import MatchedSamples, encode_source
+from dance.gan.attached.coding.columns import ColumnCodec
+from dance.gan.attached.coding.cosine import CosineCodec, Rounding
+from dance.gan.attached.coding.matching import Matcher
+from dance.gan.attached.coding.tensor_codec import decode_beside
+
+QUICK = settings(max_examples=25, derandomize=True, deadline=None)
+SHAPE = (3, 32, 32)
+
+
+def scans():
+    coarse = torch.rand(4, 3, 4, 4, generator=torch.Generator().manual_seed(0))
+    return interpolate(coarse, SHAPE[1:], mode="bicubic").add(1).div(3)
+
+
+def packets(kind):
+    return ColumnCodec(kind, dance.codecs.Int8(), 0)
+
+
+def allow(batches):
+    matcher, fake = Matcher(), scans()
+    encoding = packets("image").encode(fake)
+    encoding.header["kind"] = "image"
+    for real in batches:
+        matcher.record([fake], [encoding])
+        matcher.adopt([fake])
+        matcher.match(real, math.inf)
+        matcher.end_step()
+    return matcher.allowances[SHAPE]
+
+
+@QUICK
+@given(st.floats(-3, 3), st.integers(0, 2), st.sampled_from([0, 1e-7]))
+def test_a_constant_channel_keeps_the_steps_of_the_others(value, channel, jitter):
+    real = scans()
+    real[:, channel] = value * (1 + jitter * real[:, channel])
+    allowance = allow([real])
+    assert min(allowance.steps) >= min(allow([scans()]).steps)
+    assert 8 * len(MatchedSamples().encode(scans(), allowance, 0, 0).data) < 2 * real.numel()
+
+
+@QUICK
+@given(st.integers(0, 7), st.floats(1e3, 1e30), st.sampled_from([-1, 1]))
+def test_one_extreme_pixel_does_not_set_the_rounding_of_later_batches(batch, size, sign):
+    batches = [scans() for _ in range(9)]
+    batches[batch][0, :, 0, 0] = sign * size
+    assert allow(batches) == allow([scans()])
+
+
+@QUICK
+@given(
+    st.sampled_from([torch.float16, torch.bfloat16, torch.float32, torch.float64]),
+    st.sampled_from([math.nan, math.inf, -math.inf, 0.0]),
+    st.integers(1, 32),
+    st.sampled_from([1.0, 65504.0]),
+)
+def test_rounding_neither_spreads_nor_makes_missing_values(dtype, missing, rows, top):
+    real = (top * (2 * scans()).clamp(max=1)).to(dtype)
+    real[0, 0, :rows, 5] = missing
+    rounded = CosineCodec(Rounding([top / 10] * 3, [top / 2] * 3, is_stochastic=True)).round(real)
+    is_finite = real.isfinite()
+    torch.testing.assert_close(rounded[~is_finite], real[~is_finite], equal_nan=True)
+    error = (rounded.double() - real)[is_finite].square().mean().sqrt()
+    assert 0 < error < top / 20  # half a step
+
+
+@pytest.mark.parametrize(("background", "side"), [(0, 20), (0, 4), (1, 20)])
+def test_the_background_of_a_source_image_arrives_flat(background, side):
+    source = scans()
+    assert encode_source(source, packets("input")).header["form"] == "cosine"
+    source[:, :, 3 : 3 + side, 3 : 3 + side] = background
+    decoded = decode_beside(encode_source(source, packets("input")), source)
+    assert (decoded - source)[source == background].abs().max() < 1e-6
