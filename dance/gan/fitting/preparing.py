@@ -15,7 +15,7 @@ from dance.gan.common.devices import check_device
 from dance.gan.common.dinov2 import check_judge
 from dance.gan.common.pretrained import resnet18
 from dance.gan.fitting.config import FitConfig
-from dance.gan.styled.runs import RunInfo, read_info
+from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
 
 RANK_MODULE = "dance.gan.fitting.rank"
 MAX_RESTARTS = 3
@@ -59,6 +59,11 @@ def prepare_machine(config: FitConfig) -> list[FolderIndex]:
         except UnavailableError as error:
             raise UnavailableError(f"{error}; or train without scores, with --no-evaluate") from error
     return indexes
+
+
+def has_saved(out: Path) -> bool:
+    """Returns whether a hub has saved any training there."""
+    return (out / WEIGHTS).exists() or any(out.glob("checkpoints/*/*/rank-0000.json"))
 
 
 def find_earlier_run(config: FitConfig) -> RunInfo | None:

@@ -9,7 +9,7 @@ import secrets
 import sys
 import time
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import torch
@@ -20,7 +20,7 @@ from dance.data.held_out import Split, hold_out
 from dance.distributed.members import Members
 from dance.errors import DanceError, PeerError
 from dance.gan.common.devices import choose_device
-from dance.gan.fitting.preparing import Work, say
+from dance.gan.fitting.preparing import Work, has_saved, say
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.training import train
 from dance.gan.styled.runs import DESCRIPTION, RunInfo, SiteInfo, read_info
@@ -65,10 +65,9 @@ def _describe_run(work: Work, members: Members) -> RunInfo:
             for rank, name in enumerate(work.site_names, 1)
         ]
         folders = [] if config.invitation else [os.path.abspath(folder) for folder in config.folders]
-        number = secrets.randbits(32)
-        info = RunInfo(
-            number=number, image_size=config.image_size, pad=config.pad, sites=sites, folders=folders
-        )
+        info = RunInfo(number=0, image_size=config.image_size, pad=config.pad, sites=sites, folders=folders)
+    if not has_saved(Path(config.out)):  # checkpoints that sites have of such a run are of no use
+        info = replace(info, number=secrets.randbits(32))
         write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
     members.notes().set("fit/0", info.to_json())
     return info
