@@ -322,3 +322,20 @@ def test_patience_leaves_a_late_site_out():
         assert nodes.next(0, 1) == [False, False]
         nodes.tell(None, 2)
         assert nodes.next(2) == [False]
+
+
+def test_previews_and_scores_undo_what_a_layer_does_in_eval_mode():
+    class Merging(Replay):
+        def train(self, mode=True):
+            self.is_merged = not mode
+            return super().train(mode)
+
+    g, d = nn.Sequential(nn.Linear(64, 1).eval(), Merging(digits())), nn.Linear(1, 1)
+    gan = attach(g, d, torch.optim.SGD(g.parameters()), torch.optim.SGD(d.parameters()))
+    for call in (
+        partial(gan.preview, torch.zeros(1, 64)),
+        partial(gan.evaluate, digits()[:20], noise, features=FLAT),
+    ):
+        call()
+        assert (g[0].training, g[1].training, g[1].is_merged) == (False, True, False)
+    gan.close()

@@ -239,3 +239,37 @@ def wait_to_be_named(rank, stuck_site, folder):
 def test_a_stuck_site_is_named(stuck_site, tmp_path):
     run_ranks(wait_to_be_named, 3, stuck_site, tmp_path)
     assert "patience_s" in (tmp_path / "log").read_text()
+
+
+def train_with_patience(rank, is_late_between_epochs, folder):
+    """Site 2 has the longest loader, and pauses until site 1 has gone on. Each site trains its own row."""
+    g, d = torch.nn.Embedding(3, 2), mlp(2, 1)
+    g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
+    used = []
+    if rank == 0:
+        g_sgd.register_step_pre_hook(lambda *_: used.append(bool(g.weight.grad[2].any())))
+    options = {"codec": "none", "every": 1, "patience_s": 0.3, "checkpoints": folder}
+    gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=4, **options)
+    unsaved_steps = []
+    for epoch in range(3):
+        for _, fake in gan.samples(range([0, 3, 60][rank]), lambda _: torch.tensor([rank])):
+            descend(g_sgd, fake.sum())
+            if rank == 1 and (epoch == 2 if is_late_between_epochs else gan.step >= 20):
+                (folder / "return").touch()
+            if rank == 2 and gan.step >= 5 and not is_late_between_epochs:
+                wait_for((folder / "return").exists)
+        if rank == 1 and not any(folder.glob(f"*-{gan.step:08d}/rank-0001.json")):
+            unsaved_steps.append(gan.step)
+        if rank == 2:
+            wait_for((folder / "return").exists)
+    gan.close()
+    return gan.step, unsaved_steps, round(gan.step * gan.stats()["step_shares"][2]), sum(used)
+
+
+@pytest.mark.parametrize("is_late_between_epochs", [False, True])
+def test_patience_keeps_all_steps_and_checkpoints_and_counts_only_feedback(is_late_between_epochs, tmp_path):
+    hub, site, _ = run_ranks(train_with_patience, 3, is_late_between_epochs, tmp_path)
+    steps, _, reported_steps, true_steps = hub
+    assert steps == 180
+    assert site[1] == []
+    assert 0 < reported_steps <= true_steps

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from dance.gan.attached.base.role import MAIN_RANK, EpochAndStep, Role
 from dance.gan.attached.diagnostics.advice import log_catch_up, warn_about_equal_seeds
@@ -24,7 +24,13 @@ class EpochPlanner:
         self._turns = turns
         self._division = division
 
-    def plan(self, requests: Mapping[int, Begin], epochs: Mapping[int, int], num_sites: int) -> EpochPlan:
+    def plan(
+        self,
+        requests: Mapping[int, Begin],
+        epochs: Mapping[int, int],
+        num_sites: int,
+        late_sites: Collection[int] = (),
+    ) -> EpochPlan:
         """Returns the answer to the sites that begin these ``epochs``. The longest loader sets the length."""
         progress = self._g_node.progress
         for site, request in requests.items():
@@ -39,7 +45,9 @@ class EpochPlanner:
             if progress.epoch == 0:
                 seeds = {site: request.public_seed for site, request in requests.items() if request.weight}
                 warn_about_equal_seeds(seeds)
-            self.until_step = progress.step + max(request.loader_length for request in requests.values())
+            self.until_step = progress.step + max(
+                self.loader_lengths.get(site, 0) for site in (*requests, *late_sites)
+            )
         sectors = self._g_node.sectors
         sectors.set_weights(self._division.weights)
         self._division.announce()

@@ -65,7 +65,7 @@ _T = TypeVar("_T")
 class PipelinedDNodeState(DNodeState):
     """It has the keys of `DNodeState`, so that a run can gain or drop its pipeline."""
 
-    slices: SlicedGossipState
+    slices: SlicedGossipState | None  # None with ``patience_s``, where a round may be open
     site_overflow: float
 
 
@@ -356,7 +356,7 @@ class PipelinedDNode(Role):
             "mean": None,
             "norms": None,
             "generator": self._generator.state_dict(),
-            "slices": self._gossip.state_dict(),
+            "slices": None if self.may_be_excused else self._gossip.state_dict(),
             "site_overflow": self._updates.overflow,
         }
 

@@ -89,6 +89,7 @@ class PipelinedGNode(Role):
         self._epochs = EpochPlanner(self, TurnOrder(extra_steps=0), self._division)
         self._first_step = 0  # of this epoch in this group
         self._next_step = 0  # whose samples are the next to be sent, or with which the last epoch has ended
+        self._return_steps: dict[int, int] = {}  # the first with samples, for sites that were late
         self._is_closing = False
 
     def begin_epoch(self, length: int, weight: float) -> None:
@@ -174,6 +175,7 @@ class PipelinedGNode(Role):
                 {site: EpochStart(plan, flight.step + 1, order_step, self._tuner.tune(site), None)}
             )
             flight.sites.add(site)
+            self._return_steps[site] = order_step
 
     def _check_stall(self) -> None:
         """Runs in the standby thread. If rank 0 waits for nobody within an epoch, it is stuck itself."""
@@ -191,7 +193,9 @@ class PipelinedGNode(Role):
             self.missed_steps.update(
                 site
                 for site in self.mailboxes.queues
-                if site not in reports or reports[site].has_lost_feedback
+                if site not in reports
+                or reports[site].has_lost_feedback
+                or flight.step < self._return_steps.get(site, 0)
             )
             if any(report.end_step is None or report.end_step > flight.step for report in reports.values()):
                 self.generator.count_batch()
@@ -255,7 +259,9 @@ class PipelinedGNode(Role):
     def _start_epoch(self, hellos: Mapping[int, Hello]) -> None:
         self._patience_s = self._options.patience_s
         begins = {site: hello.begin for site, hello in hellos.items()}
-        plan = self._epochs.plan(begins, {site: hello.epoch for site, hello in hellos.items()}, len(hellos))
+        epochs = {site: hello.epoch for site, hello in hellos.items()}
+        plan = self._epochs.plan(begins, epochs, len(hellos), self.mailboxes.absent_sites)
+        self._return_steps.clear()
         if plan.resume_at is None:
             first_step = min(begin.step for begin in begins.values())
             if self._options.patience_s is not None:  # a late site must not take the others back
