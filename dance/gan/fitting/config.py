@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 HUB_SETTINGS = ("steps", "image_size", "pad", "batch_size", "labels", "mirror", "turn", "seed", "evaluate")
-_LIMITS = {"steps": (1, 10**9), "image_size": (32, 256), "batch_size": (2, 256), "seed": (0, 2**32 - 1)}
+_LIMITS = {"steps": (1, 10**9), "image_size": (32, 256), "batch_size": (1, 256), "seed": (0, 2**32 - 1)}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,7 +18,6 @@ from dance.gan.styled.runs import RunInfo
 
 _RATE = 2e-3
 _BETAS = (0.0, 0.99)
-_DECAY_SHARE = 0.4  # of the steps, in which the generator's rate falls
 _AVERAGE_WEIGHT = 0.02
 _FIRST_EPOCH_STEPS = 10  # only a hub that has saved can return
 _EPOCH_STEPS = 100
@@ -63,9 +62,6 @@ def train(
                 d_optimizer.zero_grad()
                 discriminator.compute_loss(real_maps, fake_maps, sites, labels).backward()  # type: ignore[no-untyped-call]
                 d_optimizer.step()
-                g_optimizer.param_groups[0]["lr"] = _RATE * min(
-                    1, (1 - gan.step / config.steps) / _DECAY_SHARE
-                )
                 g_optimizer.zero_grad()
                 discriminator.compute_generator_loss(fake_maps, sites, labels).backward()  # type: ignore[no-untyped-call]
                 g_optimizer.step()

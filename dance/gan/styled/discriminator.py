@@ -17,6 +17,7 @@ from dance.gan.styled.generator import encode_conditions
 _VIEW_SIDE = 64
 _MAX_SHIFT = 4
 _THUMBNAIL_SIDE = 16
+_THUMBNAIL_GAIN = 3.0
 _DETAIL_GAIN = 8.0
 _HEAD_WIDTH = 128
 
@@ -72,9 +73,7 @@ class Features:
 
     def __call__(self, images: Tensor) -> list[Tensor]:
         self._scales = [(mean.to(images.device), std.to(images.device)) for mean, std in self._scales]
-        thumbnails = 3 * _resize(images, _THUMBNAIL_SIDE)
-        # The difference between two images shows a loss of variety.
-        outputs = [torch.cat([thumbnails, thumbnails - thumbnails.roll(1, 0)], 1)]
+        outputs = [_THUMBNAIL_GAIN * _resize(images, _THUMBNAIL_SIDE)]
         views = torch.cat([_cut_views(_resize(images, side)) for side in _list_zooms(images.shape[2])])
         for maps, (mean, std) in zip(self._resnet.extract_early_maps(views), self._scales, strict=True):
             outputs += torch.split((maps - mean) / std, len(images))
@@ -109,7 +108,7 @@ class Discriminator(nn.Module):
         self.num_sites = num_sites
         self.num_classes = num_classes
         thumbnail_head = nn.Sequential(
-            _build_layer(2 * channels, 32, 4, 2, 1),
+            _build_layer(channels, 32, 4, 2, 1),
             _build_layer(32, 48, 4, 2, 1),
             _build_layer(48, _HEAD_WIDTH, 4),
         )
