@@ -16,7 +16,7 @@ from dance.data.folder_layout import ImageFiles, list_site_files
 from dance.data.folder_tree import scan_folder
 from dance.data.images import format_count
 from dance.data.label_table import apply_label_tables
-from dance.data.pages import Page, PageFailure, allow_large_images, list_pages, read_page
+from dance.data.pages import DecodedPage, Page, PageFailure, allow_large_images, list_pages, read_page
 from dance.data.picture import Fit, FittedImage
 from dance.data.reading import map_in_threads, track_progress
 from dance.data.value_range import BYTES, PixelStats, infer_range, normalize
@@ -135,6 +135,14 @@ def _list_images(files: ImageFiles, split: int) -> list[IndexedImage]:
     return images
 
 
+def _read_any_depth(page: Page, fit: Fit) -> DecodedPage | PageFailure:
+    """Colours of 16 bits are read by their upper byte, whatever range the grey images have."""
+    result = read_page(page, fit)
+    if isinstance(result, PageFailure) and fit.value_range is not None:
+        return read_page(page, replace(fit, value_range=None))
+    return result
+
+
 class _Survey:
     """Collects what must be known of all images before any can be converted."""
 
@@ -148,7 +156,7 @@ class _Survey:
 
     def keep_readable(self, images: Sequence[IndexedImage]) -> list[IndexedImage]:
         readable = []
-        results = map_in_threads(partial(read_page, fit=self._fit), (image.page for image in images))
+        results = map_in_threads(partial(_read_any_depth, fit=self._fit), (image.page for image in images))
         for image, result in track_progress(
             zip(images, results, strict=True), len(images), "checking images"
         ):
@@ -211,10 +219,7 @@ class FolderDataset:
 
     def _read(self, page: Page) -> FittedImage:
         with allow_large_images():
-            result = read_page(page, self._fit)
-            if isinstance(result, PageFailure) and self._fit.value_range is not None:
-                # Colours of 16 bits are read by their upper byte, whatever range the grey images have.
-                result = read_page(page, replace(self._fit, value_range=None))
+            result = _read_any_depth(page, self._fit)
         if isinstance(result, PageFailure):
             raise DanceError(f"{result.message}, and start again")
         image = result.image

@@ -71,9 +71,11 @@ def list_site_files(root: Folder, *, has_labels: bool) -> ImageFiles:
     """Like `list_image_files`, but `test` needs no `train`, and unlabelled images may lie anywhere."""
     _leave_out_masks(root)
     splits, unused_counts = _find_splits(root)
-    left_out = describe_left_out(root.count_left_out() + unused_counts)
     if len(splits) == 1:
+        num_images = splits[0].num_images
         splits = _detach_test_folder(splits[0])
+        unused_counts["in further test folders"] += num_images - sum(split.num_images for split in splits)
+    left_out = describe_left_out(root.count_left_out() + unused_counts)
     splits = [splits[0], *(split for split in splits[1:] if split.num_images)]
     if has_labels or not splits[0].num_images:
         return _label_files(splits, left_out)
@@ -84,7 +86,7 @@ def list_site_files(root: Folder, *, has_labels: bool) -> ImageFiles:
 def _detach_test_folder(folder: Folder) -> list[Folder]:
     """Returns the folder without its test folder, and that one; or just the folder."""
     candidates = [child for name, child in folder.folders.items() if name.lower() in _TEST_NAMES]
-    test = _find_by_name(candidates, _TEST_NAMES)
+    test = _find_by_name([child for child in candidates if child.num_images], _TEST_NAMES)
     others = {name: child for name, child in folder.folders.items() if name.lower() not in _TEST_NAMES}
     train = Folder(folder.path, folder.files, others)
     if test is None or not train.num_images:

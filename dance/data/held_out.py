@@ -9,7 +9,7 @@ import hashlib
 import os
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from dance.data.folder_index import FolderIndex, IndexedImage
@@ -19,6 +19,7 @@ _MAX_IMAGES = 200
 _SHARE = 0.1
 _MIN_FOLDER_IMAGES = 50
 _MIN_PATIENTS = 3
+_MAX_PATIENT_IMAGES = 500
 _MAX_CLASSES = 10  # more subfolders than this count as patients, whatever their names
 _NUMBERED_NAME = re.compile(r"\d.|.\d")  # a single digit usually names a class
 
@@ -34,18 +35,17 @@ class Split:
 
 def hold_out(index: FolderIndex) -> Split:
     """Takes the test folder, or else about a tenth of the images. No class loses all of its images."""
-    if len(index.test) >= _MIN_IMAGES:
-        return Split(
-            index.train, thin_out(index.test, _MAX_IMAGES), f"{len(index.test):,} in the test folder"
-        )
+    classes = {image.class_name for image in index.train}
+    test = [image for image in index.test if image.class_name in classes]
+    if len(test) >= _MIN_IMAGES:
+        return Split(index.train, thin_out(test, _MAX_IMAGES), f"{len(test):,} in the test folder")
     wanted = min(max(_MIN_IMAGES, round(_SHARE * len(index.train))), _MAX_IMAGES)
     groups, unit = _group_images(index.train)
     train = set(index.train)
     held_out: list[IndexedImage] = []
-    num_classes = len({image.class_name for image in train})
     for name in sorted(groups, key=lambda name: hashlib.sha256(os.fsencode(name)).digest()):
         rest = train.difference(groups[name])
-        if 2 * len(rest) > len(index.train) and len({image.class_name for image in rest}) == num_classes:
+        if 2 * len(rest) > len(index.train) and {image.class_name for image in rest} == classes:
             train = rest
             held_out += groups[name]
         if len(held_out) >= wanted:
@@ -61,6 +61,13 @@ def thin_out(images: Sequence[IndexedImage], count: int) -> list[IndexedImage]:
     return [images[row * len(images) // count] for row in range(count)]
 
 
+def may_be_patients(folder_names: Collection[str], num_images: int) -> bool:
+    """A few large folders are rather years or batches."""
+    num_numbered = sum(bool(_NUMBERED_NAME.search(name)) for name in folder_names)
+    are_small = num_images <= _MAX_PATIENT_IMAGES * len(folder_names)
+    return len(folder_names) > _MAX_CLASSES or (num_numbered >= _MIN_PATIENTS and are_small)
+
+
 def _group_images(images: Sequence[IndexedImage]) -> tuple[dict[str, list[IndexedImage]], str]:
     """Returns the images by patient or by file, and which of the two."""
     root = os.path.commonpath([os.path.dirname(image.page.path) for image in images])
@@ -72,8 +79,7 @@ def _group_images(images: Sequence[IndexedImage]) -> tuple[dict[str, list[Indexe
     unit = "file"
     for depth in range(max(map(len, folders))):
         patients = {path[depth] for path in folders if len(path) > depth}
-        num_numbered = sum(bool(_NUMBERED_NAME.search(patient)) for patient in patients)
-        if len(patients) > _MAX_CLASSES or num_numbered >= _MIN_PATIENTS:
+        if may_be_patients(patients, len(images)):
             names = [
                 path[depth] if len(path) > depth else name for path, name in zip(folders, names, strict=True)
             ]

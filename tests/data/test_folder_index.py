@@ -101,3 +101,11 @@ def test_classes_are_not_taken_for_patients_and_small_sites_keep_all(tmp_path, c
     write(tmp_path, [f"{kind}/{n}.png" for kind in ("0", "1", "2", "rose") for n in range(count)])
     split = hold_out(index_folder(tmp_path))
     assert (len(split.train), len(split.held_out)) == (4 * count - held, held)
+
+
+def test_test_images_without_labels_do_not_score_a_run_with_labels(tmp_path):
+    write(tmp_path, [f"{folder}/{n}.png" for folder in ("train/a", "train/b", "test") for n in range(30)])
+    assert {image.class_name for image in hold_out(index_folder(tmp_path, labels=True)).held_out} == {
+        "a",
+        "b",
+    }

@@ -2,6 +2,7 @@
 
 import copy
 import math
+import os
 import signal
 from functools import cache, partial
 
@@ -237,6 +238,7 @@ def test_a_site_that_fails_or_skips_the_call_holds_up_nobody():
 
 
 def join(port, node, count):
+    os.environ["WORLD_SIZE"] = str(count)
     return Members(dist.TCPStore("127.0.0.1", port), node, range(count), timeout_s=faults.SILENCE_S)
 
 

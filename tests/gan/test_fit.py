@@ -27,6 +27,7 @@ from benchmarks.testbed.profiles import Profile
 from dance.cli import main
 from dance.errors import DanceError
 from dance.gan import FitConfig, Scores, SiteScores, evaluate, fit, load_generator
+from dance.gan.fitting.preparing import prepare_machine
 from dance.gan.fitting.report import Report
 from dance.gan.styled.runs import read_info
 
@@ -87,7 +88,7 @@ def test_the_export_and_the_best_generator_equal_the_loaded_one(run):
 @pytest.mark.parametrize("site", [None, "scans"])
 def test_dance_evaluate_finds_the_images_of_the_run(run, site):
     judged = evaluate(run, site=site)
-    assert judged.settings["count"] == (10 if site else 35)  # half of the training images
+    assert (judged.settings["data"], judged.settings["count"]) == (site or MARKUP, 10)
     assert judged.rows[str(run)].kid > judged.real.kid
 
 
@@ -166,6 +167,18 @@ def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
             site.check(Plan(settings={"fit": settings | {change: True}}))
     with pytest.raises(ValueError, match="dance join"):
         site.check(Plan())
+    for patient in ("P01", "P02", "P03"):
+        write_discs(Path("ward", patient), COLOURS["red"], 1)
+    ward = _FitJob(FitConfig(folders=("ward",), invitation="a"), "a")
+    with pytest.raises(ValueError, match="not patients"):
+        ward.check(Plan(settings={"fit": settings | {"labels": True}}))
+
+
+def test_the_range_for_one_folder_does_not_clip_another(discs):
+    for folder, top in zip(discs, (4000, 60000), strict=True):
+        Image.fromarray(np.array([[0, top]], np.uint16)).save(f"{folder}/deep.png")
+    indexes = prepare_machine(FitConfig(folders=tuple(discs), image_range=(0, 4095)))
+    assert [index.value_range for index in indexes] == [(0, 4095), (0, 65535)]
 
 
 @pytest.mark.slow
@@ -217,7 +230,7 @@ def test_the_check_for_gpus_passes_on_a_simulated_one(tmp_path):
 
 class InvitedFit(behind_nat.Run):
     def start(self, node):
-        arguments = [[*FLAGS, "--steps", "500"], ["red"], ["blue"]][node]
+        arguments = [[*FLAGS, "--steps", "400"], ["red"], ["blue"]][node]
         command = [sys.executable, "-m", "dance", "fit", *arguments, "--out", f"at-{node}"]
         command += ["--invitation", f"{self.names[node]}.invitation"]
         with open(f"{node}.log", "ab") as log:
@@ -239,7 +252,7 @@ def test_a_killed_site_and_a_killed_hub_return_over_a_lossy_link(discs, tmp_path
             run.wait(lambda: "step 10 of" in run.log(2))
             run.kill(2)
             run.start(2)
-            run.wait(lambda: "resumed" in run.log(2) and "00 of 500" in run.log(2))
+            run.wait(lambda: "resumed" in run.log(2) and "00 of 400" in run.log(2))
             run.kill(0)
             saved_step = load_generator("at-0").round
             run.start(0)
@@ -248,7 +261,7 @@ def test_a_killed_site_and_a_killed_hub_return_over_a_lossy_link(discs, tmp_path
             for node in list(run.processes):
                 run.kill(node)
     assert int(re.search(r"resumed from step (\d+)", run.log(0))[1]) >= saved_step
-    assert list(json.loads(Path("at-0/scores.json").read_text())["scores"]["500"]) == ["site-1", "site-2"]
+    assert list(json.loads(Path("at-0/scores.json").read_text())["scores"]["400"]) == ["site-1", "site-2"]
     for site, channel in (("site-1", 0), ("site-2", 2)):
         assert load_generator("at-0", site=site).sample(20).mean((0, 2, 3)).argmax() == channel
     assert not any("Traceback" in run.log(node) for node in range(3))

@@ -86,11 +86,13 @@ class Meeting:
 class Notes:
     """A key-value store of strings that all members of a run share; reconnects when its connection breaks.
 
-    Methods raise RuntimeError if the store is gone.
+    Methods raise RuntimeError if the store is gone. With ``get_meeting`` it follows the members to a
+    restarted store, which has no notes at first.
     """
 
-    def __init__(self, meeting: Meeting) -> None:
+    def __init__(self, meeting: Meeting, get_meeting: Callable[[], Meeting] | None = None) -> None:
         self._meeting = meeting
+        self._get_meeting = get_meeting
         self._store: Store | None = None
         self._has_connected = False
 
@@ -122,6 +124,9 @@ class Notes:
 
     def _call_store(self, request: Callable[[Store], _T]) -> _T:
         """Returns the result of ``request``, which is tried on a new connection if the old one fails."""
+        if self._get_meeting is not None and self._get_meeting() is not self._meeting:
+            self._meeting = self._get_meeting()
+            self._store = None
         with without_store_logging():
             store = self._store
             if store is not None:

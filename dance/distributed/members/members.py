@@ -231,9 +231,12 @@ class Members:
         """Returns whether the current group has ended, or another node has left it for a new one."""
         return self._seat.is_over
 
-    def notes(self) -> Notes:
-        """Returns a key-value store of strings that all nodes share; it opens its own connection."""
-        return Notes(self._seat.meeting)
+    def notes(self, *, lasting: bool = False) -> Notes:
+        """Returns a key-value store of strings that all nodes share; it opens its own connection.
+
+        After a restart of the store it raises RuntimeError, or with ``lasting`` continues empty.
+        """
+        return Notes(self._seat.meeting, (lambda: self._seat.meeting) if lasting else None)
 
     def waiting(self) -> tuple[int, ...]:
         """Returns the nodes that ask to join or to return; the next `regroup` admits them."""

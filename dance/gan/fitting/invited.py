@@ -11,6 +11,7 @@ from pathlib import Path
 from dance.base.files import lock_folder, make_folder
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.data.folder_index import add_labels
+from dance.data.held_out import may_be_patients
 from dance.errors import DanceError
 from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
 from dance.gan.fitting.preparing import MAX_RESTARTS, RANK_MODULE, Work, find_earlier_run, prepare_machine
@@ -55,10 +56,16 @@ class _FitJob(Job):
         return {FIT_SETTINGS: {name: getattr(self._config, name) for name in HUB_SETTINGS}}
 
     def check(self, plan: Plan) -> None:
-        if self._adopt_settings(plan).labels and not all(
-            index.class_names for index in self._indexes.values()
-        ):
-            self._indexes[self._name] = add_labels(self._indexes[self._name], self._config.folders[0])
+        index = self._indexes.get(self._name)
+        if not self._adopt_settings(plan).labels or index is None or index.class_names:
+            return
+        index = add_labels(index, self._config.folders[0])
+        if may_be_patients(index.class_names, len(index.train)):
+            raise ValueError(
+                f"the hub's run has --labels, so others would learn names such as {index.class_names[0]!r}; "
+                "pass --labels here too if these are classes, and not patients"
+            )
+        self._indexes[self._name] = index
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         config = self._adopt_settings(plan)

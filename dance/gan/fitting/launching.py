@@ -12,7 +12,6 @@ from typing import Any
 
 from dance.base.files import lock_folder
 from dance.base.launch import launch
-from dance.base.threads import count_usable_cores
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.preparing import (
     MAX_RESTARTS,
@@ -76,7 +75,6 @@ def _run_locally(config: FitConfig) -> bool:
             RANK_MODULE,
             [work.write(Path(folder))],
             num_processes=len(names) + 1,
-            threads=max(1, count_usable_cores() // (len(names) + 1)),
             restarts=MAX_RESTARTS,
             memory_advice="; use a smaller --batch-size or --image-size, or fewer sites on this machine",
         )

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from dance.base.write_text import escape_invisible
 from dance.data import FolderIndex, index_folder
+from dance.data.value_range import UnclearRangeError
 from dance.errors import UnavailableError
 from dance.gan.common.devices import check_device
-from dance.gan.common.dinov2 import check_judge
+from dance.gan.common.dinov2 import check_judge, load_dinov2
 from dance.gan.common.pretrained import resnet18
 from dance.gan.fitting.config import FitConfig
 from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
@@ -27,6 +29,7 @@ class Work:
     site_names: Sequence[str]
     indexes: Mapping[str, FolderIndex]  # of this machine's sites
     gives_scores: bool
+    divides_cores: bool = field(default_factory=lambda: "OMP_NUM_THREADS" not in os.environ)
 
     def write(self, private_folder: Path) -> str:
         """Returns the file from which this machine's ranks read it."""
@@ -46,22 +49,39 @@ def prepare_machine(config: FitConfig) -> list[FolderIndex]:
     for folder in config.folders:
         if Path(config.out).resolve().is_relative_to(Path(folder).resolve()):
             raise ValueError(f"--out: {config.out} lies among the images of {folder}; choose another")
-    indexes = []
-    for folder in config.folders:
-        indexes.append(index_folder(folder, labels=config.labels, value_range=config.image_range))
-        for text in indexes[-1].left_out:
+    indexes = _index_folders(config)
+    for folder, index in zip(config.folders, indexes, strict=True):
+        for text in index.left_out:
             say(f"{folder}: left out: {text}")
     if indexes:
         resnet18()
     if config.evaluate:
         try:
-            check_judge()
+            judge_folder = check_judge()
+            if config.invitation is not None:  # others would wait for a machine with damaged files
+                load_dinov2(judge_folder)
         except UnavailableError as error:
             raise UnavailableError(f"{error}; or train without scores, with --no-evaluate") from error
     return indexes
 
 
-def has_saved(out: Path) -> bool:
+def _index_folders(config: FitConfig) -> list[FolderIndex]:
+    """If only some folders need --image-range, it does not clip the others."""
+    clear_indexes = {}
+    if config.image_range is not None and len(config.folders) > 1:
+        for folder in config.folders:
+            with suppress(UnclearRangeError):
+                clear_indexes[folder] = index_folder(folder, labels=config.labels)
+    if len(clear_indexes) == len(config.folders):
+        clear_indexes = {}
+    return [
+        clear_indexes.get(folder)
+        or index_folder(folder, labels=config.labels, value_range=config.image_range)
+        for folder in config.folders
+    ]
+
+
+def _has_saved(out: Path) -> bool:
     """Returns whether a hub has saved any training there."""
     return (out / WEIGHTS).exists() or any(out.glob("checkpoints/*/*/rank-0000.json"))
 
@@ -69,7 +89,7 @@ def has_saved(out: Path) -> bool:
 def find_earlier_run(config: FitConfig) -> RunInfo | None:
     """Returns the run that the hub resumes. Raises ValueError if its folder holds one that it cannot."""
     out = Path(config.out)
-    info = read_info(out)
+    info = read_info(out) if _has_saved(out) else None
     if info is None:
         if (out / "config.json").exists() or any(out.glob("generator.*")):
             raise ValueError(f"--out: {out} holds another kind of run; choose another")

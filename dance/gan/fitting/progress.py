@@ -14,7 +14,7 @@ from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
 from dance.gan.common.pictures import rows_png
-from dance.gan.common.trained import export, export_parameters
+from dance.gan.common.trained import PROGRAM, export, export_parameters
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.preparing import say
 from dance.gan.fitting.report import PAGE, PICTURE, Report, Traffic, format_scores
@@ -63,9 +63,10 @@ class Progress:
             self._save(self._out)
         if error_type is not None:
             return
-        self._evaluate()
         if self._site is None:
             export(load_fitted(self._out, self._info), self._out)
+        self._evaluate()
+        if self._site is None:
             result = self._out / (PAGE if self._config.evaluate else PICTURE)
             say(f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}")
 
@@ -102,6 +103,7 @@ class Progress:
     def _save(self, folder: Path) -> None:
         """Writes the moving average, and a picture with a row of its samples for each site."""
         net = copy.deepcopy(self._average).cpu()
+        (folder / PROGRAM).unlink(missing_ok=True)  # that of a run which has since been continued
         export_parameters(wrap_generator(net, self._info, self._gan.step), folder / WEIGHTS)
         write_file(folder / DESCRIPTION, self._info.to_json().encode())
         noise = torch.randn(_COLUMNS, net.noise_size, generator=torch.Generator().manual_seed(0))
@@ -135,4 +137,4 @@ class Progress:
         elif scores.own is not None and (
             self._config.invitation is not None or not self._config.share_scores
         ):
-            say(format_scores(self._info.sites[self._gan.rank - 1].name, scores.own))
+            say(format_scores(self._info.sites[self._gan.rank - 1], scores.own))

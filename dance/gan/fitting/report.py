@@ -19,7 +19,7 @@ from dance.gan.attached import AttachedGan
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.page import assign_css_classes, load_template
 from dance.gan.fitting.preparing import say
-from dance.gan.styled.runs import RunInfo
+from dance.gan.styled.runs import RunInfo, SiteInfo
 
 PAGE = "report.html"
 PICTURE = "samples.png"
@@ -34,7 +34,7 @@ class Traffic:
 
     def __init__(self, gan: AttachedGan, members: Members) -> None:
         self._gan = gan
-        self._notes = members.notes()
+        self._notes = members.notes(lasting=True)
         self._earlier = {"bytes_sent": 0, "bytes_received": 0}
 
     def state_dict(self) -> dict[str, int]:
@@ -52,7 +52,8 @@ class Traffic:
         return dict(json.loads(self._notes.get(f"fit/traffic/{rank}") or "{}"))
 
 
-def format_scores(name: str, scores: SiteScores) -> str:
+def format_scores(site: SiteInfo, scores: SiteScores) -> str:
+    name = site.name if site.holds_out else f"{site.name}, against its training images"
     text = f"  {name}: " + ", ".join(f"{column} {cell}" for column, cell in scores.format_cells().items())
     return text + ("; warning: samples copy its training images" if _has_copies(scores) else "")
 
@@ -79,7 +80,9 @@ class Report:
     def add(self, scores: Scores) -> bool:
         """Returns whether their mean KID is the best so far, at the sites that have scored both."""
         best_sites = {} if self._best_step is None else self._history[self._best_step].sites
-        gains = [best_sites[site].kid - row.kid for site, row in scores.sites.items() if site in best_sites]
+        ranks = scores.sites.keys() & best_sites.keys()
+        judges = [rank for rank in ranks if self._info.sites[rank - 1].holds_out]  # others reward copies
+        gains = [best_sites[rank].kid - scores.sites[rank].kid for rank in judges or ranks]
         is_best = sum(gains) >= 0 if gains else bool(scores.sites) and not best_sites
         self._history[scores.step] = scores
         if is_best:
@@ -91,7 +94,7 @@ class Report:
         latest = self._history[max(self._history)]
         laggards = self._find_laggards(latest, step_shares)
         for rank, row in latest.sites.items():
-            say(format_scores(self._names[rank], row))
+            say(format_scores(self._info.sites[rank - 1], row))
         for text in laggards:
             say(f"warning: {text}")
         rows = {

@@ -24,7 +24,7 @@ class NoteStore(Protocol):
 
 def open_notes(rank: int, members: Members | None) -> NoteStore:
     """Each rank calls it once in `attach`."""
-    return _DefaultGroupStore(rank) if members is None else members.notes()
+    return _DefaultGroupStore(rank) if members is None else members.notes(lasting=True)
 
 
 class _DefaultGroupStore:

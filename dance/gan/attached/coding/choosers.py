@@ -135,6 +135,6 @@ class MatchedSamples:
         steps = [self._fineness * step for step in allowance.steps]
         rounding = Rounding(steps, allowance.centers, seed=seed & _SEED_MASK, is_stochastic=True)
         encoding = CosineCodec(rounding).encode(images)
-        if encoding is not None:
-            self._last_bits = 8 * len(encoding.data) / images.numel()
+        nbytes = images.nbytes if encoding is None else len(encoding.data)  # an overflow coarsens the steps
+        self._last_bits = 8 * nbytes / images.numel()
         return encoding

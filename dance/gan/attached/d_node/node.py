@@ -52,7 +52,7 @@ from dance.gan.attached.protocol.requests import (
     decode_answer,
     encode_requests,
 )
-from dance.gan.attached.sharing.donation import PrivateBuffers
+from dance.gan.attached.sharing.donation import Donation
 from dance.gan.attached.sharing.gossip import GossipState
 from dance.gan.attached.sharing.mean import MeanState
 from dance.gan.attached.sharing.shared_discriminator import SharedDiscriminator
@@ -114,7 +114,7 @@ class DNode(Role):
             links.matcher,
         )
         self.sharing = SharedDiscriminator(discriminator, links, options, self.sectors)
-        self._private_buffers = PrivateBuffers(discriminator, options.choice, progress, cluster.start_step)
+        self._donation = Donation(discriminator, options.choice, cluster.start_step)
         self.norm = self.sharing.norms.offsets
         self._labels = LabelReporter(self.sectors)
         self._step_hooks: list[RemovableHandle] = []
@@ -424,9 +424,7 @@ class DNode(Role):
         latest_step = max((status["round"] for status in roster.statuses.values()), default=0)
         first_gossip_step = latest_step + 1 if roster.statuses else 0
         sites = roster.nodes if self._main_has_data else roster.nodes[1:]
-        neighbours = self.sharing.restart(
-            roster, sites, first_gossip_step, self._private_buffers.find(roster)
-        )
+        neighbours = self.sharing.restart(roster, sites, first_gossip_step, self._donation)
         if MAIN_RANK in roster.statuses:
             self.run_epoch = roster.statuses[MAIN_RANK]["epoch"]
         node = self._links.node

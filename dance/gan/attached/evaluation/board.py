@@ -63,6 +63,8 @@ class Board:
         self._stage = stage
         if not self._is_cut_off():
             with suppress(RuntimeError):  # training does not depend on the store
+                if self._is_used:  # only a read notices a broken connection; a write would be lost
+                    self._notes.get_all([f"stage/{self._rank}"])
                 self._notes.set(f"stage/{self._rank}", json.dumps(stage))
 
     def _is_cut_off(self) -> bool:

@@ -3,47 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
-from itertools import zip_longest
 
 from torch import Tensor
 
 from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.base.role import Progress
 from dance.gan.attached.base.rules import Choice
 
 _TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in a transfer
 
 
-class PrivateBuffers:
+class Donation:
     """Tells statistics from constants, such as a random projection, which all sites need alike.
 
-    A buffer is a constant before any training, and if it has kept its values through a step of this process.
+    A buffer is a constant while it keeps the values that it had before any training. After a resume that is
+    unknown, so all buffers stay.
     """
 
-    def __init__(self, models: ModelSet, choice: Choice, progress: Progress, start_step: int) -> None:
+    def __init__(self, models: ModelSet, choice: Choice, start_step: int) -> None:
         self._models = models
-        self._progress = progress
         self._shared_layers = models.list_batch_norms() if choice.batch_norm == "all-sites" else []
-        self._first_digests = [digest(buffer) for buffer in models.list_buffers()]
-        self._first_step = start_step
-        self._has_group = False
+        is_untrained = start_step == 0 and models.count_steps() == 0
+        self._digests = {buffer: digest(buffer) for buffer in models.list_buffers() if is_untrained}
 
-    def find(self, roster: Roster) -> set[Tensor]:
-        """Returns the buffers that stay at this site in a new group."""
-        if not self._has_group:
-            self._first_step = max(
-                [self._first_step, *(status["round"] for status in roster.statuses.values())]
-            )
-            self._has_group = True
-        buffers = self._models.list_buffers()
-        if self._progress.step > self._first_step:
-            pairs = zip_longest(buffers, self._first_digests[: len(buffers)])
-            buffers = [buffer for buffer, first_digest in pairs if digest(buffer) != first_digest]
-        elif self._first_step == 0 and self._models.count_steps() == 0:
-            return set()
-        return set(buffers) - {buffer for layer in self._shared_layers for buffer in layer.buffers()}
+    def copy(self, tensors: Sequence[Tensor], roster: Roster, donor: int, receivers: Sequence[int]) -> None:
+        """Copies ``tensors`` as `copy_tensors` does, except for the discriminator's statistics."""
+        constants = [buffer for buffer, earlier in self._digests.items() if digest(buffer) == earlier]
+        shared = [buffer for layer in self._shared_layers for buffer in layer.buffers()]
+        private = set(self._models.list_buffers()).difference(constants, shared)
+        copy_tensors(tensors, roster, donor, receivers, private)
+        self._digests = {buffer: digest(buffer) for buffer in constants}
 
 
 def copy_tensors(

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
-
-from torch import Tensor
+from collections.abc import Sequence
 
 from dance.distributed.recovery import Roster
 from dance.gan.attached.base.arguments import Options
@@ -12,7 +10,7 @@ from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import AVERAGE_EVERY, MEAN_CODEC, Method, may_average, resolve_method
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.sharing.donation import copy_tensors
+from dance.gan.attached.sharing.donation import Donation, copy_tensors
 from dance.gan.attached.sharing.gossip import KIND, DiscriminatorGossip, GossipState
 from dance.gan.attached.sharing.mean import Mean, MeanSite, MeanState, WeightChange
 from dance.gan.attached.sharing.site_norms import SiteNorms
@@ -49,7 +47,7 @@ class SharedDiscriminator:
         return self._sectors.is_used and not (self.method.sharing == "mean" and self._has_donor)
 
     def restart(
-        self, roster: Roster, sites: Sequence[int], first_step: int, private: Set[Tensor]
+        self, roster: Roster, sites: Sequence[int], first_step: int, donation: Donation
     ) -> Sequence[int]:
         """Continues with the ``sites`` of a new group at ``first_step``; returns the neighbours on the ring.
 
@@ -66,7 +64,7 @@ class SharedDiscriminator:
             if len(current_sites) > 1:  # the last mean may not have reached all of them
                 copy_tensors([self.mean.shared], roster, donor, current_sites)
                 tensors.append(self.mean.shared)
-        copy_tensors(tensors, roster, donor, new_sites, private)
+        donation.copy(tensors, roster, donor, new_sites)
         self.norms.copy_layout(roster, donor, sites)
         if self.mean is not None and len(current_sites) <= 1:
             self.mean.start_from_weights()

@@ -47,7 +47,10 @@ def find_folders(info: RunInfo, site: str | None) -> dict[str, str]:
 def load_site_images(
     info: RunInfo, folders: Mapping[str, str], value_range: Sequence[float] | None
 ) -> SiteImages:
-    """Reads the folders as the run did, and holds the same images out."""
+    """Reads the folders as the run did, and holds the same images out.
+
+    Sites that hold none out are left out, unless all are such.
+    """
     train = {}
     tests = {}
     for name, folder in folders.items():
@@ -62,11 +65,13 @@ def load_site_images(
             index = replace(index, train=split.train, test=split.held_out)
         train[name] = _read(thin_out(index.train, _MAX_TRAIN_IMAGES // len(folders)), fit)
         tests[name] = (index.test, fit)
+    tests = {name: (images, fit) for name, (images, fit) in tests.items() if images} or tests
+    train = {name: train[name] for name in tests}
     # The sites get equal shares in both sets, since training images are scored as a control.
     ratio = min(1, *(len(images) / len(train[name]) for name, (images, _) in tests.items()))
     held_out = None
     if ratio > 0:
-        counts = {name: math.ceil(ratio * len(images)) for name, images in train.items()}
+        counts = {name: max(1, round(ratio * len(images))) for name, images in train.items()}
         held_out = torch.cat(
             [_read(thin_out(images, counts[name]), fit) for name, (images, fit) in tests.items()]
         )

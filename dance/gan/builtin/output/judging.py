@@ -152,7 +152,7 @@ def evaluate(
             folders = find_folders(info, site) if data is None else {str(site): str(data)}
             site_images = load_site_images(info, folders, data_range)
             train_images, test_images = site_images.train, site_images.held_out
-            data = ", ".join(folders)
+            data = ", ".join(site_images.shares)
         else:
             if data is None:
                 data = _find_run_data(configs)

@@ -57,7 +57,7 @@ from dance.gan.attached.protocol.requests import (
     Begin,
     Close,
 )
-from dance.gan.attached.sharing.donation import PrivateBuffers, copy_tensors
+from dance.gan.attached.sharing.donation import Donation
 
 _T = TypeVar("_T")
 
@@ -102,9 +102,7 @@ class PipelinedDNode(Role):
             self._levels[0]["discriminator"],
             max_rounds=None if setup.options.patience_s is None else get_max_lag(setup.options) + 2,
         )
-        self._private_buffers = PrivateBuffers(
-            setup.discriminators, setup.options.choice, setup.progress, setup.cluster.start_step
-        )
+        self._donation = Donation(setup.discriminators, setup.options.choice, setup.cluster.start_step)
         self._nodes: tuple[int, ...] = ()
         self._begin: Begin | None = None  # of the latest epoch in which this site has taken part
         self._start: EpochStart | None = None  # None between epochs, and at first in a new group
@@ -320,9 +318,7 @@ class PipelinedDNode(Role):
         sites = roster.nodes if self._setup.options.main_has_data else roster.nodes[1:]
         new_sites = [site for site in sites if site in roster.joined]
         donor = next((site for site in sites if site not in new_sites), sites[0])
-        copy_tensors(
-            self._setup.discriminators.tensors(), roster, donor, new_sites, self._private_buffers.find(roster)
-        )
+        self._donation.copy(self._setup.discriminators.tensors(), roster, donor, new_sites)
         self._gossip.restart(sites, are_equal=not roster.statuses)
         if roster.statuses:
             run_status = find_run_status(roster)
