@@ -66,7 +66,11 @@ def test_packages_are_those_of_the_project_file() -> None:
     for extra, requirements in {"": project["dependencies"], **project["optional-dependencies"]}.items():
         if extra not in ("bench", "test", "dev", "docs", "cupy12", "cupy13"):
             told = {package for package, its in errors.PACKAGES.values() if its == extra}
-            shared = {"transformers": {"accelerate"}, "sites": {"cryptography"}}.get(extra, set())
+            shared = {
+                "transformers": {"accelerate"},
+                "sites": {"cryptography"},
+                "fit": {"dance-gan[gan,sites]", "transformers"},
+            }.get(extra, set())
             shared |= {"torch"} - {extra}  # these are named by their own extras
             assert told == names(requirements) - shared
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import re
+from dataclasses import replace
 from pathlib import Path
+from statistics import median_low
 
 import pytest
 from released.programs import catalogue, changes, freezing, launching, records, sharing
@@ -40,13 +42,27 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+def pool_tolerances(release: str, name: str, changed: set[str]) -> records.Record:
+    """Returns a record with at least the median tolerances of all releases that have the same program.
+
+    A freeze makes one trial with larger rounding errors, in which no code may flip by chance.
+    """
+    record = RECORDS[release][name]
+    twins = [each[name] for each in RECORDS.values() if name in each and each[name].program == record.program]
+    tolerances = dict(record.tolerances)
+    for quantity in tolerances.keys() - changed:
+        median = median_low(twin.tolerances[quantity] for twin in twins if quantity in twin.tolerances)
+        tolerances[quantity] = max(tolerances[quantity], median)
+    return replace(record, tolerances=tolerances)
+
+
 def assert_recorded_results(releases: list[str], name: str, unpacked: Path) -> None:
     """Replays a program that these releases have in common once, and judges it by the record of each."""
     quantities = records.replay(name, RECORDS[releases[-1]][name].program, unpacked / releases[-1])
     faults = []
     for release in releases:
         changed = changes.find_changed_quantities(changes.read(), release, name)
-        lines = changes.find_faults(RECORDS[release][name], quantities, changed)
+        lines = changes.find_faults(pool_tolerances(release, name, changed), quantities, changed)
         faults += [f"{name} of {release}, {line}" for line in lines]
     assert not faults, "\n".join(["see tests/released/changes.toml", *faults])
 

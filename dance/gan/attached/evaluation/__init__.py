@@ -1,7 +1,7 @@
 """`AttachedGan.evaluate`: each site scores the generator against its own images.
 
 1. A site draws the generator's inputs without its pixels (`images`), and sends them to the G-Node.
-2. The G-Node answers with a *summary* of the samples: features, colours and thumbnails (`summary`).
+2. The G-Node answers with a `Summary` of the samples: features, colours and thumbnails (`summary`).
    A rank that has the generator does both steps itself.
 3. The site compares that with the summary of its images, which stays there (`scores`).
 4. The lowest rank collects the scores, and hands the table to all (`evaluator`).

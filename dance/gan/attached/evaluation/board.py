@@ -1,7 +1,7 @@
 """Messages of an evaluation through the run's store, which no rank awaits from a peer that will not send.
 
-Each rank posts its *stage*: the epoch, and a count that rises when it enters or leaves an evaluation. A peer
-at a later stage has gone on, and so is not awaited.
+Each rank posts its *milestone*: the epoch, and a count of its entries into and exits from evaluations.
+A peer at a later milestone has gone on, and so is not awaited.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Board:
         self._notes = notes
         self._members = members
         self._patience_s = math.inf if patience_s is None else patience_s
-        self._stage: list[float] = []
+        self._milestone: list[float] = []
         self._is_used = False
         self._start_s = 0.0
         self._absent_peers: set[int] = set()
@@ -43,13 +43,13 @@ class Board:
 
     def pass_epoch(self, epoch: float) -> None:
         """Tells the peers that this rank evaluates no more before ``epoch``, if they may expect it to."""
-        if self._is_used or not self._stage:
+        if self._is_used or not self._milestone:
             self._post([epoch, math.inf])
 
     @contextmanager
     def meet(self, epoch: int) -> Iterator[None]:
         """Lets the block send and receive the messages of the next evaluation before ``epoch``."""
-        count = self._stage[1] + 1 if self._stage[:1] == [epoch] else 0
+        count = self._milestone[1] + 1 if self._milestone[:1] == [epoch] else 0
         self._is_used = True
         self._start_s = time.monotonic()
         self._absent_peers.clear()
@@ -59,13 +59,13 @@ class Board:
         finally:
             self._post([epoch, count + 1])
 
-    def _post(self, stage: list[float]) -> None:
-        self._stage = stage
+    def _post(self, milestone: list[float]) -> None:
+        self._milestone = milestone
         if not self._is_cut_off():
             with suppress(RuntimeError):  # training does not depend on the store
                 if self._is_used:  # only a read notices a broken connection; a write would be lost
-                    self._notes.get_all([f"stage/{self._rank}"])
-                self._notes.set(f"stage/{self._rank}", json.dumps(stage))
+                    self._notes.get_all([f"milestone/{self._rank}"])
+                self._notes.set(f"milestone/{self._rank}", json.dumps(milestone))
 
     def _is_cut_off(self) -> bool:
         return self._members is not None and self._members.is_cut_off()
@@ -74,7 +74,7 @@ class Board:
         data = pack(message, f"attach: the {topic} of gan.evaluate")
         if peer in self._absent_peers or self._is_cut_off():
             return
-        key = f"{topic}/{self._stage}/{self._rank}/{peer}"
+        key = f"{topic}/{self._milestone}/{self._rank}/{peer}"
         starts = range(0, len(data), _CHUNK_NBYTES)
         with suppress(RuntimeError):
             for index, start in enumerate(starts):
@@ -90,7 +90,7 @@ class Board:
             for peer in list(awaited):
                 try:
                     is_absent = self._is_absent(peer)  # first, since a peer sends before it leaves
-                    data = self._take(f"{topic}/{self._stage}/{peer}/{self._rank}")
+                    data = self._take(f"{topic}/{self._milestone}/{peer}/{self._rank}")
                 except RuntimeError:
                     self._absent_peers.update(awaited)
                     return
@@ -123,10 +123,10 @@ class Board:
         members = self._members
         if members is not None and (peer in members.lost() or peer not in members.alive()):
             return True
-        [text] = self._notes.get_all([f"stage/{peer}"]) or ["[]"]
-        stage: list[float] = json.loads(text)
+        [text] = self._notes.get_all([f"milestone/{peer}"]) or ["[]"]
+        milestone: list[float] = json.loads(text)
         limit_s = _TIMEOUT_S
-        if stage < self._stage:
+        if milestone < self._milestone:
             is_regrouping = members is not None and (members.is_called() or bool(members.lost()))
             limit_s = min(self._patience_s, _GRACE_S if is_regrouping else _TIMEOUT_S)
-        return stage > self._stage or time.monotonic() - self._start_s > limit_s
+        return milestone > self._milestone or time.monotonic() - self._start_s > limit_s
