@@ -156,7 +156,8 @@ class SampleConfig:
     seed: int = 0
     """Random seed; the same seed gives the same images."""
     classes: tuple[str, ...] = ()
-    """Classes to generate, by name or number, from a run with labels; if not given, all equally."""
+    """Classes to generate, by name or number, from a run with --conditional or labels; if not given, all
+    equally."""
     site: str | None = None
     """Site whose images to draw, from a run of `dance fit`; None: all equally."""
 

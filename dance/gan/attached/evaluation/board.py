@@ -102,7 +102,9 @@ class Board:
                     self._absent_peers.add(peer)
             if awaited and time.monotonic() > reminder_s:
                 reminder_s = math.inf
-                LOG.warning(f"dance.gan: gan.evaluate waits for nodes {awaited}; all ranks must call it")
+                LOG.warning(
+                    f"dance.gan: gan.evaluate waits for nodes {awaited}, which are busy or have not called it"
+                )
             if awaited:
                 time.sleep(poll_s)
                 poll_s = min(1.3 * poll_s, _LAST_POLL_S)
