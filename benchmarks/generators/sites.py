@@ -1,7 +1,7 @@
 """`dance fit` beside `dance train` on the cells of three laboratories. It needs a quiet machine.
 
     python -m benchmarks.generators.sites fit
-    python -m benchmarks.generators.sites train --steps 2000    # as many rounds as take the same time
+    python -m benchmarks.generators.sites train --steps 820    # as many rounds as take the same time
 
 Two fifths of each site's images are kept from the programs, and score 100 samples of that site's last
 generator. Both programs train on all eight mirrorings and turns. The bytes are those of the loopback device.
