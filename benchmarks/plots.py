@@ -27,7 +27,7 @@ from benchmarks.kernels.lossless import BARE_PACKET, WITH_CHECKSUM
 from benchmarks.lowrank.fixed_batch_table import find_speed, group_seeds, is_lone, name_run
 from benchmarks.lowrank.race_table import ALONE, choose_best_runs
 from benchmarks.paper import races
-from benchmarks.paper.records import Curve, read_records
+from benchmarks.paper.records import average_curves, read_records
 
 RESULTS = Path(__file__).parent / "results"
 IMAGES = Path(__file__).parents[1] / "docs" / "images"
@@ -219,7 +219,7 @@ def paper(results: Path) -> Figure:
         for name, runs in race.group_runs(records).items():
             if name in GAN_LINES:
                 label, colour, style = GAN_LINES[name]
-                curve = Curve(runs)
+                curve = average_curves(runs)
                 width = 2.8 if name == races.AC_GAN else 1.5
                 axes.plot(curve.times_s, curve.distances, style, color=colour, lw=width, label=label)
         axes.set(title=title, xlabel="seconds", xlim=(0, None), ylim=(0, 300))

@@ -11,7 +11,14 @@ from typing import Literal, get_args
 
 from benchmarks.faults import phases
 from benchmarks.faults.observed import ObservedRun
-from benchmarks.faults.scripts import EPOCH_STEPS, SYNCHRONOUS_METHODS, Method, Script
+from benchmarks.faults.scripts import (
+    EPOCH_STEPS,
+    HUB_METHODS,
+    PIPELINED_METHODS,
+    SYNCHRONOUS_METHODS,
+    Method,
+    Script,
+)
 from benchmarks.testbed.namespaces import Testbed
 
 _CommonKind = Literal[
@@ -57,7 +64,7 @@ def draw_faults(seed: int, method: Method, num_nodes: int, count: int) -> list[F
         kind = rng.choice(_LAST_KINDS if moment == "last step" else get_args(_CommonKind))
         # Model parallel sites cannot go on without the generator, which node 0 has.
         needs_survivors = kind not in ("kill", "pause", "cut")
-        victim = rng.randrange(int(method == "model-parallel" and needs_survivors), num_nodes)
+        victim = rng.randrange(int(method in HUB_METHODS and needs_survivors), num_nodes)
         faults.append(Fault(kind=kind, moment=moment, victim=victim, seed=rng.getrandbits(32)))
     if method in SYNCHRONOUS_METHODS:
         faults[1:-1] = _assign_phases(faults[1:-1], seed)
@@ -88,7 +95,7 @@ class Injector:
         self._script = script
         self._bed = bed
         self._rng = random.Random()
-        self._leader = 0 if script.method == "model-parallel" else None
+        self._leader = 0 if script.method in HUB_METHODS else None
         self._away_nodes: set[int] = set()  # those that the others have finished without
 
     def inject(self, fault: Fault) -> None:
@@ -124,7 +131,8 @@ class Injector:
         if fault.moment == "last step":
             epoch = max(report.epoch for report in run.list_reports("saved")) + _FINAL_EPOCHS - 1
             self._script.get_end_file(epoch + 1).touch()
-            self._script.get_halt_file(fault.victim, epoch, EPOCH_STEPS - 1).touch()
+            batch = 1 if self._script.method == "extra steps" else EPOCH_STEPS - 1  # a slow site has no more
+            self._script.get_halt_file(fault.victim, epoch, batch).touch()
         run.await_reports([fault.victim], "halted", counts=lambda report: report.epoch == epoch)
         run.sleep(0.2)  # it freezes after its report
 
@@ -145,8 +153,9 @@ class Injector:
         victim = fault.victim
         others = [node for node in run.nodes if node != victim]
         self._rng.shuffle(others)
+        may_return = self._script.method in PIPELINED_METHODS and fault.moment != "first step"
         match fault.kind:
-            case "kill" if victim == self._leader:
+            case "kill" if victim == self._leader and not may_return:
                 killed_s = time.monotonic()
                 run.kill(victim)
                 run.await_reports(others, "failed", after_s=killed_s)

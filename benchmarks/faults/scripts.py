@@ -29,11 +29,15 @@ from dance.errors import RunEndedError
 from dance.gan import attach
 from dance.local_sgd import LocalSGD
 
-Method = Literal["local SGD", "model-parallel", "data-parallel", "lowrank", "synchronous GAN"]
+Method = Literal[
+    "local SGD", "model-parallel", "data-parallel", "lowrank", "synchronous GAN", "extra steps", "patience"
+]
 Kind = Literal["started", "attached", "step", "halted", "saved", "finished", "told", "warned", "failed"]
 Say = Callable[[int, Sequence[int], "Report"], None]
 
 SYNCHRONOUS_METHODS = ("lowrank", "synchronous GAN")
+PIPELINED_METHODS = ("extra steps", "patience")  # node 1 is slow in these
+HUB_METHODS = ("model-parallel", *PIPELINED_METHODS)
 EPOCH_STEPS = 4  # an epoch of local SGD is one round
 _WIDTH = 8
 _ENDLESS = 10**9
@@ -131,10 +135,8 @@ def train(address: str, port: int, node: int, nodes: Sequence[int], say: Say, sc
             trainer.train_local_sgd(members)
         elif script.method == "lowrank":
             trainer.train_low_rank(members)
-        elif script.method == "synchronous GAN":
-            trainer.train_gan(members, "data-parallel", method="synchronous")
         else:
-            trainer.train_gan(members, script.method)
+            trainer.train_gan(members)
     except RunEndedError:
         trainer.report("told")
     except Exception as error:
@@ -183,12 +185,9 @@ class _Trainer:
                     self.report("saved", run.step // EPOCH_STEPS, run.step, run.nodes)
         self.report("finished", run.step // EPOCH_STEPS, run.step)
 
-    def train_gan(
-        self,
-        members: Members,
-        layout: Literal["model-parallel", "data-parallel"],
-        method: Literal["auto", "synchronous"] = "auto",
-    ) -> None:
+    def train_gan(self, members: Members) -> None:
+        name = self._script.method
+        is_pipelined = name in PIPELINED_METHODS
         generator = self._model
         discriminator = nn.Linear(_WIDTH, 1)
         d_optimizer = torch.optim.SGD(discriminator.parameters(), lr=0.01)
@@ -198,8 +197,11 @@ class _Trainer:
             discriminator,
             self._optimizer,
             d_optimizer,
-            method=method,
-            layout=layout,
+            method="ac-gan" if is_pipelined else "synchronous" if name == "synchronous GAN" else "auto",
+            layout="model-parallel" if name in HUB_METHODS else "data-parallel",
+            pipeline=1 if is_pipelined else None,
+            extra_steps=2 if name == "extra steps" else 0,
+            patience_s=self._script.timeout_s / 2 if name == "patience" else None,
             members=members,
             main_has_data=True,
             checkpoints=self._disk,
@@ -207,9 +209,10 @@ class _Trainer:
         with closing(gan):
             self.report("attached")
             while not self._script.get_end_file(gan.epoch).exists():
-                for batch, real in enumerate(gan.batches(loader)):
+                for batch, (real, fake) in enumerate(gan.samples(loader, torch.randn_like)):
                     self._begin_step(gan.epoch, batch, gan.step)
-                    fake = generator(torch.randn(4, _WIDTH))
+                    if is_pipelined and self._node == 1:
+                        time.sleep(self._script.step_s)
                     _descend(d_optimizer, torch.cat([discriminator(real) - 1, discriminator(fake.detach())]))
                     _descend(self._optimizer, discriminator(fake) - 1)
                 if gan.has_data:
@@ -231,7 +234,7 @@ class _Trainer:
     ) -> None:
         digest = ""
         odometer = 0.0
-        has_model = self._script.method != "model-parallel" or self._node == 0
+        has_model = self._script.method not in HUB_METHODS or self._node == 0
         if has_model and kind in ("saved", "finished"):
             weights = nn.utils.parameters_to_vector(self._model.parameters()).detach()
             digest = hashlib.sha256(weights.numpy().tobytes()).hexdigest()[:12]

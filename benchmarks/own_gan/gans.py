@@ -27,7 +27,9 @@ class Gan:
     def __init__(self, g: nn.Module, d: nn.Module, learning_rate: float) -> None:
         self.g = g
         self.d = d
-        self.g_adam = torch.optim.Adam(g.parameters(), learning_rate, self.betas, fused=True)
+        self.g_adam: torch.optim.Optimizer = torch.optim.Adam(
+            g.parameters(), learning_rate, self.betas, fused=True
+        )
         self.d_adam = torch.optim.Adam(d.parameters(), learning_rate, self.betas, fused=True)
         self.randn: Callable[..., Tensor] = torch.randn
         self.d_steps = 0

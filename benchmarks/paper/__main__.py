@@ -25,12 +25,11 @@ from benchmarks.paper.races import RACES, TRACES
 from benchmarks.paper.records import Record, read_records
 from benchmarks.paper.report import write_report
 from benchmarks.paper.rivals import Alone
-from benchmarks.paper.runs import Run
+from benchmarks.paper.runs import Run, find_trace
 from benchmarks.paper.scoring import score, score_real_images
 from benchmarks.paper.shaped import run_on_links
 from benchmarks.testbed.namespaces import why_unavailable
 from benchmarks.testbed.ranks import end_on_sigterm
-from dance.bandwidth import Trace, read_trace
 from dance.cli.parsing import parse
 
 COMMAND = "python -m benchmarks.paper"
@@ -56,7 +55,7 @@ class Experiment:
     """Makes the runs that its file lacks."""
 
     def __init__(self, traces: Path, out: Path) -> None:
-        self._traces = [_find_trace(traces, name) for name in TRACES]
+        self._traces = [find_trace(traces, name) for name in TRACES]
         self._out = out
         self._findings = load(out) or Findings(command=f"{COMMAND} --traces FOLDER", machine=machine())
 
@@ -127,16 +126,6 @@ def _run_missing(config: Config) -> None:
     for seed in config.seeds:
         for name in config.races:
             experiment.run_race(RACES[name], seed)
-
-
-def _find_trace(folder: Path, name: str) -> Trace:
-    paths = [path for path in sorted(folder.rglob(f"{name}*")) if path.stem == name]
-    if not paths:
-        sys.exit(f"--traces: {folder} has no file {name}; --help says where to get it")
-    try:
-        return read_trace(paths[0])
-    except (OSError, ValueError) as error:
-        sys.exit(f"--traces: {error}")
 
 
 if __name__ == "__main__":

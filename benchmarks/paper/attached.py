@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 import dance
-from benchmarks.paper.nodes import Method, Node
+from benchmarks.paper.nodes import Method, Node, stretch
 from benchmarks.paper.wire import read_vector, to_tensor, to_values, write_vector
 from dance.gan import attach
 
@@ -29,6 +29,10 @@ class AcGan(Method):
     image: str = "auto"
     feedback: str = "auto"
     gossip: str = "auto"
+    extra_steps: int = 0
+    fill_links: bool = False
+    rounding: Literal["stochastic", "nearest"] = "stochastic"
+    max_error: float | None = None
 
     def train(self, node: Node) -> None:
         for _ in self.take_steps(node):
@@ -45,6 +49,8 @@ class AcGan(Method):
             method="ac-gan",
             pipeline=self.pipeline,
             every=self.every,
+            extra_steps=self.extra_steps,
+            fill_links=self.fill_links,
             codec={"image": self.image, "feedback": self.feedback, "discriminator": self.gossip},
         )
         if self.has_sectors:
@@ -54,9 +60,13 @@ class AcGan(Method):
         loader = None if node.images is None else node.draw_batches()
         node.start_clock()
         for batch, fake in gan.samples(loader, nets.make_inputs):
-            real = replace(batch, pixels=gan.match(batch.pixels)) if self.matches else batch
-            nets.step_discriminator(real, fake)
-            nets.step_generator(real, fake)
+            real = batch
+            if self.matches:
+                pixels = gan.match(batch.pixels, max_error=self.max_error, rounding=self.rounding)
+                real = replace(batch, pixels=pixels)
+            with stretch(node.step_s):
+                nets.step_discriminator(real, fake)
+                nets.step_generator(real, fake)
             yield nets.d_steps
 
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, fields
 from typing import ClassVar
 
 from torch import Tensor, nn
 
+from benchmarks.own_gan.gans import Gan
 from benchmarks.own_gan.images import Images
-from benchmarks.paper.tasks import BATCH, Dcgan
+from benchmarks.paper.runs import Workload
 
+WHOLE_STEP_FACTOR = 1.28  # with the styled generator a step takes 126 ms of a core, and without it 98
 _DECAY = 0.98  # per step
 
 
@@ -46,7 +50,10 @@ class Node:
     sites: range
     """Their ranks."""
     images: Images | None
-    nets: Dcgan
+    task: Workload
+    nets: Gan
+    step_s: float
+    """As in `Run.step_times_s`; 0 without pauses."""
     average: Average
     """The ranks that update it have the method's result."""
     start_clock: Callable[[], None]
@@ -55,7 +62,20 @@ class Node:
     def draw_batches(self) -> Iterator[Images]:
         assert self.images is not None
         while True:
-            yield self.images.draw(BATCH)
+            yield self.task.draw_batch(self.images)
+
+    def step_both_networks(self, real: Images) -> None:
+        with stretch(WHOLE_STEP_FACTOR * self.step_s):
+            self.nets.step(real)
+
+
+@contextmanager
+def stretch(seconds: float) -> Iterator[None]:
+    """Pauses after a block until it has taken ``seconds``."""
+    end_s = time.monotonic() + seconds
+    yield
+    if (pause_s := end_s - time.monotonic()) > 0:
+        time.sleep(pause_s)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,12 +36,12 @@ class Record(Scores):
     times_s: list[float]
 
 
+@dataclass(frozen=True)
 class Curve:
-    """The mean distance of some runs over time."""
+    """A distance from the real images over time."""
 
-    def __init__(self, records: Sequence[Record]) -> None:
-        self.times_s = records[0].times_s
-        self.distances: list[float] = np.mean([record.distances for record in records], 0).tolist()
+    times_s: list[float]
+    distances: list[float]
 
     def find_first_s(self, distance: float) -> float | None:
         """Returns when the curve first is at most ``distance``, or None if it never is."""
@@ -54,11 +54,15 @@ class Curve:
         return float(np.interp(distance, [after, before], [self.times_s[index], self.times_s[index - 1]]))
 
 
+def average_curves(records: Sequence[Record]) -> Curve:
+    return Curve(records[0].times_s, np.mean([record.distances for record in records], 0).tolist())
+
+
 def compute_time_share(ours: Sequence[Record], theirs: Sequence[Record]) -> float | None:
     """Returns our time to a rival's least distance, divided by its own, or None if we do not reach it."""
-    rival = Curve(theirs)
+    rival = average_curves(theirs)
     least_distance, their_s = min(zip(rival.distances, rival.times_s, strict=True))
-    our_s = Curve(ours).find_first_s(least_distance)
+    our_s = average_curves(ours).find_first_s(least_distance)
     return None if our_s is None else our_s / their_s
 
 

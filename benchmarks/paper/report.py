@@ -19,7 +19,7 @@ from benchmarks.paper.runs import NUM_SNAPSHOTS, ROUND_TRIP_S
 from benchmarks.paper.tasks import BATCH
 
 _LABEL_WIDTH = 230  # pixels
-_ROW_HEIGHT = 34
+_ROW_GAP = 2
 _LEGEND = f"""\
 A DCGAN with BatchNorm trains on batches of {BATCH} images per site. Samples come from a moving average of the
 generator, in eval mode and with `torch.randn`.
@@ -51,7 +51,12 @@ def write_report(findings: Findings, out: Path) -> None:
         parts += _describe_race(race, findings)
     parts += ["## Trials", f"They have the seed {TRIAL_SEED}.", _tabulate_trials(records)]
     write_page(out, "The paper's experiment", *parts)
-    _draw_samples(records, out.with_suffix(".jpg"))
+    previews = {
+        f"{race.name}: {name}": runs[0].preview
+        for race in RACES.values()
+        for name, runs in race.group_runs(records).items()
+    }
+    draw_samples(previews, out.with_suffix(".jpg"))
 
 
 def _describe_race(race: Race, findings: Findings) -> Iterator[str]:
@@ -99,20 +104,16 @@ def _tabulate_trials(records: Sequence[Record]) -> str:
     return table(["race", "settings", "distance", "KID", "steps"], rows, left=2)
 
 
-def _draw_samples(records: Sequence[Record], path: Path) -> None:
-    strips = {
-        f"{race.name}: {name}": decode_preview(runs[0].preview)
-        for race in RACES.values()
-        for name, runs in race.group_runs(records).items()
-        if runs[0].preview
-    }
+def draw_samples(previews: dict[str, str], path: Path) -> None:
+    strips = {label: decode_preview(preview) for label, preview in previews.items() if preview}
     if not strips:
         return
     width = _LABEL_WIDTH + max(strip.width for strip in strips.values())
-    picture = Image.new("RGB", (width, len(strips) * _ROW_HEIGHT), "white")
+    row_height = _ROW_GAP + max(strip.height for strip in strips.values())
+    picture = Image.new("RGB", (width, len(strips) * row_height), "white")
     for row, (label, strip) in enumerate(strips.items()):
-        top = row * _ROW_HEIGHT
-        ImageDraw.Draw(picture).text((4, top + _ROW_HEIGHT // 3), label, "black")
+        top = row * row_height
+        ImageDraw.Draw(picture).text((4, top + row_height // 3), label, "black")
         picture.paste(strip, (_LABEL_WIDTH, top))
     picture.save(path, quality=90)
 

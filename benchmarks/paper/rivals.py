@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import islice
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 
 import dance
 from benchmarks.paper.nodes import Method, Node
+from benchmarks.paper.styled import StyledGan
 from benchmarks.paper.wire import read_vector, to_tensor, to_values, write_vector
 from dance.gan.noise.sectors import Sectors
 
@@ -27,7 +29,7 @@ class Alone(Method):
     def train(self, node: Node) -> None:
         node.start_clock()
         for real in node.draw_batches():
-            node.nets.step(real)
+            node.step_both_networks(real)
             node.average.update()
 
 
@@ -41,8 +43,15 @@ class FlGan(Method):
     overlaps: bool = False
     """Whether the sites train on while their changes travel, as those of a pipeline do."""
 
+    round_s: float | None = None
+    """Gives fast sites extra steps: all train for so long, and until the last round's mean has arrived."""
+
     def train(self, node: Node) -> None:
-        averager = Averager(nn.ModuleList([node.nets.g, node.nets.d]), self.codec, overlaps=self.overlaps)
+        networks = nn.ModuleList([node.nets.g, node.nets.d])
+        averager = Averager(networks, self.codec, overlaps=self.overlaps)
+        if isinstance(node.nets, StyledGan) and node.rank != _HUB:
+            is_private = node.nets.mark_style(node.sites.index(node.rank))
+            averager.gains[is_private] = len(node.sites)  # or the mean would dilute a site's style
         if self.has_sectors:
             node.nets.randn = Sectors(node.rank, dict.fromkeys(node.sites, 1.0)).randn
         node.start_clock()
@@ -50,9 +59,17 @@ class FlGan(Method):
             averager.serve(node.sites)
             node.average.update(self.every)
         while True:
-            for real in islice(node.draw_batches(), self.every):
-                node.nets.step(real)
+            self._train_round(node, averager)
             averager.contribute()
+
+    def _train_round(self, node: Node, averager: Averager) -> None:
+        if self.round_s is None:
+            for real in islice(node.draw_batches(), self.every):
+                node.step_both_networks(real)
+            return
+        end_s = time.monotonic() + self.round_s
+        while time.monotonic() < end_s or averager.is_busy:
+            node.step_both_networks(next(node.draw_batches()))
 
 
 class Averager:
@@ -70,6 +87,12 @@ class Averager:
         self._overlaps = overlaps
         self._thread = ThreadPoolExecutor(1)
         self._late_correction: Future[Tensor] | None = None
+        self.gains = torch.ones_like(self._start)
+        """The factors on this site's change."""
+
+    @property
+    def is_busy(self) -> bool:
+        return self._late_correction is not None and not self._late_correction.done()
 
     def contribute(self) -> None:
         """Ends a round at a site. The mean change replaces its own, now or at the end of the next round."""
@@ -83,7 +106,7 @@ class Averager:
         self._start = weights
 
     def _exchange(self, change: Tensor, buffers: Tensor) -> Tensor:
-        upload = to_tensor(self._feedback.encode(change, f"site {dist.get_rank()}"))
+        upload = to_tensor(self._feedback.encode(self.gains * change, f"site {dist.get_rank()}"))
         download = torch.empty_like(upload)
         arrival = dist.irecv(download, _HUB)  # gloo sends only after the receiver's notice
         dist.send(torch.cat([buffers.view(torch.uint8), upload]), _HUB)

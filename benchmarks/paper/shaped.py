@@ -24,11 +24,11 @@ from torch import Tensor
 import dance
 from benchmarks.paper.nodes import Average, Method, Node
 from benchmarks.paper.runs import ROUND_TRIP_S, Course, Run
-from benchmarks.paper.tasks import Dcgan, divide_images
 from benchmarks.testbed.namespaces import Testbed
 from benchmarks.testbed.replay import Replay
 
 _HUB_MBPS = 1000.0
+_POLL_S = 0.05
 _CONTEXT = multiprocessing.get_context("fork")
 
 
@@ -36,6 +36,9 @@ _CONTEXT = multiprocessing.get_context("fork")
 class _Report:
     states: list[dict[str, Tensor]]
     steps: int
+    d_steps: int
+    cpu_s: float
+    memory_nbytes: int
 
 
 class _Rank:
@@ -46,9 +49,9 @@ class _Rank:
         self._run = run
         self._method = method
         self._sites = range(method.has_hub, bed.num_nodes)
-        self._images = dict(zip(self._sites, divide_images(run.task), strict=True)).get(rank)
+        self._images = dict(zip(self._sites, run.task.divide(), strict=True)).get(rank)
         torch.manual_seed(run.seed)
-        self._nets = Dcgan(run.task, method.learning_rate, augments=method.augments)
+        self._nets = run.task.make_nets(method.learning_rate, augments=method.augments)
         self._average = Average(self._nets.g)
         self.pipe, self._child_pipe = _CONTEXT.Pipe()
         self.process = _CONTEXT.Process(target=self._train, args=(bed, store))
@@ -67,7 +70,9 @@ class _Rank:
             rank=self._rank,
             sites=self._sites,
             images=self._images,
+            task=self._run.task,
             nets=self._nets,
+            step_s=dict(zip(self._sites, self._run.step_times_s, strict=False)).get(self._rank, 0.0),
             average=self._average,
             start_clock=self._start_clock,
         )
@@ -79,21 +84,29 @@ class _Rank:
         threading.Thread(target=self._take_snapshots, args=(start_s,), daemon=True).start()
 
     def _take_snapshots(self, start_s: float) -> None:
+        first_cpu_s = time.process_time()
         states = []
-        for time_s in self._run.snapshot_times_s:
+        for number, time_s in enumerate(self._run.snapshot_times_s, 1):
             time.sleep(max(0.0, start_s + time_s - time.monotonic()))
+            while (
+                max(self._average.steps, self._nets.d_steps)
+                < self._run.steps * number / self._run.num_snapshots
+            ):
+                time.sleep(_POLL_S)
             states.append(self._average.copy_state())
-        self._child_pipe.send_bytes(pickle.dumps(_Report(states, self._average.steps)))
+        cpu_s = time.process_time() - first_cpu_s
+        report = _Report(states, self._average.steps, self._nets.d_steps, cpu_s, _read_written_nbytes())
+        self._child_pipe.send_bytes(pickle.dumps(report))
 
 
 def run_on_links(run: Run, method: Method) -> Course:
     """A hub is a further rank 0, with a fast link and without images."""
     with ExitStack() as stack:
-        bed = Testbed(run.task.sites + method.has_hub, rate_mbps=_HUB_MBPS, delay_s=ROUND_TRIP_S / 2)
+        bed = Testbed(len(run.traces) + method.has_hub, rate_mbps=_HUB_MBPS, delay_s=ROUND_TRIP_S / 2)
         stack.enter_context(bed)
         sites = range(method.has_hub, bed.num_nodes)
         for site, trace in zip(sites, run.traces, strict=True):
-            bed.set_rate_of(site, trace.mean_mbps(0.0, run.seconds))
+            bed.set_rate_of(site, trace.mean_mbps(0.0, run.seconds or trace.period_s))
         store = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "store"
         ranks = [_Rank(rank, run, method, bed, store) for rank in range(bed.num_nodes)]
         stack.callback(_kill, ranks)
@@ -110,7 +123,8 @@ def run_on_links(run: Run, method: Method) -> Course:
         for rank in ranks:
             rank.pipe.send(start_s)
         reports: list[_Report] = [pickle.loads(_receive(rank.pipe, ranks)) for rank in ranks]
-        idle_share = (_read_idle_s() - first_idle_s) / (time.monotonic() - start_s)
+        seconds = time.monotonic() - start_s
+        idle_share = (_read_idle_s() - first_idle_s) / seconds
         nbytes = _count_bytes(bed, sites) - first_nbytes
     results = [report for report in reports if report.steps] or reports[:1]
     return Course(
@@ -118,6 +132,11 @@ def run_on_links(run: Run, method: Method) -> Course:
         steps=round(fmean(report.steps for report in results)),
         nbytes=round(nbytes),
         cpu_share=1 - idle_share,
+        seconds=seconds,
+        site_steps=[reports[site].d_steps for site in sites],
+        hub_cpu_s=reports[0].cpu_s if method.has_hub else 0.0,
+        site_cpu_s=sum(reports[site].cpu_s for site in sites),
+        site_memory_nbytes=round(fmean(reports[site].memory_nbytes for site in sites)),
     )
 
 
@@ -146,3 +165,8 @@ def _read_idle_s() -> float:
     """Returns for how long a core has been idle since the machine's start, on average."""
     _, idle_s = Path("/proc/uptime").read_text().split()
     return float(idle_s) / (os.cpu_count() or 1)
+
+
+def _read_written_nbytes() -> int:
+    words = Path("/proc/self/smaps_rollup").read_text().split()
+    return 1024 * int(words[words.index("Private_Dirty:") + 1])

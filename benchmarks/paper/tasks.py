@@ -37,6 +37,15 @@ class Task:
     def is_colour(self) -> bool:
         return self.is_dyed or self.data == "cifar10"
 
+    def divide(self) -> list[Images]:
+        return divide_images(self)
+
+    def make_nets(self, learning_rate: float, *, augments: bool) -> Gan:
+        return Dcgan(self, learning_rate, augments=augments)
+
+    def draw_batch(self, images: Images) -> Images:
+        return images.draw(BATCH)
+
     def __str__(self) -> str:
         division = "sorted by class" if self.is_sorted else "drawn at random"
         images = "labelled " * self.has_labels + "dyed " * self.is_dyed + "images"

@@ -17,7 +17,6 @@ import dance
 from dance.cli.bench.images import draw_images
 from dance.codecs import _native
 from dance.gan.attached.base.codecs import Codecs
-from dance.gan.attached.coding.budget import Budget, divide_hub_link
 from dance.gan.attached.coding.columns import ColumnCodec, Leaf
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding
 from dance.gan.attached.coding.deflate import DeflateCodec
@@ -212,55 +211,3 @@ def test_masks_stay_exact_in_fewer_bytes():
         encoding, packet = send(mask, "input", "int8")
         assert torch.equal(decode_beside(encoding, mask), mask)
         assert len(encoding.data) < 0.6 * len(packet.data)
-
-
-def renew(budget, mbps, image_nbytes, step_s=1.0):
-    """Returns the bits after four messages of 40,000 values and 2,500 other bytes."""
-    budget.count_message(4 * (image_nbytes + 2500))
-    budget.count_matched(4 * 40_000, 4 * image_nbytes)
-    assert budget.count_steps(4)
-    budget.renew(mbps, step_s)
-    return budget.bits
-
-
-def test_a_slow_link_behind_a_token_bucket_is_rarely_overloaded():
-    """The link looks fast to messages of up to 2 bits per value, and affords none of them."""
-    budget = Budget()
-    overloads = []
-    for window in range(500):
-        is_overloaded = budget.bits > 2
-        overloads += [window] * is_overloaded
-        renew(budget, 0.1 if is_overloaded else 100, image_nbytes=round(5000 * max(budget.bits, 1)))
-    growth = math.ceil(math.log(2, 1.1))  # windows from the coarsest images to an overload
-    assert np.diff(overloads).tolist() == [32 + growth + 1, 256 + growth + 1]
-
-
-@pytest.mark.parametrize(("rates_mbps", "nbytes"), [((0.1, 0.1), 5000), ((100, 0.1), 20_000)])
-def test_a_faster_link_counts_at_once_unless_short_messages_have_overloaded_it(rates_mbps, nbytes):
-    budget = Budget()
-    history = [renew(budget, mbps, nbytes) for mbps in (*rates_mbps, 100, 100)]
-    assert history[1:] == [0, 3, 6]
-
-
-def test_shorter_steps_do_not_count_as_an_overloaded_link():
-    budget = Budget()
-    history = [renew(budget, mbps, 10_000, step_s) for mbps, step_s in [(2, 1.0), (1.5, 0.1), (100, 0.1)]]
-    assert history == [3, 0, 3]
-
-
-def test_slower_steps_raise_a_budget_only_if_they_last():
-    budget = Budget()
-    history = [renew(budget, 0.8, 20_000, step_s) for step_s in [1.0] + [1.5] * 16]
-    assert history == [(100_000 - 20_000) / 40_000] * 16 + [(150_000 - 20_000) / 40_000]
-
-
-def test_a_budget_rises_gradually_falls_at_once_and_pays_for_the_rest_of_a_message():
-    budget = Budget()
-    history = [renew(budget, mbps, image_nbytes=20_000) for mbps in (100, 100, 100, 0.8, 0.1)]
-    assert history == [3, 6, 12, (800_000 / 8 - 8 * 2500) / 40_000, 0]
-
-
-def test_sites_share_twice_the_rate_of_the_fastest():
-    assert divide_hub_link([10, 10]) == 10
-    assert divide_hub_link([10] * 8) == 20 / 8
-    assert divide_hub_link([10, 2, 10, 10]) == (20 - 2) / 3

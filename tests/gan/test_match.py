@@ -24,7 +24,7 @@ def photos():
 
 
 def set_rates(rank, mbps_by_site):
-    mock.patch.object(LinkRates, "find_fair_mbps", lambda _, peer: mbps_by_site[rank or peer]).start()
+    mock.patch.object(LinkRates, "find_fair_mbps", lambda _, peer, __: mbps_by_site[rank or peer]).start()
     mock.patch.object(LinkRates, "read_report").start()
 
 

@@ -160,7 +160,7 @@ def test_it_gives_the_weights_of_the_plain_algorithm(case):
 
 def count_with_changing_lag(rank, main_has_data):
     lags = iter([3, 3, 0, 0, 6, 1, 5, 2, 2, 0] * 10)
-    Tuner.record_round = lambda tuner, *_: setattr(tuner, "lag", next(lags))
+    Tuner.record_round = lambda tuner, *_: setattr(tuner._find_controller(0), "lag", next(lags))
     g, d = nn.Linear(1, 1), nn.Linear(1, 1)
     g.load_state_dict({"weight": torch.ones(1, 1), "bias": torch.zeros(1)})
     g_sgd = torch.optim.SGD(g.parameters(), 0.0)

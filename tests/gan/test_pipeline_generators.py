@@ -402,7 +402,7 @@ def one_nan_costs_one_step(rank):
 
 
 def full_memory_holds_the_lag(rank):
-    mock.patch("dance.gan.attached.methods.pipelined_ac_gan.tuner.choose_lag", return_value=4).start()
+    mock.patch("dance.gan.attached.links.controller.choose_lag", return_value=4).start()
     for free_nbytes, lag in ((0, 0), (1 << 50, 4)):
         mock.patch.object(memory, "_read_free_nbytes", return_value=free_nbytes).start()
         script = Script(mlp(4, 8, 3), pipeline="auto")

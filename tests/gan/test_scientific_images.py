@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from torch.nn.functional import interpolate
 
 import dance
+from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.coding.choosers import MatchedSamples, encode_source
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding
@@ -35,7 +36,7 @@ def allow(batches):
     for real in batches:
         matcher.record([fake], [encoding])
         matcher.adopt([fake])
-        matcher.match(real, math.inf)
+        matcher.match(real, Tolerance())
         matcher.end_step()
     return matcher.allowances[SHAPE]
 

@@ -84,6 +84,7 @@ def attach(
     recompute: bool = False,
     patience_s: float | None = None,
     await_hub: bool = False,
+    fill_links: bool = False,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -140,6 +141,8 @@ def attach(
             and the script must call no collectives, since a site may skip whole epochs.
         await_hub: With a pipeline and ``checkpoints``, sites wait ten minutes for a rank 0 that was killed.
             This option lets them also wait for one whose script has raised an error, or was interrupted.
+        fill_links: With a pipeline and `AttachedGan.match`, images take as many bits as cross each link in
+            the time that the lag hides. Otherwise they use an eighth of a step. Rank 0's value counts.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -192,6 +195,7 @@ def attach(
         sectors=sectors,
         recompute=bool(recompute),
         patience_s=patience_s,
+        fill_links=bool(fill_links),
         await_hub=bool(await_hub),
         has_checkpoints=checkpoints is not None,
     )

@@ -11,7 +11,7 @@ import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -21,7 +21,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from dance.base.patching import PatchSet
 from dance.distributed.connections import link_stats
 from dance.errors import PeerError
-from dance.gan.attached.base.arguments import find_averaged_optimizer
+from dance.gan.attached.base.arguments import check_one_of, find_averaged_optimizer
+from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.sampler import Sampler, use_eval_mode
 from dance.gan.attached.batches import Batches, LoaderLengths
@@ -230,7 +231,13 @@ class AttachedGan:
         batches = self._run_epoch(loader, length, sampler)
         return Batches(self._add_samples(batches, sampler), self._sizes.publish_length(loader, length))
 
-    def match(self, real: _T, *, max_error: float | None = None) -> _T:
+    def match(
+        self,
+        real: _T,
+        *,
+        max_error: float | None = None,
+        rounding: Literal["stochastic", "nearest"] = "stochastic",
+    ) -> _T:
         """Gives real images the rounding that this step's samples had on their way, which allows coarse ones.
 
         Call it in each step, after the generator, and use the result in all losses. The rounding then tells
@@ -242,13 +249,15 @@ class AttachedGan:
                 pass a list, tuple or dict. Tensors that fit no output, such as labels, stay as they are.
             max_error: Bounds the root mean square error of later samples, in the units of ``real``. A
                 perceptual loss needs about 1.5 % of the data's range.
+            rounding: "nearest" suits discriminators on pretrained features, which see the noise of
+                "stochastic". It erases faint detail, and so harms reconstruction losses.
 
         Returns:
             The rounded images, through which gradients pass unchanged; ``real`` itself if nothing was
             rounded.
 
         Raises:
-            ValueError: ``max_error`` is not positive.
+            ValueError: ``max_error`` is not positive, or ``rounding`` is unknown.
 
         Example::
 
@@ -260,9 +269,11 @@ class AttachedGan:
                 f"attach: expected max_error to be positive, got {max_error!r}; for exact samples pass "
                 'codec={"image": "none"} to attach'
             )
+        check_one_of("rounding", rounding, ("stochastic", "nearest"))
         if not self._loop.in_body:
             return real
-        return cast(_T, self._match(real, math.inf if max_error is None else float(max_error)))
+        tolerance = Tolerance(float(max_error or math.inf), is_stochastic=rounding == "stochastic")
+        return cast(_T, self._match(real, tolerance))
 
     @property
     def inputs(self) -> Any:

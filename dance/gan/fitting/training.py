@@ -21,6 +21,7 @@ _BETAS = (0.0, 0.99)
 _AVERAGE_WEIGHT = 0.02
 _FIRST_EPOCH_STEPS = 10  # only a hub that has saved can return
 _EPOCH_STEPS = 100
+_EXTRA_STEPS = 8
 
 
 def train(
@@ -43,6 +44,8 @@ def train(
         d_optimizer,
         method="ac-gan",
         pipeline="auto",
+        extra_steps=_EXTRA_STEPS,
+        fill_links=True,
         members=members,
         checkpoints=Path(config.out, "checkpoints", f"{info.number:08x}"),
         await_hub=config.invitation is not None,
@@ -57,7 +60,7 @@ def train(
             loader = site.make_loader(_count_epoch_steps(gan.step, config.steps)) if site else None
             for (real, labels), fake in gan.samples(loader, inputs=site.make_inputs if site else list):
                 _, sites, _ = gan.inputs
-                real_maps = features(gan.match(real))
+                real_maps = features(gan.match(real, rounding="nearest"))
                 fake_maps = features(fake)
                 d_optimizer.zero_grad()
                 discriminator.compute_loss(real_maps, fake_maps, sites, labels).backward()  # type: ignore[no-untyped-call]

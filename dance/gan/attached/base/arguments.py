@@ -51,6 +51,7 @@ class Options:
     sectors: SectorKind | None = None
     recompute: bool = False
     patience_s: float | None = None
+    fill_links: bool = False
     await_hub: bool = False
     has_checkpoints: bool = False
 
@@ -58,6 +59,11 @@ class Options:
     def outlives_hub(self) -> bool:
         """Whether the sites wait for a restarted rank 0."""
         return self.has_checkpoints and self.choice.pipeline is not None
+
+    @property
+    def is_lock_step(self) -> bool:
+        """Whether each step waits for all sites."""
+        return not self.extra_steps and self.patience_s is None
 
     @cached_property
     def method(self) -> Method:
@@ -87,7 +93,7 @@ class Options:
     def max_lead_steps(self) -> int:
         """The steps by which a rank of the same run may be ahead of the others."""
         if self.choice.pipeline is not None:
-            return MAX_LAG + 1
+            return (MAX_LAG + 1) * (self.extra_steps + 1)
         return self.steps_per_round + (self.extra_steps if self.is_model_parallel else 0)
 
 
@@ -333,7 +339,8 @@ def check_pipeline_options(options: Options) -> None:
     patience_s = options.patience_s
     if patience_s is not None and not (type(patience_s) in (int, float) and 0 < patience_s < math.inf):
         raise ValueError(f"attach: expected patience_s to be a number of seconds above 0, got {patience_s!r}")
-    for name, value in (("recompute", options.recompute), ("patience_s", patience_s)):
+    values = {"recompute": options.recompute, "patience_s": patience_s, "fill_links": options.fill_links}
+    for name, value in values.items():
         if value and options.choice.pipeline is None:
             raise ValueError(
                 f'attach: {name}={value} needs a pipeline; pass method="ac-gan", pipeline="auto"'

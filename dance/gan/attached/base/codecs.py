@@ -7,6 +7,7 @@ layout. A coarser codec sends fewer bits.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -36,6 +37,14 @@ class Limits:
         return *self.finer, self.fine, self.safe
 
 
+@dataclass(frozen=True)
+class Tolerance:
+    """The options of `AttachedGan.match`."""
+
+    max_error: float = math.inf
+    is_stochastic: bool = True
+
+
 def _parse_limits(*finer: str, fine: str, safe: str, congested: str | None = None) -> Limits:
     return Limits(tuple(map(to_codec, finer)), to_codec(fine), to_codec(safe), to_codec(congested or safe))
 
@@ -52,6 +61,7 @@ LIMITS = {
 }
 # The limits of images under `AttachedGan.match`, which `python -m benchmarks.images.training` tries.
 COARSEST_STEP = 0.75  # times the standard deviation of the real images
+COARSEST_NEAREST_STEP = 0.4  # takes about as many bits, where the rounding is to the nearest
 FINEST_STEP = 1 / 512  # times their range; its error is that of int8
 _FEEDBACK_BITS_PER_ROW = 32  # from 1 bit per value at 32 pixels to half a bit at 64
 MODEL = "model"  # the kind of the data parallel layout, for which LocalSGD makes the choice

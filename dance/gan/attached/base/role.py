@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from dance.batch_norm import AllSitesNorm
+from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.rules import Choice, Method, resolve_method, resolve_unshared
@@ -169,7 +170,7 @@ class Role:
         """Returns the generated samples for the current ``batch``."""
         return sampler.draw(batch)
 
-    def match(self, real: object, max_error: float) -> object:
+    def match(self, real: object, tolerance: Tolerance) -> object:
         """Returns ``real`` with the rounding of this step's samples."""
         return real
 

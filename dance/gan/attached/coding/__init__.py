@@ -4,6 +4,6 @@ A `tensor_codec.TensorCodec` is one file: `columns` wraps the packets of `dance.
 images, and `deflate` shortens masks. The key "form" of a header names the one that decodes it.
 
 An `encoder.Encoder` serves one link, and asks `choosers` about each image. Images are *matched* if their site
-rounds its real ones alike (`matching`). Those take the bits of the link's `budget`; all others take at most
+rounds its real ones alike (`matching`). Those take the bits of the link's budget; all others take at most
 the bytes of the packet codec that `base.codecs` allows.
 """

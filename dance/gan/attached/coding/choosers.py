@@ -133,7 +133,9 @@ class MatchedSamples:
             self._fineness = min(max(self._fineness * change, allowance.least_fineness), 1.0)
         self._seed = seed
         steps = [self._fineness * step for step in allowance.steps]
-        rounding = Rounding(steps, allowance.centers, seed=seed & _SEED_MASK, is_stochastic=True)
+        rounding = Rounding(
+            steps, allowance.centers, seed=seed & _SEED_MASK, is_stochastic=allowance.is_stochastic
+        )
         encoding = CosineCodec(rounding).encode(images)
         nbytes = images.nbytes if encoding is None else len(encoding.data)  # an overflow coarsens the steps
         self._last_bits = 8 * nbytes / images.numel()

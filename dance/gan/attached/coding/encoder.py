@@ -13,7 +13,6 @@ from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.gan.attached.base.codecs import LIMITS, Codecs, count_bits
 from dance.gan.attached.base.role import Notices
-from dance.gan.attached.coding.budget import Budget
 from dance.gan.attached.coding.choosers import (
     Contest,
     MatchedFeedback,
@@ -45,7 +44,8 @@ class Encoder:
     """``own_allowances`` are those that this rank gives, and ``peer_allowances`` those that it has got."""
 
     def __init__(self, peer: int, codecs: Codecs, own_allowances: Mapping[Shape, Allowance]) -> None:
-        self.budget = Budget()
+        self.bits = 0.0
+        """That matched images may take for each value."""
         self._peer = peer
         self._notices = Notices()
         self._codecs = codecs
@@ -53,6 +53,10 @@ class Encoder:
         self._peer_allowances: Mapping[Shape, Allowance] = {}
         self._samples: dict[Shape, MatchedSamples] = {}
         self._streams: dict[tuple[str, int], _Stream] = defaultdict(_Stream)  # by kind and place
+
+    @property
+    def matched_shapes(self) -> Mapping[Shape, Allowance]:
+        return self._peer_allowances or self._own_allowances
 
     def allow(self, peer_allowances: Mapping[Shape, Allowance]) -> None:
         self._peer_allowances = peer_allowances
@@ -76,9 +80,7 @@ class Encoder:
     def _encode(self, images: Tensor, packets: ColumnCodec, stream: _Stream, step: int) -> Encoding:
         allowances = self._own_allowances if packets.kind == "feedback" else self._peer_allowances
         if packets.kind != "input" and images.shape[1:] in allowances:
-            encoding = self._encode_matched(images, packets, stream, step)
-            self.budget.count_matched(images.numel(), len(encoding.data))
-            return encoding
+            return self._encode_matched(images, packets, stream, step)
         if count_bits(packets.codec) >= count_bits(LIMITS[packets.kind].fine):  # the link is fast
             encoding = packets.encode(images)
             return deflate(encoding) if encoding.header["form"] == "int8" else encoding
@@ -88,7 +90,7 @@ class Encoder:
 
     def _encode_matched(self, images: Tensor, packets: ColumnCodec, stream: _Stream, step: int) -> Encoding:
         """A link that affords fine packets gets those, since they take a fraction of the CPU time."""
-        bits = self.budget.bits
+        bits = self.bits
         fine_packets = replace(packets, codec=max(packets.codec, LIMITS[packets.kind].fine, key=count_bits))
         is_fast = bits >= count_bits(LIMITS[packets.kind].fine)
         if packets.kind == "feedback":

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from dance.gan.attached.base import trees
-from dance.gan.attached.base.codecs import COARSEST_STEP, FINEST_STEP
+from dance.gan.attached.base.codecs import COARSEST_NEAREST_STEP, COARSEST_STEP, FINEST_STEP, Tolerance
 from dance.gan.attached.base.role import Notices
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import (
@@ -31,7 +31,7 @@ from dance.gan.attached.coding.images import (
 )
 from dance.gan.attached.coding.tensor_codec import find_codec
 
-AllowanceRow = tuple[Shape, Floats, Floats, float, bool]  # in a message
+AllowanceRow = tuple[Shape, Floats, Floats, float, bool, bool]  # in a message
 MAX_SHAPES = 32
 _MEASURE_STEPS = 8  # after so many first batches, one in so many is measured, since that waits for a GPU
 _MEMORY_BATCHES = 8
@@ -48,14 +48,14 @@ class Allowance(NamedTuple):
     centers: Floats
     least_fineness: float  # the share of these steps that is as fine as int8
     has_max_error: bool
+    is_stochastic: bool
 
     def resembles(self, other: Allowance) -> bool:
         """Returns whether this one may stand for ``other``."""
         most = 1.0 if other.has_max_error else 1 + _MIN_NEWS
         ratios = [step / other_step for step, other_step in zip(self.steps, other.steps, strict=True)]
-        return self.has_max_error == other.has_max_error and all(
-            1 - _MIN_NEWS <= ratio <= most for ratio in ratios
-        )
+        is_same_kind = (self.has_max_error, self.is_stochastic) == (other.has_max_error, other.is_stochastic)
+        return is_same_kind and all(1 - _MIN_NEWS <= ratio <= most for ratio in ratios)
 
 
 def read_allowances(rows: Sequence[AllowanceRow]) -> dict[Shape, Allowance]:
@@ -64,9 +64,13 @@ def read_allowances(rows: Sequence[AllowanceRow]) -> dict[Shape, Allowance]:
         raise ValueError(f"it matches {len(rows)} shapes of images, and the limit is {MAX_SHAPES}")
     return {
         tuple(shape): Allowance(
-            [*map(float, steps)], [*map(float, centers)], float(fineness), bool(has_max_error)
+            [*map(float, steps)],
+            [*map(float, centers)],
+            float(fineness),
+            bool(is_bounded),
+            bool(is_stochastic),
         )
-        for shape, steps, centers, fineness, has_max_error in rows
+        for shape, steps, centers, fineness, is_bounded, is_stochastic in rows
     }
 
 
@@ -74,7 +78,7 @@ class _RealImages:
     """The moving statistics of one tensor that a script matches in each step."""
 
     def __init__(self) -> None:
-        self.max_error = math.inf
+        self.tolerance = Tolerance()
         self.spreads: Floats = ()
         self.widths: Floats = ()
         self.centers: Floats = ()
@@ -118,12 +122,14 @@ def _average_rows(rows: Sequence[Floats]) -> Floats:
 
 def _make_allowance(reals: Sequence[_RealImages]) -> Allowance:
     """The tensor of the smallest units decides, since all share one rounding."""
-    max_step = _STEP_PER_MAX_ERROR * min(real.max_error for real in reals)
+    max_step = _STEP_PER_MAX_ERROR * min(real.tolerance.max_error for real in reals)
     spreads = map(min, zip(*(real.spreads for real in reals), strict=True))
     widths = map(min, zip(*(real.widths for real in reals), strict=True))
-    steps = [min(COARSEST_STEP * spread, max_step) for spread in spreads]
+    is_stochastic = any(real.tolerance.is_stochastic for real in reals)
+    coarsest_step = COARSEST_STEP if is_stochastic else COARSEST_NEAREST_STEP
+    steps = [min(coarsest_step * spread, max_step) for spread in spreads]
     fineness = min(FINEST_STEP * width / step for width, step in zip(widths, steps, strict=True))
-    return Allowance(steps, reals[0].centers, fineness, math.isfinite(max_step))
+    return Allowance(steps, reals[0].centers, fineness, math.isfinite(max_step), is_stochastic)
 
 
 @dataclass
@@ -184,7 +190,7 @@ class Matcher:
                 )
         self._num_matches.clear()
 
-    def match(self, real: object, max_error: float) -> object:
+    def match(self, real: object, tolerance: Tolerance) -> object:
         structure, tensors = trees.split(real)
         if self._outputs and not any(tensor.shape[1:] in self._outputs for tensor in tensors):
             self._notices.log_once(
@@ -193,15 +199,15 @@ class Matcher:
                 f"one of {list(self._outputs)}, so nothing is matched; call it after the generator, with "
                 "real images of the samples' size",
             )
-        results = [self._match_tensor(tensor, max_error) for tensor in tensors]
+        results = [self._match_tensor(tensor, tolerance) for tensor in tensors]
         return real if all(map(is_, results, tensors)) else trees.join(structure, results)
 
-    def _match_tensor(self, real: Tensor, max_error: float) -> Tensor:
+    def _match_tensor(self, real: Tensor, tolerance: Tolerance) -> Tensor:
         shape = tuple(real.shape[1:])
         if shape not in self._outputs or not real.is_floating_point() or not real.numel():
             return real
         if has_image_shape(real.shape):
-            self._allow(real.detach(), max_error)
+            self._allow(real.detach(), tolerance)
         outputs = self._outputs[shape]
         codec, *other_codecs = (find_codec(item.header["form"]).recover(item) for item in outputs.encodings)
         if codec is None or any(other != codec for other in other_codecs):
@@ -209,14 +215,14 @@ class Matcher:
         rounded = codec.round(real.detach().to(outputs.dtype)).to(real.dtype)
         return rounded + (real - real.detach()) if real.requires_grad else rounded
 
-    def _allow(self, real: Tensor, max_error: float) -> None:
+    def _allow(self, real: Tensor, tolerance: Tolerance) -> None:
         shape = tuple(real.shape[1:])
         outputs = self._outputs[shape]
         index = self._num_matches[shape]
         self._num_matches[shape] += 1
         if index == len(outputs.reals):
             outputs.reals.append(_RealImages())
-        outputs.reals[index].max_error = max_error
+        outputs.reals[index].tolerance = tolerance
         outputs.reals[index].observe(real)
         measured_reals = [images for images in outputs.reals if images.spreads]
         if min(index + 1, len(measured_reals)) >= len(outputs.encodings):

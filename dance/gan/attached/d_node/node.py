@@ -25,6 +25,7 @@ from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.arguments import Options
+from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Progress, Role
 from dance.gan.attached.base.stats import RankStats
@@ -403,8 +404,8 @@ class DNode(Role):
         self.progress.step = max(self.progress.step, self._run_step)
         return decode_answer(bool, answer)
 
-    def match(self, real: object, max_error: float) -> object:
-        return self._links.matcher.match(real, max_error)
+    def match(self, real: object, tolerance: Tolerance) -> object:
+        return self._links.matcher.match(real, tolerance)
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
         refuse_third_optimizer(optimizer)

@@ -38,6 +38,7 @@ from dance.gan.attached.coding.images import Shape, is_source_image
 from dance.gan.attached.coding.matching import Allowance, AllowanceRow, Matcher, read_allowances
 from dance.gan.attached.coding.tally import Tally
 from dance.gan.attached.links import wire
+from dance.gan.attached.links.controller import WINDOW_STEPS, Budget
 from dance.gan.attached.links.link_rates import LinkRates
 
 _SPARE_UNREAD = 5  # messages of a peer that are accepted beyond the window
@@ -96,6 +97,8 @@ class Links:
         self.matcher = Matcher()
         self.tallies: dict[int, Tally] = defaultdict(Tally)
         self._encoders: dict[int, Encoder] = {}
+        self._budgets: dict[int, Budget] = defaultdict(Budget)  # of the peers without assigned codecs
+        self._budget_steps = 0
         self._sent_allowances: dict[Shape, Allowance] = {}
         self._last_codecs: dict[int, dict[str, Codec]] = defaultdict(dict)
         self._codec_by_kind: dict[str, Codec] = {}  # the last one, to any peer
@@ -114,6 +117,7 @@ class Links:
         self._encoders = {peer: Encoder(peer, self.codecs, self.matcher.allowances) for peer in peers}
         self._channels = Channels(group, nodes, self._encoders, self.rates.meters, self._cadence)
         self._wires.clear()
+        self._budgets.clear()
         self.rates.restart(self._encoders)
         self._sent_allowances = {}
         self._inbox.clear()
@@ -139,9 +143,11 @@ class Links:
         self.record_codec(kind, codec, peers)
         return codec
 
-    def assign_codecs(self, peer: int, codecs: Mapping[str, Codec]) -> None:
-        """Sends to ``peer`` in these ``codecs``, by kind, in place of those of `choose_codec`."""
-        self._assigned_codecs[peer] = codecs
+    def assign_codecs(self, peer: int, codecs: Mapping[str, Codec], bits: float) -> None:
+        """Sends to ``peer`` in these ``codecs``, by kind, and matched images in so many ``bits``."""
+        if peer != self.node:
+            self._assigned_codecs[peer] = codecs
+            self._encoders[peer].bits = bits
 
     def get_clock_offset_s(self, peer: int) -> float | None:
         return self._require_channels().get_clock_offset_s(peer)
@@ -165,13 +171,22 @@ class Links:
         now_s = time.monotonic()
         if step > self._step >= 0:
             self._step_times_s.append((now_s - self._step_began_s) / (step - self._step))
-            for peer, encoder in self._encoders.items():
-                if encoder.budget.count_steps(step - self._step):
-                    encoder.budget.renew(self.rates.find_fair_mbps(peer), median(self._step_times_s))
+            self._budget_steps += step - self._step
+            if self._budget_steps >= WINDOW_STEPS:
+                self._renew_budgets()
         if step // _CHOICE_STEPS != self._step // _CHOICE_STEPS:
             self._choices.clear()
         self._step = step
         self._step_began_s = now_s
+
+    def _renew_budgets(self) -> None:
+        for peer in self._encoders.keys() - self._assigned_codecs:
+            load = self.tallies[peer].sent.divide(self._budget_steps)
+            self.tallies[peer].restart_loads()
+            budget = self._budgets[peer]
+            budget.renew(self.rates.describe(peer, load, is_incoming=False), median(self._step_times_s))
+            self._encoders[peer].bits = budget.bits
+        self._budget_steps = 0
 
     def send(
         self, messages: Mapping[int, Sequence[Part]], *, saved_nbytes: int = 0, is_gossip: bool = False
@@ -199,19 +214,16 @@ class Links:
                 for header, _ in encodings:
                     header["on_cpu"] = False
             self.tallies[peer].record(encodings)
-            contents[peer] = (
-                wire.describe(drafts[peer].outlines, encodings),
-                [data for _, data in encodings],
-            )
+            contents[peer] = (wire.describe(drafts[peer].outlines, encodings), encodings)
         packed_messages = {}
-        for peer, (description, payloads) in contents.items():  # no message can be refused from here on
+        for peer, (description, encodings) in contents.items():  # no message can be refused from here on
+            payloads = [data for _, data in encodings]
             message = self._wires[peer].pack(description, payloads)
             tensors_nbytes = sum(leaf.tensor.nbytes for leaf in drafts[peer].leaves)
             raw_nbytes = len(message) - sum(map(len, payloads)) + tensors_nbytes + saved_nbytes
             self.traffic.sent(self.node, "", len(message), raw_nbytes)
             if not is_gossip:
-                self.tallies[peer].sent_nbytes += len(message)
-                self._encoders[peer].budget.count_message(len(message))
+                self.tallies[peer].sent.add(len(message), encodings, self._encoders[peer].matched_shapes)
             packed_messages[peer] = message
         if MAIN_RANK in messages:
             self._sent_allowances = dict(self.matcher.allowances)
@@ -316,7 +328,7 @@ class Links:
         if not is_gossip:
             encodings = [Encoding(header, data) for header, data, _ in message.arrivals]
             self.tallies[peer].record(encodings)
-            self.tallies[peer].received_nbytes += nbytes
+            self.tallies[peer].received.add(nbytes, encodings, self._encoders[peer].matched_shapes)
             self.matcher.record(leaves, encodings)
         inbox.append(values)
 

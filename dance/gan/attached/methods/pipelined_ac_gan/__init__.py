@@ -7,9 +7,8 @@ It is the round of `ac_gan`, with three changes:
    feedback has arrived (`g_node`, `generator`).
 3. The discriminators gossip in slices, which arrive after the feedback instead of before it (`gossip`).
 
-`tuner` chooses the lag, each link's codecs and the share of the gossip from the measured links. Its choices
-travel with the samples, so all D-Nodes adopt them in the same step. Nothing else depends on timing, unless
-``patience_s`` lets the G-Node excuse late sites.
+`tuner` measures each link for the controller, whose choices travel with the samples. Nothing else depends on
+timing, unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without late sites (`quorum`).
 """
 
 from __future__ import annotations
@@ -53,7 +52,6 @@ class PipelinedAcGan(AcGan):
         if options.noise_only:
             raise ValueError("attach: a pipeline fetches all samples ahead; leave out noise_only=True")
         self.refuse_exact_batch_norm(options)
-        self.refuse_extra_steps(options)
 
     def resolve(self, choice: Choice, history: History) -> Method:
         # BatchNorm hides from a discriminator which sector a batch is from. Only its own weights can then

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
+from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
@@ -65,7 +66,7 @@ _T = TypeVar("_T")
 class PipelinedDNodeState(DNodeState):
     """It has the keys of `DNodeState`, so that a run can gain or drop its pipeline."""
 
-    slices: SlicedGossipState | None  # None with ``patience_s``, where a round may be open
+    slices: SlicedGossipState | None  # None unless the sites are in lock step, as a round may be open
     site_overflow: float
 
 
@@ -77,6 +78,8 @@ class PipelinedDNode(Role):
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup.discriminators, setup.progress)
         self.may_be_excused = setup.options.patience_s is not None
+        self.skips_steps = setup.options.extra_steps > 0
+        self._skipped_steps = 0
         self._setup = setup
         self._links = links
         self._uplink = Uplink(links, setup.cluster)
@@ -100,7 +103,7 @@ class PipelinedDNode(Role):
             setup.discriminators,
             links,
             self._levels[0]["discriminator"],
-            max_rounds=None if setup.options.patience_s is None else get_max_lag(setup.options) + 2,
+            max_rounds=None if setup.options.is_lock_step else get_max_lag(setup.options) + 2,
         )
         self._donation = Donation(setup.discriminators, setup.options.choice, setup.cluster.start_step)
         self._nodes: tuple[int, ...] = ()
@@ -136,8 +139,10 @@ class PipelinedDNode(Role):
             if self._owes_report:
                 self._report()
             self._uplink.wait()
+            skipped_steps = self._skipped_steps
             with defer_interrupt():
                 self._take(self._uplink.receive())
+            step += self._skipped_steps - skipped_steps
             self._gossip.mix(self._delivered_step)
             self._say_hello()  # after an excuse
         if self.is_behind_run:
@@ -171,7 +176,9 @@ class PipelinedDNode(Role):
             )
             self._uplink.send(report)
             if step >= self._start.first_step:
-                self._gossip.send(step, self._tuning.gossip_every, due_step=next_order_step)
+                self._gossip.send(
+                    step - self._skipped_steps, self._tuning.gossip_every, due_step=next_order_step
+                )
             self._next_order_step = next_order_step
             self._last_busy_s = busy_s
             self._owes_report = False
@@ -198,16 +205,24 @@ class PipelinedDNode(Role):
             self._run_step = reply.step
             return
         self._delivery = expect(Delivery, reply, MAIN_RANK)
-        self._delivered_step += 1
+        if self._delivery.step > self._delivered_step + 1:
+            self._postpone(self._delivery.step - self._delivered_step - 1)
+        self._delivered_step = self._delivery.step
         self._updates.overflow = max(self._updates.overflow, self._delivery.overflow)
         self._adopt_settings(self._delivery)
         if self._orders.has_left:
             self.progress.step = max(self.progress.step, self._delivered_step)
 
+    def _postpone(self, steps: int) -> None:
+        self._orders.postpone(self._delivered_step + 1, steps)
+        self._next_order_step += steps
+        self._skipped_steps += steps
+        self.progress.step += steps
+
     def _adopt_settings(self, reply: EpochStart | Delivery) -> None:
         self._owes_report = True
         self._tuning = reply.tuning
-        self._links.assign_codecs(MAIN_RANK, self._levels[reply.tuning.level])
+        self._links.assign_codecs(MAIN_RANK, self._levels[reply.tuning.level], reply.tuning.feedback_bits)
         if reply.division is not None:
             self.sectors.set_weights(reply.division.weights)
             self.sectors.unlike_sites = reply.division.merge_unlike_sites(self.sectors.unlike_sites)
@@ -256,7 +271,7 @@ class PipelinedDNode(Role):
             return
         self._start = expect(EpochStart, reply, MAIN_RANK)
         self._delivered_step = self._start.first_step - 1
-        self._next_order_step = self._start.first_order_step
+        self._next_order_step = self._start.first_step
         self._until_step = self._start.plan.until_step
         self._adopt_settings(self._start)
         plan = self._start.plan
@@ -292,6 +307,7 @@ class PipelinedDNode(Role):
     def _end_epoch(self) -> None:
         self._gossip.mix(math.inf)
         self._leave_loop()
+        self._updates.has_leftover |= self.skips_steps  # a slow site cannot tell which batch is its last
         self._start = None
         self._until_step = None
         self.progress.step = self._run_step
@@ -352,7 +368,7 @@ class PipelinedDNode(Role):
             "mean": None,
             "norms": None,
             "generator": self._generator.state_dict(),
-            "slices": None if self.may_be_excused else self._gossip.state_dict(),
+            "slices": self._gossip.state_dict() if self._setup.options.is_lock_step else None,
             "site_overflow": self._updates.overflow,
         }
 
@@ -361,11 +377,11 @@ class PipelinedDNode(Role):
         self.models.load_state_dict(state, load_weights=self._prefers_saved_weights)
         self._generator.load_state_dict(site_state["generator"])
         self._updates.overflow = site_state.get("site_overflow", 0.0)
-        has_equal_rounds = not self.has_joined and self._setup.options.patience_s is None
+        has_equal_rounds = not self.has_joined and self._setup.options.is_lock_step
         self._gossip.load_state_dict(site_state.get("slices") if has_equal_rounds else None)
 
-    def match(self, real: object, max_error: float) -> object:
-        return self._links.matcher.match(real, max_error)
+    def match(self, real: object, tolerance: Tolerance) -> object:
+        return self._links.matcher.match(real, tolerance)
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
         refuse_third_optimizer(optimizer)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from statistics import fmean
 from typing import cast
 
@@ -24,7 +22,12 @@ from dance.gan.attached.diagnostics.habits import warn_about_unused_loader
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.turns import TurnOrder
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.methods.pipelined_ac_gan.generator import LookAheadGenerator, LookAheadState
+from dance.gan.attached.methods.pipelined_ac_gan.flights import Flight, Flights
+from dance.gan.attached.methods.pipelined_ac_gan.generator import (
+    Attendees,
+    LookAheadGenerator,
+    LookAheadState,
+)
 from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Mailboxes
 from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     Delivery,
@@ -38,11 +41,13 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     StepReport,
     expect,
 )
+from dance.gan.attached.methods.pipelined_ac_gan.quorum import Standing, decide
 from dance.gan.attached.methods.pipelined_ac_gan.tuner import Tuner
 from dance.gan.attached.methods.pipelined_ac_gan.watches import StallWatch, TurnWatch
 from dance.gan.attached.methods.spec import RankSetup
 from dance.gan.attached.protocol.noise_division import DivisionHub
 from dance.gan.attached.protocol.requests import (
+    Call,
     Close,
 )
 
@@ -51,22 +56,6 @@ _CATCH_UP_S = 10.0  # a site that is silent for longer may wait for rank 0 in a 
 
 class PipelinedGNodeState(ModelState, LookAheadState):
     """The saved state of a `PipelinedGNode`."""
-
-
-@dataclass(frozen=True)
-class _Flight:
-    """The replies of one step, whose reports are outstanding."""
-
-    step: int  # of their samples; for `EpochStart`, the one before the first
-    lag: int  # that they have announced
-    has_samples: bool
-    sites: set[int]  # that owe a report
-    sampled_sites: Collection[int] = ()
-
-    @property
-    def last_order_step(self) -> int:
-        """For which the reports will have inputs."""
-        return self.step + 1 + self.lag
 
 
 class PipelinedGNode(Role):
@@ -80,7 +69,8 @@ class PipelinedGNode(Role):
         self._options = setup.options
         self._stalls = StallWatch()
         self._turns = TurnWatch()
-        self._flights: deque[_Flight] = deque()
+        self._flights = Flights()
+        self._round_start_s = time.monotonic()
         self._patience_s: float | None = None  # until all sites of a group have agreed on their epoch
         self.generator = LookAheadGenerator(setup.generators, setup.options)
         self.mailboxes = Mailboxes(links, setup.cluster, self.generator, self._check_stall)
@@ -88,8 +78,7 @@ class PipelinedGNode(Role):
         self._division = DivisionHub()
         self._epochs = EpochPlanner(self, TurnOrder(extra_steps=0), self._division)
         self._first_step = 0  # of this epoch in this group
-        self._next_step = 0  # whose samples are the next to be sent, or with which the last epoch has ended
-        self._return_steps: dict[int, int] = {}  # the first with samples, for sites that were late
+        self._end_step = 0  # of the last epoch that has ended
         self._is_closing = False
 
     def begin_epoch(self, length: int, weight: float) -> None:
@@ -130,19 +119,31 @@ class PipelinedGNode(Role):
         return True
 
     def _collect_messages(self) -> dict[int, SiteMessage]:
-        """Waits for the sites whose turn it is, and excuses those that are late."""
-        if self._is_closing and not self._flights:
-            return self.mailboxes.wait_for(self.mailboxes.queues, patience_s=None)
-        sites = [
-            site
-            for site in self.mailboxes.present_sites
-            if not self._flights or site in self._flights[0].sites
-        ]
-        messages = self.mailboxes.wait_for(sites, self._patience_s)
-        for site in sites:
-            if site not in messages:
-                self._excuse(site)
-        return messages
+        """Waits for the sites whose turn it is, and excuses those that are too late."""
+        due = self._flights.find_due()
+        is_last_wait = self._is_closing and not due
+        sites = list(self.mailboxes.queues if is_last_wait else due or self.mailboxes.present_sites)
+        if is_last_wait or self._options.is_lock_step:
+            self.mailboxes.wait_for_all(sites)
+            return self.mailboxes.peek(sites)
+        standings = dict.fromkeys(sites, Standing())
+        for site, flight in due.items():
+            step_s = self._tuner.estimate_step_s(site) if flight.has_samples else None
+            standings[site] = Standing(self._flights.lanes[site].missed_steps, step_s)
+        extra_steps = self._options.extra_steps if due and self._is_in_epoch(self._flights.step) else 0
+        arrivals_s: dict[int, float] = {}
+        while True:
+            for site in self.mailboxes.peek(sites):
+                arrivals_s.setdefault(site, time.monotonic() - self._round_start_s)
+            decision = decide(standings, arrivals_s, extra_steps, self._patience_s)
+            if not self.mailboxes.wait_for_any(sites, self._round_start_s + decision.deadline_s):
+                break
+        for site in decision.excused_sites:
+            self._excuse(site)
+        return self.mailboxes.peek(arrivals_s)
+
+    def _is_in_epoch(self, step: int) -> bool:
+        return self._first_step <= step and (self._epochs.until_step is not None or step < self._end_step)
 
     def _excuse(self, site: int) -> None:
         LOG.warning(
@@ -151,13 +152,13 @@ class PipelinedGNode(Role):
         )
         self.mailboxes.absent_sites.add(site)
         self.generator.free_graphs([site])
-        for flight in self._flights:
-            flight.sites.discard(site)
-        if self._epochs.until_step is not None:  # otherwise its next message is a hello in any case
+        lane = self._flights.lanes.pop(site, None)
+        # Otherwise its next message is a hello in any case.
+        if lane is not None and lane.is_open:
             self.mailboxes.send({site: Excuse()})
 
     def _readmit_sites(self) -> None:
-        """Lets late sites that have said hello join the latest flight, with a start in place of samples."""
+        """Lets late sites that have said hello begin after the latest flight."""
         for site in sorted(self.mailboxes.absent_sites):
             hello = next(iter(self.mailboxes.queues[site]), None)
             if not isinstance(hello, Hello):
@@ -166,16 +167,16 @@ class PipelinedGNode(Role):
             if hello.epoch < self._epochs.ended_epochs:
                 self.mailboxes.send({site: Overtaken(self._epochs.ended_epochs, self._first_step)})
                 continue
-            LOG.warning(f"dance.gan: site {site} has caught up in step {self._next_step}")
+            step = 1 + max(self._flights.step, *(lane.last_step for lane in self._flights.lanes.values()))
+            LOG.warning(f"dance.gan: site {site} has caught up in step {step}")
             self.mailboxes.absent_sites.remove(site)
-            *earlier_flights, flight = self._flights
-            order_step = 1 + max([flight.step, *(earlier.last_order_step for earlier in earlier_flights)])
             plan = self._epochs.plan({site: hello.begin}, {site: hello.epoch}, len(self.mailboxes.queues))
-            self.mailboxes.send(
-                {site: EpochStart(plan, flight.step + 1, order_step, self._tuner.tune(site), None)}
-            )
-            flight.sites.add(site)
-            self._return_steps[site] = order_step
+            self._send_starts({site: EpochStart(plan, step, self._tuner.tune(site), None)})
+
+    def _send_starts(self, starts: Mapping[int, EpochStart]) -> None:
+        self.mailboxes.send(starts)
+        for site, start in starts.items():
+            self._flights.add(site, Flight(start.first_step - 1, start.tuning.lag, is_start=True))
 
     def _check_stall(self) -> None:
         """Runs in the standby thread. If rank 0 waits for nobody within an epoch, it is stuck itself."""
@@ -184,55 +185,101 @@ class PipelinedGNode(Role):
             self._stalls.check(site)
 
     def _run_round(self, reports: Mapping[int, StepReport]) -> None:
-        """Updates the generator on the feedback of one step, and fills the pipeline again."""
-        start_s = time.monotonic()
-        flight = self._flights.popleft()
+        """Updates the generator on the feedback that has arrived, and fills those sites' pipelines again."""
+        self._round_start_s = time.monotonic()
+        step = self._flights.step
+        due = self._flights.find_due()
+        landed = self._flights.land(reports)
         self._read_counters(reports)
-        if flight.has_samples:
-            self._turns.check(reports, flight.sampled_sites)
-            self.missed_steps.update(
-                site
-                for site in self.mailboxes.queues
-                if site not in reports
-                or reports[site].has_lost_feedback
-                or flight.step < self._return_steps.get(site, 0)
-            )
-            if any(report.end_step is None or report.end_step > flight.step for report in reports.values()):
-                self.generator.count_batch()
-            self.generator.update(reports, self._division.weights, self._epochs.loader_lengths)
-        self.progress.step = flight.step + 1
-
-        end_steps = [report.end_step for report in reports.values() if report.end_step is not None]
-        first_new_step = self._next_step
-        while self._epochs.until_step is not None and self._next_step <= flight.last_order_step:
-            if len(end_steps) == len(reports) and self._next_step >= max(end_steps, default=0):
-                self._end_epoch(max([self._first_step, *end_steps]))
-            else:
-                self._deliver_samples(reports)
-        if self._epochs.until_step is not None and self._next_step > first_new_step:
+        if step >= self._first_step:
+            self._count_feedback(step, reports, landed)
+            self._update(step, reports, due)
+        self.progress.step = (
+            step + 1 if step < self._first_step or self._is_in_epoch(step) else self._end_step
+        )
+        self._refill(reports, landed)
+        if self._epochs.until_step is not None:
             self._readmit_sites()
-        if flight.has_samples and reports:
-            self._tuner.limit_lag(self.generator.memory.max_lag)
-            self._tuner.record_round(reports, time.monotonic() - start_s)
+        self._tuner.limit_lag(self.generator.memory.max_lag)
+        sampled = {site: report for site, report in reports.items() if landed[site].has_samples}
+        self._tuner.record_round(sampled, time.monotonic() - self._round_start_s)
 
-    def _deliver_samples(self, reports: Mapping[int, StepReport]) -> None:
-        step = self._next_step
-        calls = {site: report.calls[step] for site, report in reports.items() if step in report.calls}
-        results = self.generator.generate(calls, steps_ahead=len(self._flights))
+    def _count_feedback(
+        self, step: int, reports: Mapping[int, StepReport], landed: Mapping[int, Flight]
+    ) -> None:
+        if self._is_in_epoch(step):
+            self.missed_steps.update(self.mailboxes.queues.keys())
+        for site, flight in landed.items():
+            if self._is_in_epoch(flight.step) and not flight.is_start and not reports[site].has_lost_feedback:
+                self.missed_steps[site] -= 1
+
+    def _update(self, step: int, reports: Mapping[int, StepReport], due: Mapping[int, Flight]) -> None:
+        sampled_sites = [site for site, flight in due.items() if flight.has_samples]
+        timely_sites = [site for site in reports if due[site].step >= step]
+        self._turns.check(reports, set(sampled_sites).intersection(timely_sites))
+        if any(
+            report.end_step is None or report.end_step > due[site].step for site, report in reports.items()
+        ):
+            self.generator.count_batch()
+        attendees = Attendees(
+            weights=self._division.weights,
+            loader_lengths=self._epochs.loader_lengths,
+            expected_sites=sampled_sites if self._options.extra_steps else (),
+            timely_sites=timely_sites,
+            period=self._flights.period,
+        )
+        self.generator.update(reports, attendees)
+
+    def _refill(self, reports: Mapping[int, StepReport], landed: Mapping[int, Flight]) -> None:
+        """Gives each site that has reported ``lag + 1`` flights, or else the end of its epoch."""
+        lanes = self._flights.lanes
+        for position in range(1 + max(flight.lag for flight in landed.values())):
+            calls = {
+                site: reports[site].calls.get(flight.step + 1 + position)
+                for site, flight in landed.items()
+                if lanes[site].is_open and len(lanes[site].flights) == position <= flight.lag
+            }
+            if not calls:
+                continue
+            end_step = self._find_end_step()
+            if end_step is not None and self._flights.step + position >= end_step:
+                self._end_epoch(calls, end_step)
+            else:
+                self._deliver_samples(calls, position)
+
+    def _find_end_step(self) -> int | None:
+        """Returns the step from which no site needs batches. Those that a slow site has left do not count."""
+        until_step = self._epochs.until_step
+        if until_step is None:
+            return self._end_step
+        end_step = self._first_step
+        for site, lane in self._flights.lanes.items():
+            if not lane.has_reported:  # it is just returning
+                continue
+            limits = [] if lane.end_step is None else [lane.end_step]
+            if self._options.extra_steps and (self._epochs.loader_lengths[site] or self._tuner.is_slow(site)):
+                limits.append(until_step)
+            if not limits:
+                return None
+            end_step = max(end_step, min(limits))
+        return end_step
+
+    def _deliver_samples(self, calls: Mapping[int, Call | None], position: int) -> None:
+        results = self.generator.generate(
+            {site: call for site, call in calls.items() if call is not None},
+            steps_ahead=position,
+            other_sites=self._flights.lanes.keys() - calls,
+        )
         overflow = self.generator.take_overflow()
         deliveries = {}
-        for site in self.mailboxes.present_sites:
+        for site in calls:
+            step = self._flights.choose_step(site)
             failure = self.generator.failures.pop(site)
-            division = self._division.take_division(site, reports)
-            deliveries[site] = Delivery(
-                results.get(site), failure, overflow, self._tuner.tune(site), division
-            )
+            division = self._division.take_division(site, self._flights.lanes)
+            tuning = self._tuner.tune(site)
+            deliveries[site] = Delivery(step, results.get(site), failure, overflow, tuning, division)
+            self._flights.add(site, Flight(step, tuning.lag, has_samples=site in results))
         self.mailboxes.send(deliveries)
-        self._tuner.record_samples(results)
-        self._flights.append(
-            _Flight(step, self._tuner.lag, has_samples=True, sites=set(deliveries), sampled_sites=list(calls))
-        )
-        self._next_step += 1
 
     def _read_counters(self, reports: Mapping[int, StepReport]) -> None:
         for site, report in reports.items():
@@ -261,40 +308,42 @@ class PipelinedGNode(Role):
         begins = {site: hello.begin for site, hello in hellos.items()}
         epochs = {site: hello.epoch for site, hello in hellos.items()}
         plan = self._epochs.plan(begins, epochs, len(hellos), self.mailboxes.absent_sites)
-        self._return_steps.clear()
+        self.generator.begin_epoch()
+        self._tuner.follow_sites([site for site in self.mailboxes.queues if self._division.weights.get(site)])
         if plan.resume_at is None:
             first_step = min(begin.step for begin in begins.values())
-            if self._options.patience_s is not None:  # a late site must not take the others back
+            if not self._options.is_lock_step:  # a late site must not take the others back
                 first_step = max(first_step, self.progress.step)
             self.progress.step = first_step
         self._first_step = self.progress.step
-        self._next_step = self.progress.step
+        self._end_step = self._first_step
+        self._flights.step = self._first_step - 1
         starts = {}
         for site in hellos:
             division = self._division.take_division(site, hellos)
-            starts[site] = EpochStart(
-                plan, self._next_step, self._next_step, self._tuner.tune(site), division
-            )
-        self.mailboxes.send(starts)
-        self._flights.append(
-            _Flight(self._next_step - 1, self._tuner.lag, has_samples=False, sites=set(hellos))
-        )
+            starts[site] = EpochStart(plan, self._first_step, self._tuner.tune(site), division)
+        self._send_starts(starts)
 
-    def _end_epoch(self, step: int) -> None:
-        self._epochs.end()
-        self._next_step = step  # after a `break` that is before the samples on their way
-        self.mailboxes.send(dict.fromkeys(self.mailboxes.present_sites, EpochEnd(step)))
+    def _end_epoch(self, sites: Collection[int], step: int) -> None:
+        if self._epochs.until_step is not None:
+            self._epochs.end()
+        self._end_step = step  # after a `break` that is before the samples on their way
+        for site in sites:
+            self._flights.lanes[site].is_open = False
+        self.mailboxes.send(dict.fromkeys(sites, EpochEnd(step)))
 
     def drain(self) -> None:
         """Applies the last feedback of an epoch."""
         while self._flights:
             self.serve()
         self.generator.apply_leftovers(self._division.weights)
-        self.progress.step = self._next_step
+        self.progress.step = self._end_step
 
     def catch_up(self, step: int) -> None:
         """Applies the feedback of the steps before ``step``, unless a site stays silent."""
-        while self._flights and self._flights[0].step < step and self.mailboxes.poll_all(_CATCH_UP_S):
+        while self._flights and self._flights.step < step:
+            if not self.mailboxes.poll_all(self._flights.find_due(), _CATCH_UP_S):
+                break
             self.serve()
         self.generator.apply_leftovers(self._division.weights)
 
@@ -307,7 +356,7 @@ class PipelinedGNode(Role):
 
     def status(self) -> PipelineStatus:
         has_ended_epoch = self._epochs.ended_epochs > self.progress.epoch
-        step = self._next_step if has_ended_epoch else self.progress.step
+        step = self._end_step if has_ended_epoch else self.progress.step
         return {
             "round": step,
             "epoch": max(self._epochs.ended_epochs, self.progress.epoch),
@@ -322,7 +371,7 @@ class PipelinedGNode(Role):
             self._join_run(find_run_status(roster))
         self._patience_s = None
         self._stalls.record_round()
-        self._flights.clear()
+        self._flights.lanes.clear()
         self.generator.free_graphs(self.mailboxes.queues)
         for site in roster.joined:
             self.generator.failures.pop(site)  # it may be of an earlier process

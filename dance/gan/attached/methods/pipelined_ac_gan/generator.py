@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
 from typing import TypedDict
 
 import torch
@@ -36,6 +37,19 @@ from dance.gan.attached.protocol.requests import (
     Step,
 )
 
+_PADDING = -1  # the number of a call that only fills a joint batch
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attendees:
+    """The sites of one round."""
+
+    weights: Mapping[int, float]
+    loader_lengths: Mapping[int, int]
+    expected_sites: Collection[int]  # whose share of an update is kept for their next feedback
+    timely_sites: Collection[int]  # whose reports are of this round's step
+    period: int  # as in `Flights`
+
 
 class LookAheadState(TypedDict):
     joining: JoiningState
@@ -53,10 +67,10 @@ class LookAheadGenerator:
             models.modules[0],
             models.optimizers[0],
             self.failures,
-            get_max_lag(options) + 1,
+            max(get_max_lag(options) + 1, options.extra_steps),
             settings=PassSettings(
                 has_versions=True,
-                retains=False,
+                retains=options.extra_steps > 0 and not options.recompute,  # a joint pass awaits late sites
                 recomputes=options.recompute,
                 batch_norm=options.choice.batch_norm,
             ),
@@ -69,17 +83,40 @@ class LookAheadGenerator:
         self._overflow = 0.0
         self._has_overflowed = False
         self._leftovers: dict[int, Leftover] = {}
+        self._last_calls: dict[int, Call] = {}
+        self._has_extra_steps = options.extra_steps > 0
+        self._leading_step: Step | None = None  # of the site whose schedulers have run longest
+
+    def begin_epoch(self) -> None:
+        self._last_calls.clear()
+        self._leading_step = None
 
     def _list_weights(self) -> list[Tensor]:
         return [parameter.data for parameter in self._served.list_trained_parameters()]
 
-    def generate(self, calls: Mapping[int, Call], steps_ahead: int) -> dict[int, CallResult | None]:
+    def generate(
+        self, calls: Mapping[int, Call], steps_ahead: int, other_sites: Iterable[int]
+    ) -> dict[int, CallResult | None]:
         """Runs the calls of one step, before whose feedback that of ``steps_ahead`` others will come."""
         keeps_rhythm = self._age < self._period
         updates_ahead = (self._age + steps_ahead) // self._period if keeps_rhythm else 0
         self._velocity += map(torch.zeros_like, self._list_weights()[len(self._velocity) :])  # of a new group
+        padding = self._pad(calls, other_sites)
         with self.memory.measure_flight(steps_ahead):
-            return self._served.forward(calls, (), self._velocity, updates_ahead)
+            results = self._served.forward({**calls, **padding}, (), self._velocity, updates_ahead)
+        for site in padding:
+            self._served.free_graph(site, _PADDING)
+        self._last_calls.update({site: call for site, call in calls.items() if results[site] is not None})
+        return {site: results[site] for site in calls}
+
+    def _pad(self, calls: Mapping[int, Call], other_sites: Iterable[int]) -> dict[int, Call]:
+        """Repeats the last inputs of ``other_sites``, so that BatchNorm sees all sites in every pass."""
+        joining = self._served.forward_passes.joining
+        if not (calls and joining.has_batch_norm and joining.is_on):
+            return {}
+        modes = next(iter(calls.values())).modes
+        sites = sorted(self._last_calls.keys() & other_sites)
+        return {site: replace(self._last_calls[site], number=_PADDING, modes=modes) for site in sites}
 
     def preview(self, site: int, call: Call) -> Preview:
         result = self._served.forward_on_copy(site, call)
@@ -90,12 +127,7 @@ class LookAheadGenerator:
         """Call it before `update`, unless all sites have left their loops and dropped the step's samples."""
         self._age += 1
 
-    def update(
-        self,
-        reports: Mapping[int, StepReport],
-        site_weights: Mapping[int, float],
-        loader_lengths: Mapping[int, int],
-    ) -> None:
+    def update(self, reports: Mapping[int, StepReport], attendees: Attendees) -> None:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
         queues = {site: deque(report.updates) for site, report in reports.items()}
         for site, queue in queues.items():
@@ -104,12 +136,20 @@ class LookAheadGenerator:
             if queue and isinstance(queue[-1], Leftover):
                 self._leftovers[site] = queue[-1]
                 queue.pop()
+        if self._age < attendees.period and not any(queues[site] for site in attendees.timely_sites):
+            self._hold(queues)
         while heads := {site: queue[0] for site, queue in queues.items() if queue}:
-            for site in self._execute_earliest(heads, site_weights, loader_lengths):
+            for site in self._execute_earliest(heads, attendees):
                 queues[site].popleft()
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
             self._served.drop_activations(site, report.held_calls, is_urgent=self.memory.is_short)
+
+    def _hold(self, queues: Mapping[int, deque[Update]]) -> None:
+        """Keeps late feedback for the next update, if the scripts do not step the generator in each batch."""
+        for site, queue in queues.items():
+            while queue:
+                self._served.add_feedback(narrow({site: queue.popleft()}, Gradients))
 
     def apply_leftovers(self, site_weights: Mapping[int, float]) -> None:
         """Gives the weights the gradients that the script expects after its loop."""
@@ -119,15 +159,10 @@ class LookAheadGenerator:
             self._served.fill_missing_grads(set(leftover.zeroed_parameters))
         self._leftovers = {}
 
-    def _execute_earliest(
-        self,
-        heads: Mapping[int, Update],
-        site_weights: Mapping[int, float],
-        loader_lengths: Mapping[int, int],
-    ) -> Collection[int]:
+    def _execute_earliest(self, heads: Mapping[int, Update], attendees: Attendees) -> Collection[int]:
         """Executes those of the sites' next updates that come first in a step, and returns their sites."""
         if gradients := narrow(heads, Gradients):
-            is_finite = self._served.backward(gradients, site_weights, late_sites=())
+            is_finite = self._served.backward(gradients, attendees.weights, attendees.expected_sites)
             self._has_overflowed = not is_finite
             if not is_finite:
                 self._overflow = max(request.inverse_scale for request in gradients.values())
@@ -136,8 +171,17 @@ class LookAheadGenerator:
             self._served.change_gradients(changes)
             return changes
         if not self._has_overflowed:  # the sites' GradScalers learn of that too late to skip the step
-            self._step(narrow(heads, Step), loader_lengths)
+            self._step(self._adopt_leading_rates(narrow(heads, Step)), attendees.loader_lengths)
         return heads
+
+    def _adopt_leading_rates(self, requests: Mapping[int, Step]) -> Mapping[int, Step]:
+        """The schedulers of a site that skips steps are behind."""
+        if not self._has_extra_steps:
+            return requests
+        candidates = filter(None, [*requests.values(), self._leading_step])
+        self._leading_step = max(candidates, key=lambda request: request.steps_taken)
+        groups = self._leading_step.param_groups
+        return {site: replace(request, param_groups=groups) for site, request in requests.items()}
 
     def _step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
         """Steps the optimizer. Several steps within one batch count as one update."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
@@ -116,36 +116,42 @@ class Mailboxes:
         self._standby_error = None
         self._links.connect(roster.group.message_group, roster.nodes, self.peers)
 
-    def wait_for(self, sites: Collection[int], patience_s: float | None) -> dict[int, SiteMessage]:
-        """Returns the oldest message of each site, which stays in its queue.
+    def wait_for_all(self, sites: Collection[int]) -> None:
+        with self._wait():
+            while self._find_silent(sites):
+                self._links.wait_for_all(self.awaited_sites)
+                self._read(self.awaited_sites)
 
-        Once half of them are there, it waits at most ``patience_s`` for the others.
-        """
+    def wait_for_any(self, sites: Collection[int], deadline_s: float) -> bool:
+        """Reads from those of ``sites`` whose queue is empty; returns False if nothing has come in time."""
+        with self._wait():
+            senders = self._links.wait_for_any(self._find_silent(sites), deadline_s)
+            self._read(senders)
+        return bool(senders)
+
+    def _find_silent(self, sites: Collection[int]) -> list[int]:
+        self.awaited_sites = [site for site in self.peers if site in sites and not self.queues[site]]
+        return self.awaited_sites
+
+    @contextmanager
+    def _wait(self) -> Iterator[None]:
         if self._standby_error is not None:
             raise self._standby_error
         earlier_wait_s = self._links.wait_s
-        deadline_s = math.inf
         while senders := self._links.wait_for_any(self.absent_sites, 0.0):
             self._read(senders)
-        while silent_sites := [site for site in self.peers if site in sites and not self.queues[site]]:
-            self.awaited_sites = senders = silent_sites
-            if patience_s is None:
-                self._links.wait_for_all(silent_sites)
-            else:
-                if 2 * len(silent_sites) <= len(sites):
-                    deadline_s = min(deadline_s, time.monotonic() + patience_s)
-                senders = self._links.wait_for_any(silent_sites, deadline_s)
-            if not senders:
-                break
-            self._read(senders)
+        yield
         self.awaited_sites = []
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
+
+    def peek(self, sites: Collection[int]) -> dict[int, SiteMessage]:
+        """Returns the oldest message of each of ``sites`` that has one."""
         return {site: queue[0] for site, queue in self.queues.items() if site in sites and queue}
 
-    def poll_all(self, seconds: float) -> bool:
-        """Returns whether all present sites have a message within ``seconds``."""
+    def poll_all(self, sites: Collection[int], seconds: float) -> bool:
+        """Returns whether all ``sites`` have a message within ``seconds``."""
         deadline_s = time.monotonic() + seconds
-        peers = [site for site in self.peers if site not in self.absent_sites]
+        peers = [site for site in self.peers if site in sites]
         return all(self.queues[site] or self._links.poll(site, deadline_s) for site in peers)
 
     def pop(self, sites: Iterable[int]) -> None:

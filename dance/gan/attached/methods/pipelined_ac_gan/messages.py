@@ -71,6 +71,10 @@ class StepReport:
     has_lost_feedback: bool = False  # to NaN or infinity
     held_calls: list[int] = field(default_factory=list)  # whose feedback waits for a later step
 
+    @property
+    def has_step(self) -> bool:
+        return any(isinstance(update, Step) for update in self.updates)
+
 
 @dataclass(frozen=True)
 class PreviewRequest:
@@ -83,7 +87,6 @@ class PreviewRequest:
 class EpochStart:
     plan: EpochPlan
     first_step: int  # of the site that is furthest behind
-    first_order_step: int  # later than that for a site that returns to a full pipeline
     tuning: Tuning
     division: Division | None
 
@@ -92,6 +95,7 @@ class EpochStart:
 class Delivery:
     """The samples of the next step; None if the site has ordered none, or after a ``failure``."""
 
+    step: int  # later than the site has expected, if the G-Node has gone on without it
     result: CallResult | None
     failure: Failure | None
     overflow: float  # the inverse loss scale at which the generator's gradients have just overflowed, or 0

@@ -113,6 +113,10 @@ class Orders(Generic[_T]):
         batch = self._reader.read()
         return None if batch is Marker.NO_BATCH else self._writer.write(batch, lag)
 
+    def postpone(self, first_step: int, steps: int) -> None:
+        """Moves the orders from ``first_step`` on, since the G-Node has gone on without this site."""
+        self._orders = {step + steps: order for step, order in self._orders.items() if step >= first_step}
+
     def list_call_numbers(self) -> list[int]:
         return [order.call.number for order in self._orders.values() if order is not None]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from dance.codecs import Codec
@@ -11,6 +12,7 @@ from dance.gan.attached.base.rules import (
     MAX_LAG,
     MEAN_CODEC,
 )
+from dance.gan.attached.links.controller import STANDARD_LEVEL
 
 DEFAULT_GOSSIP_EVERY = 20
 RARE_GOSSIP_EVERY = 160
@@ -20,20 +22,21 @@ LEVELS = (
     {kind: limits.safe for kind, limits in LIMITS.items()},
     {kind: limits.congested for kind, limits in LIMITS.items()},
 )
-STANDARD_LEVEL = 1
 _MAX_AUTOMATIC_LAG = 6  # beyond it, more steps no longer make up for the loss in quality
 
 
 @dataclass(frozen=True)
 class Tuning:
-    """The settings of one site. Only the level may differ from those of the others."""
+    """The settings of one site. In lock step all have the same lag and interval."""
 
     lag: int
     gossip_every: int  # the steps in which each weight of a discriminator is gossiped once
     level: int  # in `LEVELS`
+    feedback_bits: float = 0.0  # for each value of matched images
 
     def __post_init__(self) -> None:
-        if not (0 <= self.lag <= MAX_LAG and self.gossip_every >= 1 and 0 <= self.level < len(LEVELS)):
+        has_codecs = 0 <= self.level < len(LEVELS) and 0 <= self.feedback_bits < math.inf
+        if not (0 <= self.lag <= MAX_LAG and self.gossip_every >= 1 and has_codecs):
             raise ValueError(f"{self} is out of range")
 
 

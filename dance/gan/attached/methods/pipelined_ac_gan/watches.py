@@ -13,7 +13,6 @@ from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.base.role import LOG, Notices
 from dance.gan.attached.g_node.forward_guards import list_own_attributes
 from dance.gan.attached.methods.pipelined_ac_gan.messages import StepReport
-from dance.gan.attached.protocol.requests import Step
 
 STALL_S = 20.0
 _DISAGREEMENTS = 3  # in a row; a single one may be a batch that a site has skipped
@@ -71,9 +70,7 @@ class TurnWatch:
 
     def check(self, reports: Mapping[int, StepReport], sampled_sites: Collection[int]) -> None:
         sites = {site for site in sampled_sites if site in reports and not reports[site].has_lost_feedback}
-        stepping = {
-            site for site in sites if any(isinstance(update, Step) for update in reports[site].updates)
-        }
+        stepping = {site for site in sites if reports[site].has_step}
         if stepping:
             self._num_disagreements = 0 if stepping == sites else self._num_disagreements + 1
         if self._num_disagreements == _DISAGREEMENTS:

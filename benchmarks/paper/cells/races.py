@@ -1,0 +1,126 @@
+"""The races on cells: their machines, their links and their entries."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from benchmarks.paper.attached import NEVER, AcGan, MdGan
+from benchmarks.paper.nodes import Method
+from benchmarks.paper.rivals import Alone, FlGan
+
+AC_GAN = "AC-GAN"
+FL_GAN = "FL-GAN"
+MD_GAN = "MD-GAN"
+ALONE = "sites alone"
+CENTRAL = "central training"
+
+_RATE = 2e-3
+_PLAIN = AcGan(learning_rate=_RATE, has_sectors=False)
+_NEAREST = replace(_PLAIN, rounding="nearest")
+_FILLED = replace(_NEAREST, fill_links=True)
+_FIT = replace(_FILLED, extra_steps=8)  # the settings of `dance fit`
+_FL_GAN = FlGan(learning_rate=_RATE, every=5, codec="eden:bits=3", has_sectors=False, overlaps=True)
+_MD_GAN = MdGan(learning_rate=_RATE, has_sectors=False, rounding="nearest", extra_steps=8, swap_every=NEVER)
+_ALONE = Alone(learning_rate=_RATE)
+
+
+@dataclass(frozen=True)
+class Entry:
+    method: Method
+    seeds: int = 1
+    mbps: float | None = None
+    """In place of the race's links."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Race:
+    """Its first entry is ours."""
+
+    name: str
+    step_times_s: tuple[float, ...]
+    mbps: float | None = None
+    """Otherwise each site follows its trace."""
+    trace_scale: float = 1.0
+    seconds: float = 0.0
+    steps: int = 0
+    num_snapshots: int = 1
+    entries: Mapping[str, Entry]
+
+    def __str__(self) -> str:
+        times = ", ".join(f"{step_s:g}" for step_s in self.step_times_s)
+        links = f"have {self.mbps:g} Mbit/s" if self.mbps else "follow their traces"
+        if self.trace_scale != 1:
+            links += f", at {self.trace_scale:g} times the recorded rates"
+        length = f"{self.steps} steps" if self.steps else f"{self.seconds:g} seconds"
+        return f"The sites take {times} seconds per step, and their links {links}. They train for {length}."
+
+
+def _fix_codecs(image: str, feedback: str, seeds: int = 1) -> Entry:
+    return Entry(replace(_FIT, image=image, feedback=feedback, fill_links=False), seeds)
+
+
+EQUAL = Race(
+    name="equal",
+    step_times_s=(0.45,) * 5,
+    mbps=10,
+    seconds=160,
+    num_snapshots=4,
+    entries={
+        AC_GAN: Entry(_FIT, 3),
+        FL_GAN: Entry(_FL_GAN, 3),
+        MD_GAN: Entry(_MD_GAN),
+        ALONE: Entry(_ALONE),
+        CENTRAL: Entry(_ALONE),
+    },
+)
+UNEQUAL = Race(
+    name="unequal",
+    step_times_s=(0.27, 0.54, 1.08, 0.27, 1.08),
+    seconds=160,
+    num_snapshots=4,
+    entries={
+        AC_GAN: Entry(_FIT, 3),
+        FL_GAN: Entry(replace(_FL_GAN, every=8, round_s=2.7), 3),
+        MD_GAN: Entry(_MD_GAN),
+        ALONE: Entry(_ALONE),
+    },
+)
+PACES = Race(
+    name="paces",
+    step_times_s=(0.2, 0.4, 0.8),
+    mbps=10,
+    seconds=150,
+    num_snapshots=5,
+    entries={"extra steps": Entry(_FIT, 3), "all wait": Entry(_FILLED, 3)},
+)
+BITS = Race(
+    name="bits",
+    step_times_s=(0.25,) * 3,
+    mbps=1,
+    steps=300,
+    entries={
+        "filled links, nearest": Entry(_FILLED, 3),
+        "uncompressed, on fast links": Entry(
+            replace(_PLAIN, image="none", feedback="none", gossip="none"), 3, mbps=1000
+        ),
+        "no option": Entry(_PLAIN, 3),
+        "nearest": Entry(_NEAREST),
+        "nearest, finer samples": Entry(replace(_NEAREST, max_error=0.02)),
+        "nearest, finer feedback": Entry(replace(_NEAREST, feedback="eden:bits=3")),
+        "nearest, more gossip": Entry(replace(_NEAREST, every=20)),
+    },
+)
+TRACES = Race(
+    name="traces",
+    step_times_s=(0.25,) * 3,
+    trace_scale=0.3,
+    seconds=80,
+    entries={
+        "the estimator": Entry(_FIT, 3),
+        "8 and 4 bits": _fix_codecs("int8", "eden:bits=4"),
+        "4 and 2 bits": _fix_codecs("int4", "eden:bits=2"),
+        "2 and 1 bits": _fix_codecs("eden:bits=2", "eden:bits=1"),
+    },
+)
+RACES = {race.name: race for race in (EQUAL, UNEQUAL, PACES, BITS, TRACES)}

@@ -1,0 +1,79 @@
+"""Scores each laboratory's samples against its own held-out images, in the features of DINOv2."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from statistics import fmean
+
+import torch
+from torch import Tensor
+
+from benchmarks.own_gan.outcome import Snapshot
+from benchmarks.own_gan.records import encode_preview
+from benchmarks.paper.cells.task import SIDE, Cells
+from dance.gan.common import dinov2
+from dance.gan.common.copies import isolation_in_pixels, share_of_copies
+from dance.gan.common.scores import measure_coverage, measure_kid
+from dance.gan.styled import Generator
+
+SAMPLES = 100
+JUDGE_SIDE = 56
+_PREVIEW_SAMPLES = 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scores:
+    kids: list[list[float]]
+    """By snapshot and site. The other scores are those of the last snapshot."""
+    pooled_kid: float
+    coverage: float
+    copies: float
+    preview: str
+
+
+class Judge:
+    def __init__(self, task: Cells) -> None:
+        self._network = dinov2.load_dinov2(dinov2.check_judge())
+        self._train = [images.pixels for images in task.divide()]
+        features = [self._extract(pixels) for pixels in task.hold_out()]
+        self._std, self._mean = torch.std_mean(torch.cat(features), 0)
+        self._reals = [(rows - self._mean) / self._std for rows in features]
+        self._unseen_isolations = self._measure_isolations(task.hold_out())
+
+    def score(self, snapshots: list[Snapshot]) -> Scores:
+        kids = []
+        for snapshot in snapshots:
+            samples = [self._draw(snapshot, site) for site in range(len(self._reals))]
+            fakes = [(self._extract(pixels) - self._mean) / self._std for pixels in samples]
+            kids.append([round(kid, 3) for kid, _ in map(measure_kid, self._reals, fakes)])
+        counts = [min(len(rows), SAMPLES) for rows in self._reals]
+        pooled_kid, _ = measure_kid(_pool(self._reals, counts), _pool(fakes, counts))
+        isolations = self._measure_isolations(samples)
+        copies = map(share_of_copies, isolations, self._unseen_isolations, map(len, self._train))
+        return Scores(
+            kids=kids,
+            pooled_kid=round(pooled_kid, 3),
+            coverage=round(fmean(map(measure_coverage, self._reals, fakes)), 3),
+            copies=round(fmean(copies), 3),
+            preview=encode_preview(_pool(samples, [_PREVIEW_SAMPLES] * len(samples))),
+        )
+
+    @torch.no_grad()
+    def _draw(self, snapshot: Snapshot, site: int) -> Tensor:
+        """A snapshot has one generator, or one for each site."""
+        generator = Generator(3, SIDE, len(self._reals))
+        generator.load_state_dict(snapshot[site % len(snapshot)])
+        noise = torch.randn(SAMPLES, generator.noise_size, generator=torch.Generator().manual_seed(site))
+        return torch.clamp(generator(noise, torch.full((SAMPLES,), site)), -1, 1).contiguous()
+
+    @torch.no_grad()
+    def _extract(self, pixels: Tensor) -> Tensor:
+        return dinov2.extract_features(self._network, pixels, JUDGE_SIDE)
+
+    def _measure_isolations(self, samples: list[Tensor]) -> list[Tensor]:
+        pairs = zip(samples, self._train, strict=True)
+        return [isolation_in_pixels(pixels, train, turns=True) for pixels, train in pairs]
+
+
+def _pool(parts: list[Tensor], counts: list[int]) -> Tensor:
+    return torch.cat([rows[:count] for rows, count in zip(parts, counts, strict=True)])

@@ -1,0 +1,47 @@
+"""The networks and the step of `dance fit`. The condition of an image is its site."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from benchmarks.own_gan.gans import Gan
+from benchmarks.own_gan.images import Images
+from dance.gan.styled import Discriminator, Features, Generator, Muon
+
+
+class StyledGan(Gan):
+    betas = (0.0, 0.99)
+    g: Generator
+    d: Discriminator
+
+    def __init__(self, side: int, sites: int, learning_rate: float, features: Features) -> None:
+        super().__init__(Generator(3, side, sites), Discriminator(3, side, sites), learning_rate)
+        self.g_adam = Muon(self.g.parameters(), learning_rate, self.betas)
+        self._features = features
+        self._fake_maps: list[Tensor] = []
+
+    def step_discriminator(self, real: Images, fake: Tensor) -> None:
+        self._fake_maps = self._features(fake)
+        super().step_discriminator(real, fake)
+
+    def mark_style(self, site: int) -> Tensor:
+        """Returns for each weight of both networks whether only ``site`` trains it."""
+        marks = []
+        for name, parameter in (*self.g.named_parameters(), *self.d.named_parameters()):
+            mark = torch.zeros_like(parameter, dtype=torch.bool)
+            if name == "conditional":
+                mark[:, site] = True
+            elif name == "tints" or ("norm" in name and parameter.dim() == 2):
+                mark[site - self.g.num_sites] = True
+            marks.append(mark.flatten())
+        return torch.cat(marks)
+
+    def _make_inputs(self, conditions: Tensor) -> tuple[Tensor, ...]:
+        return torch.randn(len(conditions), Generator.noise_size), conditions
+
+    def _compute_discriminator_loss(self, real: Images, fake: Tensor) -> Tensor:
+        return self.d.compute_loss(self._features(real.pixels), self._fake_maps, real.conditions)
+
+    def _compute_generator_loss(self, real: Images, fake: Tensor) -> Tensor:
+        return self.d.compute_generator_loss(self._fake_maps, real.conditions)

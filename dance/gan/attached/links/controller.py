@@ -1,0 +1,236 @@
+"""`Controller` sets the lag, the gossip and the bits of links. It reads no clock, and gets only numbers.
+
+A step's samples and feedback make a *circuit*: the G-Node computes, they cross the link, the site computes,
+and they cross back. With a lag, ``lag + 1`` circuits overlap, until the slowest of these stages sets the
+pace. Without a pipeline only the bits are left to choose, and each sender has just a `Budget`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import NamedTuple
+
+from dance.gan.attached.base.codec_choice import CodecChoice
+from dance.gan.attached.coding.tally import Load
+
+WINDOW_STEPS = 5  # between two choices; a period of a script that trains its critic five times
+STANDARD_LEVEL = 1  # of packets; 0 is fine, and 2 congested
+_HISTORY = 16  # of steps for a compute time, and of windows for the least step and the least round trip
+_MEMORY_STEPS = 500  # for which times at another lag stay valid; trying it again costs 1 % of the steps
+_LAG_COST = 0.25  # the further steps for equal quality, per step of lag; a rough figure from small DCGANs
+_MIN_GAIN = 1.05  # by which another lag must be better than the present one, so that noise does not move it
+_JITTER_ORDER = 6  # of the norm that stands for the greater of two noisy times; equal ones gain an eighth
+# The shares of a step for which a link may carry: matched images, fine packets, gossip, and all together.
+_MATCHED_SHARE = 0.125
+_FINE_SHARE = 0.1
+_GOSSIP_SHARE = 0.2
+_FULL_SHARE = 0.75
+_SAMPLE_SHARE = 2 / 3  # of the time that the lag hides; the feedback gets the rest
+_MIN_LINK_S = 0.005  # shorter transfers cannot be told from the scheduler's delays
+_BUCKET_NBYTES = 1 << 14
+_HOLD_STEPS = 128
+
+
+class Direction(NamedTuple):
+    """A link's rates, which are 0 until they are known, and its load per step."""
+
+    mbps: float
+    fair_mbps: float  # which leaves the other sites their share of the hub's link
+    load: Load
+
+    def time(self, nbytes: float) -> float:
+        return 8e-6 * nbytes / self.mbps if self.mbps else 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Window:
+    """The last `WINDOW_STEPS` of one site."""
+
+    site_s: Sequence[float]  # of computing, like the G-Node's
+    g_node_s: Sequence[float]
+    step_s: float  # with all waiting
+    round_trip_s: float
+    gossip_nbytes: float  # to send each weight to all neighbours
+    down: Direction
+    up: Direction
+
+
+class Limits(NamedTuple):
+    max_lag: int | None  # None if the script has fixed the lag
+    fitting_lag: int  # in the G-Node's memory
+    gossip_intervals: Sequence[int]  # to choose from, rising; always equally many
+    queue_s: float = 0.0  # for which the reports of a slow site await the next update
+
+
+@dataclass(frozen=True)
+class Circuit:
+    total_s: float
+    slowest_stage_s: float
+
+    def predict_step_s(self, lag: int) -> float:
+        if lag == 0:
+            return self.total_s
+        powers = (self.total_s / (lag + 1)) ** _JITTER_ORDER + self.slowest_stage_s**_JITTER_ORDER
+        return math.pow(powers, 1 / _JITTER_ORDER)
+
+
+def choose_lag(circuits: Sequence[Circuit], lag: int) -> int:
+    """Returns the least lag that is about as good as any, unless the present ``lag`` is so too.
+
+    ``circuits`` has the times that are expected at each lag.
+    """
+    costs_s = [
+        circuit.predict_step_s(steps) * (1 + _LAG_COST * steps) for steps, circuit in enumerate(circuits)
+    ]
+    least_lag = next(steps for steps, cost_s in enumerate(costs_s) if cost_s <= _MIN_GAIN * min(costs_s))
+    if least_lag < lag and costs_s[least_lag] <= costs_s[lag]:
+        return least_lag
+    return lag if costs_s[lag] <= _MIN_GAIN * min(costs_s) else least_lag
+
+
+class Budget:
+    """The bits per value of matched images in one direction. They fall at once, and rise gradually.
+
+    Short messages pass a token bucket at once, so a slow link may look fast until longer ones overload it.
+    After an overload they keep to the slow rate for a while, and then grow by only a tenth at a time.
+    """
+
+    def __init__(self) -> None:
+        self.bits = 0.0
+        self._step_times_s: deque[float] = deque(maxlen=_HISTORY)
+        self._last_mbps = 0.0
+        self._held_mbps = 0.0
+        self._held_steps = 0
+
+    def renew(self, link: Direction, step_s: float, hidden_s: float = 0.0) -> None:
+        """The fastest recent step counts, or a link that stalls the steps would raise all budgets."""
+        load = link.load
+        if not load.matched_numel:
+            return
+        self._step_times_s.append(step_s)
+        is_doubtful = self._held_mbps > 0 and load.nbytes < _BUCKET_NBYTES
+        mbps = min(link.fair_mbps, self._held_mbps) if is_doubtful and self._held_steps else link.fair_mbps
+        self._held_steps = max(self._held_steps - WINDOW_STEPS, 0)
+        link_s = max(_MATCHED_SHARE * min(self._step_times_s), _MIN_LINK_S)
+        if link.fair_mbps:
+            link_s = max(link_s, hidden_s * link.mbps / link.fair_mbps)
+        free_bits = max(1e6 * mbps * link_s - 8 * (load.nbytes - load.matched_nbytes), 0) / load.matched_numel
+        sent_bits = 8 * load.matched_nbytes / load.matched_numel  # the coarsest may exceed the budget
+        if 0 < 2 * mbps < self._last_mbps and 2 * free_bits < min(self.bits, sent_bits) and not hidden_s:
+            self._held_steps = self._held_steps or (8 * _HOLD_STEPS if self._held_mbps else _HOLD_STEPS)
+            self._held_mbps = mbps
+        self._last_mbps = mbps
+        grown_bits = 1.1 * max(self.bits, sent_bits) if is_doubtful else max(2 * self.bits, 3.0)
+        self.bits = round(min(free_bits, grown_bits, 16.0), 2)
+
+    def count_spare_nbytes(self, load: Load) -> float:
+        """Returns the bytes of images beyond a bit per value, unless they exceed the budget."""
+        is_obeyed = 8 * load.matched_nbytes < (self.bits + 1) * load.matched_numel
+        return max(load.matched_nbytes - load.matched_numel / 8, 0.0) if is_obeyed else 0.0
+
+
+@dataclass
+class _ComputeTimes:
+    """At one lag. Nodes that share a processor slow each other the more their work overlaps."""
+
+    site_s: deque[float] = field(default_factory=lambda: deque(maxlen=_HISTORY))
+    g_node_s: deque[float] = field(default_factory=lambda: deque(maxlen=_HISTORY))
+    last_step: int = 0
+
+
+class LinkControl:
+    """The bits of one link: a budget for each direction, and the level of the packets of other tensors."""
+
+    def __init__(self, *, fills: bool) -> None:
+        self.level = STANDARD_LEVEL
+        self.samples = Budget()
+        self.feedback = Budget()
+        self._fills = fills
+        self._choice = CodecChoice()
+        self._times: dict[int, _ComputeTimes] = {}  # by lag
+        self._round_trips_s: deque[float] = deque(maxlen=_HISTORY)  # the least is without our own queue
+
+    def observe(self, window: Window, lag: int, step: int) -> None:
+        self._window = window
+        self._round_trips_s.append(window.round_trip_s)
+        self._times = {key: old for key, old in self._times.items() if old.last_step > step - _MEMORY_STEPS}
+        times = self._times.setdefault(lag, _ComputeTimes())
+        times.site_s.extend(window.site_s)
+        times.g_node_s.extend(window.g_node_s)
+        times.last_step = step
+        self._down_s = self._time_needs(window.down, self.samples)
+        self._up_s = self._time_needs(window.up, self.feedback)
+        self._most_total_s = math.inf if lag else window.step_s  # without a lag, a step is a whole circuit
+        self.gossip_s = window.up.time(window.gossip_nbytes)
+
+    def _time_needs(self, link: Direction, budget: Budget) -> float:
+        """Bits that only fill the lag must not ask for a longer one."""
+        return link.time(link.load.nbytes - (budget.count_spare_nbytes(link.load) if self._fills else 0))
+
+    def predict(self, lag: int, gossip_every: int) -> Circuit:
+        """Uses the compute times of the nearest lag that has been tried."""
+        times = self._times[min(self._times, key=lambda tried_lag: (abs(tried_lag - lag), tried_lag))]
+        site_s = _average_without_pauses(times.site_s)
+        g_node_s = _average_without_pauses(times.g_node_s)
+        stage_s = max(site_s, g_node_s, max(self._down_s, self._up_s) + self.gossip_s / gossip_every)
+        total_s = site_s + g_node_s + self._down_s + self._up_s + min(self._round_trips_s)
+        return Circuit(max(min(total_s, self._most_total_s), stage_s), stage_s)
+
+    def choose_bits(self, lag: int, gossip_every: int, step_s: float, step: int) -> None:
+        window = self._window
+        idle_s = max((lag + 1) * step_s - self.predict(lag, gossip_every).total_s, 0.0)
+        most_s = _FULL_SHARE * step_s - self.gossip_s / gossip_every if self._fills else 0.0
+        self.samples.renew(window.down, window.step_s, min(self._down_s + _SAMPLE_SHARE * idle_s, most_s))
+        self.feedback.renew(window.up, window.step_s, min(self._up_s + (1 - _SAMPLE_SHARE) * idle_s, most_s))
+        if not window.down.mbps:
+            return
+        fine_s = sum(link.time(link.load.fine_nbytes) for link in (window.down, window.up))
+        if window.down.load.fine_nbytes < 2 * _BUCKET_NBYTES:
+            fine_s = math.inf
+        # The fine level doubles all bits, and the congested one halves those of the feedback.
+        standard_s = self._down_s / (2, 1, 1)[self.level] + self._up_s / (2, 1, 0.5)[self.level]
+        self.level = self._choice.choose([fine_s / _FINE_SHARE, standard_s / _FULL_SHARE, 0.0], step_s, step)
+
+
+class Controller:
+    """For sites that share one lag: all in lock step, and otherwise a single one."""
+
+    def __init__(self, lag: int, gossip_every: int, *, fills: bool) -> None:
+        self.lag = lag
+        self.wanted_lag = lag  # if memory were no limit
+        self.gossip_every = gossip_every
+        self.step_s: float | None = None
+        self.links: dict[int, LinkControl] = defaultdict(lambda: LinkControl(fills=fills))
+        self._gossip_choice = CodecChoice()
+        self._step = 0
+
+    def update(self, windows: Mapping[int, Window], limits: Limits) -> None:
+        self._step += WINDOW_STEPS
+        for site, window in windows.items():
+            self.links[site].observe(window, self.lag, self._step)
+        links = [self.links[site] for site in windows]
+        if limits.max_lag is not None:
+            circuits = [self._predict(links, lag, limits.queue_s) for lag in range(limits.max_lag + 1)]
+            self.wanted_lag = choose_lag(circuits, self.lag)
+            self.lag = min(self.wanted_lag, limits.fitting_lag)
+        self.step_s = self._predict(links, self.lag, queue_s=0.0).predict_step_s(self.lag)
+        times_s = [max(link.gossip_s for link in links) / every for every in limits.gossip_intervals]
+        index = self._gossip_choice.choose(times_s, _GOSSIP_SHARE * self.step_s, self._step)
+        self.gossip_every = limits.gossip_intervals[index]
+        for link in links:
+            link.choose_bits(self.lag, self.gossip_every, self.step_s, self._step)
+
+    def _predict(self, links: Sequence[LinkControl], lag: int, queue_s: float) -> Circuit:
+        circuits = [link.predict(lag, self.gossip_every) for link in links]
+        total_s = max(circuit.total_s for circuit in circuits)
+        return Circuit(total_s + queue_s, max(circuit.slowest_stage_s for circuit in circuits))
+
+
+def _average_without_pauses(times_s: Collection[float]) -> float:
+    """Two steps may have a pause, as for compiling the two passes. A long step that recurs counts."""
+    limit_s = 2 * sorted(times_s)[-3]
+    return fmean([min(time_s, limit_s) for time_s in times_s])

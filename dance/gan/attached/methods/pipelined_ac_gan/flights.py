@@ -1,0 +1,92 @@
+"""`Flights`: for each site, the replies of the G-Node that it has yet to answer with a report."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from dance.gan.attached.methods.pipelined_ac_gan.messages import StepReport
+
+
+@dataclass(frozen=True)
+class Flight:
+    step: int  # in which the site trains on it; for `EpochStart`, the one before the first
+    lag: int  # that it has announced
+    is_start: bool = False
+    has_samples: bool = False
+
+
+@dataclass
+class Lane:
+    """The part of one site in an epoch."""
+
+    last_step: int
+    flights: deque[Flight] = field(default_factory=deque)
+    missed_steps: int = 0  # in a row
+    idle_batches: int = 0  # since its script has last stepped the generator
+    has_reported: bool = False
+    end_step: int | None = None  # as in its last report
+    is_open: bool = True  # until it is told that the epoch has ended
+
+
+class Flights:
+    def __init__(self) -> None:
+        self.lanes: dict[int, Lane] = {}
+        self.step = 0
+        """Of the next round, in which the G-Node takes the oldest report of some sites."""
+        self.period = 0
+        """The scripts step the generator once in so many steps; 0 until they have done so twice."""
+        self._first_update_step: int | None = None
+
+    def __bool__(self) -> bool:
+        return any(lane.flights for lane in self.lanes.values())
+
+    def add(self, site: int, flight: Flight) -> None:
+        if flight.is_start:
+            self.lanes[site] = Lane(flight.step)
+        self.lanes[site].flights.append(flight)
+        self.lanes[site].last_step = flight.step
+
+    def find_due(self) -> dict[int, Flight]:
+        """Returns the oldest flight of each site, except of one that returns in a later step."""
+        heads = {site: lane.flights[0] for site, lane in sorted(self.lanes.items()) if lane.flights}
+        return {site: flight for site, flight in heads.items() if flight.step <= self.step} or heads
+
+    def land(self, reports: Mapping[int, StepReport]) -> dict[int, Flight]:
+        """Ends a round, and returns the flights that its ``reports`` answer."""
+        for site in self.find_due():
+            self.lanes[site].missed_steps += 1
+        landed = {}
+        for site, report in reports.items():
+            lane = self.lanes[site]
+            landed[site] = lane.flights.popleft()
+            lane.missed_steps = 0
+            lane.has_reported = True
+            lane.end_step = report.end_step
+            lane.idle_batches += landed[site].has_samples
+            if report.has_step:
+                lane.idle_batches = 0
+                self._count_update(landed[site].step)
+        self.step += 1
+        return landed
+
+    def _count_update(self, step: int) -> None:
+        if self._first_update_step is None:
+            self._first_update_step = step
+        self.period = math.gcd(self.period, step - self._first_update_step)
+
+    def choose_step(self, site: int) -> int:
+        """Returns the step of the next delivery to ``site``.
+
+        A slow site skips only whole periods. Otherwise it might never meet a step in which its script trains
+        the generator.
+        """
+        lane = self.lanes[site]
+        next_step = lane.last_step + 1
+        if not self.period:
+            return next_step
+        stride = max(self.period, lane.idle_batches + 1)  # the script may have changed its period
+        missed_steps = max(self.step + len(lane.flights) - next_step, 0)
+        return next_step + missed_steps // stride * stride
