@@ -309,8 +309,9 @@ __global__ void __launch_bounds__(kThreads) encode_blocks(EncodeArgs args, Sourc
     encoder.encode(Task(encoder.decoder.span, span_index, job.numel));
     // The warp of the last span zeroes the padding between the codes and the scales.
     if (span_index == num_tasks - 1 && has_scales<Codec> && !encoder.decoder.is_packed()) {
-      const uint64_t padding_index = job.numel + warp.lane;
-      if (padding_index < divide_up(job.numel, 4) * 4) job.codes[padding_index] = 0;
+      const uint64_t used_nbytes = job.numel * (Codec::bits / 8);
+      const uint64_t padding_index = used_nbytes + warp.lane;
+      if (padding_index < divide_up(used_nbytes, 4) * 4) job.codes[padding_index] = 0;
     }
   }
 }

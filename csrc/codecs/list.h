@@ -8,6 +8,7 @@
 #include "codecs/fp16.h"
 #include "codecs/fp8.h"
 #include "codecs/int.h"
+#include "codecs/int16.h"
 #include "codecs/mx.h"
 #include "codecs/none.h"
 #include "codecs/qsgd.h"
@@ -24,9 +25,9 @@ struct CodecList {
   static constexpr uint32_t size = sizeof...(Codecs);
 };
 
-using DenseCodecs =
-    CodecList<None, Fp16, Bf16, Fp8E4m3, Fp8E5m2, MxFp8E4m3, MxFp8E5m2, MxFp4, Int8, Int8Stochastic, Int4,
-              Int4Stochastic, Int2, Int2Stochastic, QsgdMax, QsgdL2, Sign, Ternary, Eden<1>, Eden<2>, Eden<3>, Eden<4>>;
+using DenseCodecs = CodecList<None, Fp16, Bf16, Fp8E4m3, Fp8E5m2, MxFp8E4m3, MxFp8E5m2, MxFp4, Int8, Int8Stochastic,
+                              Int4, Int4Stochastic, Int2, Int2Stochastic, QsgdMax, QsgdL2, Sign, Ternary, Eden<1>,
+                              Eden<2>, Eden<3>, Eden<4>, Int16>;
 using SparseCodecs = CodecList<TopK, RandK, Threshold, Dgc>;
 
 // Calls f(Codec{}) for every codec of the list.

@@ -105,8 +105,9 @@ DenseLayout dense_layout(uint8_t id, uint8_t mode, uint32_t block, uint32_t leve
 int64_t encode_dense(const DenseLayout& layout, Operation operation, const void* x, Dtype dtype, void* state,
                      Dtype state_dtype, uint64_t numel, uint64_t seed, uint8_t* payload) {
   const EncodeBlocks encode = layout.kernels->encode[static_cast<int>(operation)];
-  // Codes of one byte may be followed by padding, which the kernels do not write.
-  if (layout.bits == 8) std::memset(payload + numel, 0, layout.codes_size - numel);
+  // Codes of whole bytes may be followed by padding, which the kernels do not write.
+  const uint64_t used_nbytes = layout.bits < 8 ? layout.codes_size : numel * (layout.bits / 8);
+  if (used_nbytes < layout.codes_size) std::memset(payload + used_nbytes, 0, layout.codes_size - used_nbytes);
   const EncodeJob job{x,     state,       dtype,        state_dtype, payload,       payload + layout.codes_size,
                       numel, /*begin=*/0, layout.block, layout.bits, layout.levels, seed};
   const uint64_t num_blocks = divide_up(numel, layout.block);

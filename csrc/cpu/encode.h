@@ -107,14 +107,15 @@ inline uint32_t encode_halves(const float* __restrict x, float* __restrict state
   return 0;
 }
 
-// Writes one code per byte, in the order of the elements, and updates the state.
+// Writes each code into whole bytes, in the order of the elements, and updates the state.
 template <class Codec, Operation op, uint32_t kFixedSize>
 inline void encode_bytes(typename Codec::Coder coder, const float* __restrict x, float* __restrict state,
                          const uint16_t* __restrict noise, uint8_t* __restrict codes, uint32_t n) {
+  using Code = typename CodeType<Codec::bits>::Type;
   for (uint32_t i = 0; i < loop_length<kFixedSize>(n); ++i) {
     const float v = load_input<op>(x, state, i);
     const Coded coded = Codec::encode(coder, v, Codec::kStochastic ? noise[i] : 0);
-    codes[i] = static_cast<uint8_t>(coded.code);
+    reinterpret_cast<Code*>(codes)[i] = static_cast<Code>(coded.code);
     if (op != Operation::encode) state[i] = next_state<op>(state[i], v, coded.decoded);
   }
 }
@@ -339,7 +340,8 @@ inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, 
     }
     if (__builtin_expect(i == num_blocks, 1)) break;
     scales[i] = 0;
-    const uint64_t used_nbytes = packs_words<Codec> && job.bits < 8 ? 4 * count_code_words(n, job.bits) : n;
+    const uint64_t used_nbytes =
+        packs_words<Codec> && job.bits < 8 ? 4 * count_code_words(n, job.bits) : uint64_t{n} * (Codec::bits / 8);
     std::memset(codes + i * codes_nbytes, 0, used_nbytes);
     if (nonfinite_offset < 0) nonfinite_offset = i * n + find_nonfinite<op>(x + i * n, state + i * n, n);
     keep_state<op>(state + i * n, n);

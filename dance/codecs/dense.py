@@ -23,6 +23,7 @@ __all__ = [  # the classes in DENSE, for `dance.codecs`
     "Int2",
     "Int4",
     "Int8",
+    "Int16",
     "MxFp4",
     "MxFp8",
     "Qsgd",
@@ -170,6 +171,20 @@ class _Integer(_Blocks):
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> _Integer:
         return cls(block=spec.block, rounding="stochastic" if spec.mode else "nearest")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Int16(_Blocks):
+    """``int16``: 65,535 equal steps between -max|x| and max|x| of each block, at any scale of float32."""
+
+    name: ClassVar[str] = "int16"
+    id: ClassVar[int] = 18
+    examples: ClassVar[tuple[str, ...]] = ("int16:block=256", "int16:block=100")
+
+    @property
+    def contraction(self) -> float:
+        # With the roundings of float32, no error exceeds 0.51 steps, and the norm has at least 32,767.
+        return 1.0 - self.block * (0.51 / 32767) ** 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -376,6 +391,7 @@ DENSE: tuple[type[Codec], ...] = (
     Fp16,
     Bf16,
     Fp8,
+    Int16,
     Int8,
     Int4,
     Int2,

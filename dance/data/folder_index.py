@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,6 +15,7 @@ from dance.data.folder_layout import ImageFiles, list_site_files
 from dance.data.folder_tree import scan_folder
 from dance.data.images import format_count
 from dance.data.label_table import apply_label_tables
+from dance.data.label_text import clean_label
 from dance.data.pages import DecodedPage, Page, PageFailure, allow_large_images, list_pages, read_page
 from dance.data.picture import Fit, FittedImage
 from dance.data.reading import map_in_threads, track_progress
@@ -130,7 +130,7 @@ def _list_images(files: ImageFiles, split: int) -> list[IndexedImage]:
         if labels is not None:
             name = files.class_names[labels[row]] if files.class_names else str(labels[row])
         # Sites compare these names, and their systems may encode accents and spaces differently.
-        name = " ".join(unicodedata.normalize("NFC", name).split())
+        name = " ".join(clean_label(name).split())
         images += [IndexedImage(page, name) for page in list_pages(file)]
     return images
 

@@ -13,6 +13,7 @@ from collections.abc import Collection, Sequence
 from dance.base.read_text import MAX_TABLE_NBYTES, read_text
 from dance.data.images import shorten_name
 from dance.data.key_names import keep_letters
+from dance.data.label_text import clean_label
 from dance.data.split_lists import SplitRule, are_split_names, is_split_file, lists_splits
 from dance.data.table_files import LABEL_HEADINGS, Row
 from dance.data.tables import ROW_NUMBER_HEADINGS, Table, UnclearTableError
@@ -75,7 +76,7 @@ def _normalize_header(table: Table) -> list[str]:
 
 def _list_distinct_labels(rows: Sequence[Row], column: int) -> list[str]:
     """Returns the labels in the rows of one image, without missing values, and with 3.0 written as 3."""
-    cells = [row[column].strip() for row in rows if len(row) > column]
+    cells = [clean_label(row[column]) for row in rows if len(row) > column]
     labels = [_INTEGER_AS_FLOAT.sub(r"\1", cell) for cell in cells]
     return [label for label in dict.fromkeys(labels) if not is_missing(label)]
 
@@ -188,7 +189,7 @@ def _read_one_hot_labels(table: Table, rule: SplitRule) -> dict[str, str]:
     for file, row in zip(table.rows_by_path, table.first_rows, strict=True):
         hot_columns = [column for column in columns if row[column].strip().lower() in _ONES]
         if len(hot_columns) == 1:
-            label_by_file[file] = table.header[hot_columns[0]].strip()
+            label_by_file[file] = clean_label(table.header[hot_columns[0]])
     if len(columns) < 2 or len(label_by_file) < len(table.rows_by_path):
         raise UnclearTableError("no label column found; name one label")
     if rule is not SplitRule.NONE and are_split_names(set(label_by_file.values())):

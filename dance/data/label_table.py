@@ -20,6 +20,7 @@ from dance.data.folder_layout import ImageFiles
 from dance.data.folder_tree import LEDGER
 from dance.data.images import format_count
 from dance.data.label_columns import has_label_heading, is_one_to_one, read_labels
+from dance.data.label_text import clean_label
 from dance.data.labels import index_classes, unify_case
 from dance.data.split_lists import SplitRule
 from dance.data.table_files import PAIR_HEADER, UNSUPPORTED_SUFFIXES, Row, read_parsings
@@ -295,7 +296,7 @@ def _overrides_folders(
         return True
     for file in label_by_file:
         first_row = table.rows_by_path[file][0]
-        if folder_by_file[file] not in [cell.strip() for cell in first_row]:
+        if clean_label(folder_by_file[file]) not in map(clean_label, first_row):
             raise UnclearTableError(
                 "its labels differ from the sub-folders; to use them, move all images into one"
             )

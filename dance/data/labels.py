@@ -10,6 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dance.data.label_text import clean_label
+
 # Hugging Face datasets with named classes give this label to test images whose class is not published.
 _HIDDEN_LABEL = -1
 _MAX_CASE_SENSITIVE_LENGTH = 2
@@ -119,7 +121,8 @@ def _to_vector(labels: Any, *, has_names: bool) -> NDArray[Any] | None:
     if values.ndim != 1 or values.dtype.kind not in "biufU":
         raise _NoClassesError(f"{values.dtype} of shape {values.shape}")
     if values.dtype.kind == "U":
-        return np.char.strip(values)
+        names, indices = np.unique(values, return_inverse=True)
+        return np.array([clean_label(name) for name in names.tolist()], str)[indices]
     if values.dtype.kind == "f":
         are_integers = np.isfinite(values).all() and (values == np.rint(values)).all()
         if not are_integers:

@@ -31,6 +31,8 @@ CANDIDATES = ("none", "bf16", "int8:block=256", "sign:block=256", "topk:ratio=0.
 # For collectives: the codecs that training tolerates without error feedback, and with it.
 WITHOUT_FEEDBACK = ("none", "bf16", "int8:block=256")
 WITH_FEEDBACK = (*WITHOUT_FEEDBACK, "int4:block=256", "eden:bits=3", "sign:block=256", "topk:ratio=0.01")
+PRECISE = ("none", "int16:block=256")  # for bounds that bf16 exceeds
+_INT16_ERROR = 2e-4  # even where one element dominates each block
 EXACT = ("none", "lossless")  # for max_error=0
 # Largest relative error of one encoding, without and with feedback (int8: 0.7 %, int4: 13 %, eden:bits=3:
 # 19 %, sign: 60 %).
@@ -107,13 +109,10 @@ class CandidateCodecs:
 
 @cache  # once for each bound
 def _explain_no_compression(max_error: float) -> None:
-    remedy = "max_error=0 admits lossless"
-    if relative_error(to_codec("fp16")) <= max_error:
-        remedy = 'for values between 1e-4 and 1e4, pass candidates=["none", "fp16"]'
     _LOG.warning(
-        "dance: auto does not compress, because no default codec keeps max_error=%g at every scale; %s",
+        "dance: auto does not compress, because no default codec keeps max_error=%g; max_error=0 admits "
+        "lossless",
         max_error,
-        remedy,
     )
 
 
@@ -133,6 +132,8 @@ def _get_default_candidates(send: Send, max_error: float | None) -> Sequence[str
     if max_error == 0.0:
         # The lossless kernels of a GPU make the host wait.
         return EXACT if send.device == "cpu" else ("none",)
+    if max_error is not None and _INT16_ERROR <= max_error < relative_error(to_codec("bf16")):
+        return PRECISE
     if not send.is_collective:
         return CANDIDATES
     return WITH_FEEDBACK if send.feedback else WITHOUT_FEEDBACK

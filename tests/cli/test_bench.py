@@ -435,7 +435,7 @@ def test_the_remedy_for_missing_peers_helps(flags, capsys):
 def test_every_peer_stands_for_an_operation_and_a_codec_of_ours() -> None:
     peers = bench.load_peers()
     designed = {"none", "fp16", "bf16", "fp8", "mxfp8", "mxfp4", "int8", "int4", "int2", "qsgd", "sign"}
-    designed |= {"ternary", "topk", "randk", "threshold", "dgc", "eden", "-"}
+    designed |= {"int16", "ternary", "topk", "randk", "threshold", "dgc", "eden", "-"}
     for peer in peers.PEERS:
         assert peer.operation in bench.OPERATIONS
         assert peer.codec in designed

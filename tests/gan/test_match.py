@@ -24,7 +24,9 @@ def photos():
 
 
 def set_rates(rank, mbps_by_site):
-    mock.patch.object(LinkRates, "find_fair_mbps", lambda _, peer, __: mbps_by_site[rank or peer]).start()
+    mock.patch.object(
+        LinkRates, "find_fair_mbps", lambda _, peer, __: mbps_by_site.get(rank or peer, 0)
+    ).start()
     mock.patch.object(LinkRates, "read_report").start()
 
 
@@ -159,3 +161,26 @@ def test_a_denoiser_of_scans_is_about_as_good_as_without_compression():
     assert exact < 0.6 * 0.02
     for matches in (False, True):
         assert run_ranks(denoise, 2, "auto", matches)[0] < 1.25 * exact
+
+
+def match_to_the_nearest(rank, pipeline):
+    set_rates(rank, {1: 0.01})
+    real = torch.rand(2, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+    g, d = Perfect([real]), nn.Linear(1, 1)
+    g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
+    gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=pipeline)
+    with pytest.raises(ValueError, match='"stochastic", "nearest", got'):
+        gan.match(real, rounding="down")
+    errors = []
+    for _, [fake] in gan.samples(range(6) if rank else None, lambda _: torch.zeros(1)):
+        assert torch.equal(gan.match(real, rounding="nearest"), fake) or gan.step < 3
+        errors.append(((fake - real).std() / real.std()).item())
+    gan.close()
+    return errors
+
+
+@pytest.mark.parametrize("pipeline", [None, 1])
+def test_rounding_to_the_nearest_has_the_uniform_error_of_its_step(pipeline):
+    """Stochastic rounding would have 1.41 times that error, and another one in each step."""
+    _, errors = run_ranks(match_to_the_nearest, 2, pipeline)
+    assert errors[-1] == errors[-2] == pytest.approx(0.4 / 12**0.5, rel=0.05)

@@ -140,10 +140,12 @@ def script_that_fails(await_hub, folder, port, node, say, hear):
     g_adam, d_adam = adams(g, d)
     options = {"members": members, "checkpoints": folder, "await_hub": await_hub}
     has_waited = False
+    if last_epoch == "in the first":
+        g_adam.register_step_post_hook(lambda *_: (say("stops"), hear()))
 
     def tell_first_wait(message, *_):
         nonlocal has_waited
-        if "rank 0 is gone" in message and not has_waited:
+        if "rank 0 is gone;" in message and not has_waited:
             has_waited = True
             say("waits")
 
@@ -273,3 +275,12 @@ def test_patience_keeps_all_steps_and_checkpoints_and_counts_only_feedback(is_la
     assert steps == 180
     assert site[1] == []
     assert 0 < reported_steps <= true_steps
+
+
+def test_the_sites_do_not_await_a_hub_without_a_checkpoint(tmp_path):
+    with faults.nodes(partial(script_that_fails, True, tmp_path), 0, 1, 2) as running:
+        running.tell("in the first", 0)
+        running.next(0)
+        running.signal(signal.SIGKILL, 0)
+        for message in running.next(1, 2):
+            assert "G-Node (rank 0) was lost" in message

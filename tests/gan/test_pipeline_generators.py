@@ -144,7 +144,13 @@ class Script:
 
 def activations_and_versions(rank):
     """Three sites accumulate. The hook sees the activations that are alive, and the memory of the weights."""
-    for recompute, most in ((False, 3 * (LAG + 1) + 1), (True, 1)):  # one is the trial of a repeat
+    # Without free memory, one is the trial of a repeat.
+    for recompute, free_nbytes, most in (
+        (False, 1 << 50, 3 * 12),
+        (False, 0, 3 * (LAG + 1) + 1),
+        (True, 1 << 50, 1),
+    ):
+        mock.patch.object(memory, "_read_free_nbytes", return_value=free_nbytes).start()
         g, alive, counts, versions = mlp(4, 8, 3), weakref.WeakSet(), [], []
 
         def count(layer, inputs, alive=alive, counts=counts, versions=versions):

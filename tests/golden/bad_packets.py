@@ -340,3 +340,5 @@ def _codes() -> Iterator[tuple[str, Packet, bytes, str]]:
         packet = _packet(codec, dtype=dtype)
         payload = _put(packet.payload, -len(code), code)
         yield f"{codec} {dtype} not finite {code.hex()}", packet, payload, "NaN or infinite"
+    packet = _packet("int16:block=32")
+    yield "int16:block=32 code -32768", packet, _put(packet.payload, 4, b"\0\x80"), "code"

@@ -85,6 +85,7 @@ def good() -> list[dict[str, Any]]:
     # Later codecs come last: the seed of an entry is its place.
     chosen += [("ternary:block=32", "float32"), ("ternary:block=50", "bfloat16")]
     chosen += [(f"eden:bits={bits}", "float32") for bits in (1, 2, 3, 4)] + [("eden:bits=2", "float16")]
+    chosen += [("int16:block=32", "float32"), ("int16:block=50", "bfloat16")]
     for number, (codec, dtype) in enumerate(chosen):
         long = {"long": np.resize(bad_packets.WAVE, 1100)} if codec.startswith("eden") else {}
         for name, x in {**inputs(), **long}.items():

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from policy_world import SPEEDS, Drive, World, drive, steady, steps
 
+import dance
 from dance.bandwidth import LinkEstimate, Trace, cellular, markov, walk
 from dance.codecs import Codec
 from dance.codecs.speed import Speed
@@ -292,10 +293,19 @@ def test_refusals() -> None:
 
 @pytest.mark.parametrize(
     ("max_error", "remedy"),
-    [(1.1e-3, 'candidates=["none", "fp16"]'), (1.1e-5, "lossless"), (0.011, ""), (0, "")],
+    [(1.1e-3, ""), (1.1e-5, "lossless"), (0.011, ""), (0, "")],
 )
 def test_a_bound_that_no_default_codec_meets_is_named_once(max_error, remedy, caplog):
     for _ in range(2):
         Auto(max_error=max_error).candidates.list_for(Send(kind="all_reduce", round=1, numel=1, world=2))
     assert caplog.text.count("does not compress") == bool(remedy)
     assert remedy in caplog.text
+
+
+@pytest.mark.parametrize("scale", [1e-20, 1.0, 1e20])
+def test_a_tight_bound_halves_values_of_any_scale(scale):
+    _, codec = Auto(max_error=1e-3).candidates.list_for(Send(kind="all_reduce", round=1, numel=1, world=2))
+    values = np.random.default_rng(0).standard_t(2, 1 << 14)
+    packet = dance.encode((scale * values).astype(np.float32), codec)
+    assert len(packet.to_bytes()) < 2.05 * values.size
+    assert np.linalg.norm(dance.decode(packet) / scale - values) < 1e-3 * np.linalg.norm(values)

@@ -14,7 +14,7 @@ from reference.elementwise import Bf16, Fp16, Uncompressed
 from reference.floats import DTYPES, FLT_MAX, FLT_MIN, first_bad, load, store
 from reference.fp8 import Fp8
 from reference.frame import Fields, Parameters, crc32c, frame
-from reference.integers import Int2, Int4, Int8, Qsgd
+from reference.integers import Int2, Int4, Int8, Int16, Qsgd
 from reference.mx import MxFp4, MxFp8
 from reference.operations import (
     Packet,
@@ -80,6 +80,7 @@ CODECS: dict[str, type[Any]] = {
         Threshold,
         Dgc,
         Eden,
+        Int16,
     )
 }
 IDS: dict[str, int] = {name: kind.id for name, kind in CODECS.items()}

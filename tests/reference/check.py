@@ -82,8 +82,8 @@ def _blocked(c: Blocked, payload: bytes, numel: int) -> str:
         blocks = (part.stop - part.start) // n
         piece = payload[at : at + blocks * c.block_nbytes(n)]
         at += len(piece)
-        if c.bits == 8:
-            codes = np.frombuffer(piece, np.uint8).astype(np.uint32)
+        if c.bits >= 8:
+            codes = np.frombuffer(piece, f"<u{c.bits // 8}").astype(np.uint32)
         else:
             codes = unpack(piece, blocks, c.num_codes(n), c.bits)
             if pack(codes, c.bits) != piece:  # a bit that belongs to no element

@@ -136,7 +136,9 @@ class Blocked:
             scales = np.where(sent, scales, 0).astype(scales.dtype)
             decoded[part] = self.value(codes, self.scale_of_bytes(scales)[:, None]).reshape(-1)
             sound[part] = np.repeat(ok, n)
-            data += codes.astype(np.uint8).tobytes() if self.bits == 8 else pack(codes, self.bits)
+            data += (
+                codes.astype(f"<u{self.bits // 8}").tobytes() if self.bits >= 8 else pack(codes, self.bits)
+            )
             all_scales.append(scales.astype(self.scale_type).tobytes())
         data += bytes(-len(data) % 4)
         return Coded(
@@ -154,8 +156,12 @@ class Blocked:
         for part, n in self.groups(numel):
             blocks = (part.stop - part.start) // n
             size = blocks * self.block_nbytes(n)
-            if self.bits == 8:
-                codes = np.frombuffer(payload[at : at + size], np.uint8).astype(np.uint32).reshape(blocks, n)
+            if self.bits >= 8:
+                codes = (
+                    np.frombuffer(payload[at : at + size], f"<u{self.bits // 8}")
+                    .astype(np.uint32)
+                    .reshape(blocks, n)
+                )
             else:
                 codes = unpack(payload[at : at + size], blocks, n, self.bits)
             out[part] = self.value(codes, scales[block : block + blocks, None]).reshape(-1)
@@ -167,7 +173,7 @@ class Blocked:
         return n
 
     def block_nbytes(self, n: int) -> int:
-        return n if self.bits == 8 else 4 * words_of(n, self.bits)
+        return n * self.bits // 8 if self.bits >= 8 else 4 * words_of(n, self.bits)
 
     def sizes(self, numel: int) -> tuple[int, int]:
         """Bytes of the codes and their padding, and of the scales."""

@@ -1,4 +1,4 @@
-"""int8, int4, int2 and qsgd: codes are integers from -L to L, decoded = code * scale."""
+"""int16, int8, int4, int2 and qsgd: codes are integers from -L to L, decoded = code * scale."""
 
 from __future__ import annotations
 
@@ -53,6 +53,20 @@ class _Int(Integers):
 
     def parameters(self, numel: int, count: int = 0) -> Parameters:
         return Parameters(block=self.block, mode=int(self.stochastic))
+
+
+class Int16(Integers):
+    name, id, bits, top = "int16", 18, 16, 32767
+
+    def __init__(self, block: int = 256) -> None:
+        self.block = block
+
+    @classmethod
+    def options(cls, parameters: Parameters) -> dict[str, Any]:
+        return {"block": parameters.block}
+
+    def parameters(self, numel: int, count: int = 0) -> Parameters:
+        return Parameters(block=self.block)
 
 
 class Int8(_Int):

@@ -96,7 +96,7 @@ PACES = Race(
 )
 BITS = Race(
     name="bits",
-    step_times_s=(0.25,) * 3,
+    step_times_s=(0.3,) * 3,
     mbps=1,
     steps=300,
     entries={
@@ -113,9 +113,9 @@ BITS = Race(
 )
 TRACES = Race(
     name="traces",
-    step_times_s=(0.25,) * 3,
-    trace_scale=0.3,
-    seconds=80,
+    step_times_s=(0.3,) * 3,
+    trace_scale=0.25,
+    seconds=90,
     entries={
         "the estimator": Entry(_FIT, 3),
         "8 and 4 bits": _fix_codecs("int8", "eden:bits=4"),

@@ -174,8 +174,8 @@ class Monitor:
         """Samples until `close`, and less often checks for limits and searches for new connections."""
         last_check_s = last_search_s = time.monotonic()
         pause_s = _TICK_S
+        start_cpu_s = time.thread_time()  # waking up costs about as much as a sample
         while not self._closed.wait(pause_s):
-            start_cpu_s = time.thread_time()
             self._sample()
             pause_s = max(_TICK_S, (time.thread_time() - start_cpu_s) / _CPU_SHARE)
             pause_s = min(pause_s, _CHECK_S) if self._watched else _CHECK_S
@@ -186,6 +186,7 @@ class Monitor:
             if self._search is not None and now_s > last_search_s + _SEARCH_S:
                 last_search_s = now_s
                 self._search(self)
+            start_cpu_s = time.thread_time()
         with self._lock:
             for cookie, watched in self._watched.items():
                 watched.machine.forget(cookie)

@@ -20,7 +20,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from dance.codecs import coding
+import torch
+
+from dance.codecs import Fp16, coding
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.gloo.call import WireCall
@@ -32,6 +34,7 @@ from dance.distributed.request import Request
 
 _INPUT_PHASE = 0
 _SUM_PHASE = 1
+_WHOLE_SUM = 1  # in the seed of a packet of fp16, which needs none: this sum is not divided by a headroom
 
 
 class AllReduce:
@@ -218,12 +221,19 @@ class AllReduce:
         for position, (buffer_index, span) in enumerate(part.chunks):
             buffer = self._buffers[buffer_index]
             seed = buffer.packet_seed("sum", span[0])
-            headroom = buffer.find_headroom(self._divisor)
-            buffer.encode_sum(self._collect_addends(index, position), span, sums[position], seed, headroom)
+            addends = self._collect_addends(index, position)
+            if self._may_skip_headroom(buffer) and _fits_float16(addends, buffer.get_residual(span)):
+                buffer.encode_sum(addends, span, sums[position], _WHOLE_SUM, headroom=1)
+            else:
+                buffer.encode_sum(addends, span, sums[position], seed, buffer.find_headroom(self._divisor))
         self._flag_nonfinite(part, self._stager.download(sums, message))
         self._call.decode_times_s.append(time.perf_counter() - start_s)
         self._call.sender.send(message, self._send_order, _SUM_PHASE, index)
         self._decode_sums(part, sums)
+
+    def _may_skip_headroom(self, buffer: EncodeBuffer) -> bool:
+        """Dividing a sum before it is rounded to float16 would lose the digits of tiny means."""
+        return self._divisor > 1 and isinstance(buffer.codec, Fp16)
 
     def _collect_addends(self, index: int, position: int) -> list[Packet]:
         """Returns the packets of a chunk on the buffers' device, in order of rank, without refused ones."""
@@ -240,6 +250,18 @@ class AllReduce:
         for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
             if packet is not None:
                 buffer = self._buffers[buffer_index]
-                divisor = self._divisor / buffer.find_headroom(self._divisor)
+                is_whole = self._may_skip_headroom(buffer) and packet.seed == _WHOLE_SUM
+                divisor = self._divisor / (1 if is_whole else buffer.find_headroom(self._divisor))
                 buffer.store_sum(span, [self._stager.upload(packet)], divisor)
         self._call.decode_times_s.append(time.perf_counter() - start_s)
+
+
+def _fits_float16(addends: Sequence[Packet], residual: torch.Tensor | None) -> bool:
+    parts = [
+        packet.payload.view(torch.float16) if isinstance(packet.codec, Fp16) else coding.decode(packet)
+        for packet in addends
+    ]
+    if residual is not None:
+        parts.append(residual)
+    bounds = [torch.stack(torch.aminmax(part)).abs().max().float() for part in parts if part.numel()]
+    return float(sum(bounds)) <= torch.finfo(torch.float16).max

@@ -392,6 +392,8 @@ class AttachedGan:
         self._attendance.begin(self._progress.step)
         if loader is None:
             loader = ()
+        elif length == 0:
+            self._sizes.name_empty_loader()
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
         if not self._is_alone:

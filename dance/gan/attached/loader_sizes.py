@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sized
 from functools import partial
 
-from dance.gan.attached.base.role import Role
+from torch import Tensor
+from torch.utils.data import RandomSampler, WeightedRandomSampler
+
+from dance.gan.attached.base.role import Notices, Role
 from dance.gan.attached.batches import LoaderLengths
+from dance.gan.attached.diagnostics.habits import find_tensors
 from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.loop import Loop
 
@@ -24,6 +28,7 @@ class LoaderSizes:
         self._weight = weight
         self._epoch_lengths: dict[tuple[int, int | None], int] = {}  # by the epoch and the loader's length
         self._is_closed = False
+        self._notices = Notices()
 
     def close(self) -> None:
         self._is_closed = True
@@ -50,21 +55,53 @@ class LoaderSizes:
             self._epoch_lengths = {key: self._lengths.find_longest(self._role.stats()["nodes"])}
         return self._epoch_lengths[key]
 
-    def compute_weight(self, loader: Iterable[object], length: int | None) -> float:
-        """Returns this rank's share in the result: 0 without data, and otherwise the ``weight`` of `attach`.
+    def name_empty_loader(self) -> None:
+        if self._role.takes_data:
+            self._notices.log_once(
+                "empty",
+                f"the loader of site {self._role.sectors.rank} is empty, so that site does not train. If it "
+                "has fewer samples than a batch, pass drop_last=False or a smaller batch_size",
+            )
 
-        For "data" that is the size of the loader's dataset, or failing that the ``length`` of the loader.
-        """
+    def compute_weight(self, loader: Iterable[object], length: int | None) -> float:
+        """Returns this rank's share: 0 without data, and otherwise the ``weight`` of `attach`."""
         if length == 0:
             return 0.0
         if not isinstance(self._weight, str):
             return self._weight
-        dataset_size = get_length(getattr(loader, "dataset", None))
-        if dataset_size:
-            return dataset_size
+        if num_samples := count_samples(loader):
+            return num_samples
         if length is None:
             raise ValueError('attach: weight="data" needs a loader with a length; pass its number of samples')
+        self._notices.log_once(
+            "samples",
+            f'weight="data" cannot count the samples of a {type(loader).__name__}, and takes its {length} '
+            "batches. Unless all sites do so with equal batches, pass the number of samples as weight",
+        )
         return length
+
+
+def count_samples(loader: object) -> int | None:
+    """Returns how many different samples ``loader`` draws from, if that shows without reading it."""
+    if isinstance(loader, (list, tuple, Tensor)):
+        firsts = [next(find_tensors(batch), None) for batch in loader]
+        return sum(len(tensor) for tensor in firsts if tensor is not None and tensor.dim() > 0)
+    if hasattr(loader, "iterable"):  # a progress bar
+        return count_samples(loader.iterable)
+    dataset = getattr(loader, "dataset", None)
+    dataset_size = get_length(dataset)
+    if dataset_size is None:
+        return None
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    if isinstance(batch_sampler, (list, tuple)):
+        return min(sum(map(len, batch_sampler)), dataset_size)
+    sampler = getattr(loader if batch_sampler is None else batch_sampler, "sampler", None)
+    sampler = getattr(sampler, "sampler", sampler)  # a BatchSampler may stand in either place
+    if isinstance(sampler, WeightedRandomSampler):  # the length of these two is only that of an epoch
+        return int(sampler.weights.count_nonzero())
+    if isinstance(sampler, RandomSampler):
+        return len(sampler.data_source)
+    return min(get_length(sampler) or dataset_size, dataset_size)
 
 
 def get_length(loader: object) -> int | None:

@@ -30,8 +30,15 @@ class Site:
         self._number = info.find_site(name)
         self._config = config
         self._device = device
+        self._loader: DataLoader[tuple[Tensor, int]] | None = None
 
     def make_loader(self, steps: int) -> DataLoader[tuple[Tensor, int]]:
+        """Equal epochs get the same object, so that a slow site continues it without reading it again."""
+        if self._loader is None or len(self._loader) != steps:
+            self._loader = self._build_loader(steps)
+        return self._loader
+
+    def _build_loader(self, steps: int) -> DataLoader[tuple[Tensor, int]]:
         batch_size = self._config.batch_size
         sampler = RandomSampler(self._images, num_samples=steps * batch_size)
         return DataLoader(self._images, batch_size, sampler=sampler, collate_fn=self._collate)  # type: ignore[arg-type]

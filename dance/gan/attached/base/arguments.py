@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TypeVar, cast, get_args
 
-from torch import nn
+from torch import Tensor, nn
 from torch.jit._script import RecursiveScriptModule
 from torch.optim import Optimizer
 
@@ -275,17 +275,24 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
     is_model_parallel = choice.layout == "model-parallel"
     site_models = discriminators if is_model_parallel else generators + discriminators
     norms = site_models.list_batch_norms()
+    unfrozen = set(site_models.list_unfrozen_parameters())
     head_norms = list_head_norms(discriminators) if is_model_parallel else []
     wrappers = [layer for layer in site_models.layers() if isinstance(layer, nn.DataParallel)]
     has_replicas = any(len(wrapper.device_ids) > 1 for wrapper in wrappers)
     return replace(
         choice,
         has_batch_norm=bool(norms),
+        has_unfrozen_norms=any(_is_unfrozen(norm, unfrozen) for norm in norms),
         has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
         has_only_head_norms=len(head_norms) == len(norms),
         has_replicas=bool(norms) and has_replicas,
     )
+
+
+def _is_unfrozen(norm: nn.Module, unfrozen: set[Tensor]) -> bool:
+    parameters = list(norm.parameters())
+    return not unfrozen.isdisjoint(parameters) if parameters else norm.training
 
 
 def find_coarse_codec(codecs: Codecs) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import warnings
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sized
@@ -28,9 +29,16 @@ class BatchCount:
         self.must_find_end = stated_length is None
         """Whether only the loader's end shows that a pass is complete."""
         self.may_be_endless = False
+        self._was_empty = False
 
     def record_pass(self, num_batches: int) -> None:
         """Adopts the ``num_batches`` of a complete pass, and warns the first time that they differ."""
+        if self.length is None and num_batches == 0 and not self._was_empty:
+            self._was_empty = True
+            logging.getLogger("dance.gan").warning(
+                "dance.gan: the loader of this site is empty, so it does not train. Make a new iterator for "
+                "each epoch; with fewer samples than a batch, pass drop_last=False or a smaller batch_size"
+            )
         if self.length in (None, num_batches):
             return
         if not self.must_find_end:

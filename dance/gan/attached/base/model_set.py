@@ -54,6 +54,11 @@ class ModelSet:
                 parameters.extend(group["params"])
         return _drop_repeats(parameters)
 
+    def list_unfrozen_parameters(self) -> list[Tensor]:
+        """A script that has frozen them all thaws them for each step."""
+        parameters = self.trained_parameters()
+        return [parameter for parameter in parameters if parameter.requires_grad] or parameters
+
     def tensors(self) -> list[Tensor]:
         """Returns all parameters and buffers, each once."""
         tensors = self.trained_parameters()

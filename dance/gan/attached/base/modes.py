@@ -22,6 +22,7 @@ from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.trees import DTYPES, PLAIN_TYPES
 
 Hyperparameters: TypeAlias = list[dict[str, object]]  # an optimizer's `param_groups` without the parameters
+_BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
 @dataclass(frozen=True)
@@ -76,16 +77,19 @@ class Modes:
         )
 
     def _read_changed_attributes(self) -> list[tuple[int, str, object]]:
-        """Returns the module index, name and value of every public attribute that was set since `attach`."""
+        """Returns the module index, name and value of every attribute that was set since `attach`."""
         attributes = []
         for index, module in enumerate(self._modules):
             initial_attributes = self._initial_attributes[index]
             for name, value in vars(module).items():
                 if value is initial_attributes.get(name) or not _is_setting(name):
                     continue
-                if type(value) not in PLAIN_TYPES:
-                    _refuse_replacement(f"the attribute {name!r}")
-                attributes.append((index, name, value))
+                if not name.startswith("_"):
+                    if type(value) not in PLAIN_TYPES:
+                        _refuse_replacement(f"the attribute {name!r}")
+                    attributes.append((index, name, value))
+                elif _is_switch(initial_attributes.get(name)) and _is_switch(value):
+                    attributes.append((index, name, value))
         return attributes
 
     def drop_current_attributes(self, modes: CallModes) -> CallModes:
@@ -189,7 +193,18 @@ def _override_attribute(module: nn.Module, name: str, value: object, stack: Exit
 
 def _is_plain_change(old_value: object, new_value: object) -> bool:
     """Returns whether both values are plain, and differ. A site may not replace anything else."""
-    return type(old_value) in PLAIN_TYPES and type(new_value) in PLAIN_TYPES and new_value != old_value
+    return _is_plain(old_value) and _is_plain(new_value) and new_value != old_value
+
+
+def _is_plain(value: object) -> bool:
+    return type(value) in PLAIN_TYPES or _is_switch(value)
+
+
+def _is_switch(value: object) -> bool:
+    """Such a private attribute travels too, since methods like peft's ``set_adapter`` set it."""
+    if type(value) is list:
+        return all(type(item) is str for item in value)
+    return type(value) in (bool, int, float, str)
 
 
 def _is_setting(name: str) -> bool:
@@ -197,7 +212,7 @@ def _is_setting(name: str) -> bool:
 
     "training" travels separately, and `attach` sets "forward".
     """
-    return name not in ("training", "forward") and not name.startswith("_")
+    return name != "forward" and name not in _BASE_ATTRIBUTES and not name.startswith("__")
 
 
 def _view_contents(modules: list[nn.Module]) -> list[Iterable[object]]:

@@ -225,6 +225,13 @@ class Role:
     def restore_discriminator(self, state: ModelState) -> None:
         """Takes back a trained discriminator, if that is better than the one that a peer has sent."""
 
+    def save_rules(self) -> dict[str, object]:
+        """Returns the part of `state_dict` that a run keeps even if it cannot resume exactly."""
+        return {}
+
+    def load_rules(self, state: Mapping[str, object], *, is_of_0_9: bool) -> None:
+        """Loads that part. A pipeline of version 0.9 had no rules that part the sites' batches."""
+
     def state_dict(self) -> ModelState:
         """Returns the state of the networks. Subclasses add the state of their communication."""
         return self.models.state_dict()

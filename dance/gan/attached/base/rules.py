@@ -49,6 +49,7 @@ class Choice:
     batch_norm: BatchNormSetting = "auto"
     without: frozenset[Rule] = frozenset()
     has_batch_norm: bool = False  # in a network that runs at the sites
+    has_unfrozen_norms: bool = False
     has_generator_norms: bool = False  # whether some of those layers are a generator's
     has_head_norms: bool = False  # whether some of them would need blending
     has_only_head_norms: bool = False

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -82,7 +82,9 @@ def _describe(tree: object, tensors: list[Tensor], depth: int) -> object:
     raise ValueError(f"a {cls.__qualname__}")
 
 
-def _describe_all(children: Iterable[object], tensors: list[Tensor], depth: int) -> list[object]:
+def _describe_all(children: Collection[object], tensors: list[Tensor], depth: int) -> list[object]:
+    if _PLAIN_TYPES.issuperset(map(type, children)):  # as for the flags of each layer
+        return list(children)
     return [
         child if type(child) in _PLAIN_TYPES else _describe(child, tensors, depth + 1) for child in children
     ]
@@ -112,6 +114,8 @@ def _build(structure: object, tensors: Iterator[Tensor], depth: int) -> object:
 def _build_all(children: object, tensors: Iterator[Tensor], depth: int) -> list[object]:
     if type(children) is not list:
         raise ValueError("a value has an unknown structure")
+    if _PLAIN_TYPES.issuperset(map(type, children)):
+        return children.copy()
     return [child if type(child) in _PLAIN_TYPES else _build(child, tensors, depth + 1) for child in children]
 
 

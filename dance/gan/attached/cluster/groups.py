@@ -136,7 +136,7 @@ class Cluster:
     def record_checkpoint(self, step: int) -> None:
         """Notes that this rank has the generator of ``step`` on disk, so that a restart waits for it."""
         if self.recovery is not None:
-            self.recovery.members.record_checkpoint(step)
+            self.recovery.record_checkpoint(step)
 
     def allow_heartbeat_delay(self, wait_s: float) -> None:
         """Extends the timeout of heartbeats after a message took ``wait_s``, since they share its link."""

@@ -53,6 +53,7 @@ class GanRecovery(Recovery):
         self._get_step = get_step
         self._attendance = attendance
         self._shortage: AbortError | None = None
+        self._has_saved = False
 
     def enter(self, *, least: int | None = None) -> Roster:
         """Waits for the first group, which has at least ``min_sites`` sites."""
@@ -62,13 +63,17 @@ class GanRecovery(Recovery):
         return super().enter(least=least)
 
     def announce_hub(self, *, has_quit: bool) -> None:
-        """Lets rank 0 leave a note, by which the sites tell the end of its script from a kill."""
+        """Lets rank 0 leave a note, by which the sites tell whether it can and will return."""
         if self._options.outlives_hub and self.members.node == MAIN_RANK and not self.members.is_cut_off():
             with suppress(RuntimeError):  # without a store the sites cannot wait
-                self.members.notes().set(_HUB_NOTE, "quit" if has_quit else "running")
+                words = ["quit" if has_quit else "running", "saved" if self._has_saved else "unsaved"]
+                self.members.notes().set(_HUB_NOTE, " ".join(words))
 
-    def _has_hub_quit(self) -> bool:
-        return self.members.notes().get(_HUB_NOTE) == "quit"
+    def record_checkpoint(self, step: int) -> None:
+        self.members.record_checkpoint(step)
+        if step > 0 and not self._has_saved:
+            self._has_saved = True
+            self.announce_hub(has_quit=False)
 
     def attach(self, replica: Replica, *, begun: bool = False) -> None:
         self._attendance.record_group(self._get_step(), self.roster.nodes)
@@ -135,7 +140,11 @@ class GanRecovery(Recovery):
         """Waits a while in a group without rank 0. Raises PeerError when the nodes change."""
         if MAIN_RANK in roster.nodes:
             return
-        if not self._options.await_hub and self._has_hub_quit():
+        words = (self.members.notes().get(_HUB_NOTE) or "").split()
+        if "unsaved" in words and any(status["gan_step"] for status in roster.statuses.values()):
+            LOG.warning("dance.gan: rank 0 is gone before its first checkpoint, so it cannot return")
+            return
+        if "quit" in words and not self._options.await_hub:
             LOG.warning(
                 "dance.gan: the script of rank 0 has ended; with await_hub=True the sites wait for it"
             )

@@ -97,13 +97,17 @@ class CosineCodec(TensorCodec):
 
         NaN and infinity stay in their places, and no value leaves the range of the dtype.
         """
-        images = _copy_for_core(tensor).nan_to_num_(*[self.rounding.centers[0]] * 3)
+        # A GPU is not asked, since the host would wait.
+        is_tame = tensor.is_cpu and tensor.dtype == torch.float32 and math.isfinite(tensor.norm())
+        images = _copy_for_core(tensor)
+        if not is_tame:
+            images.nan_to_num_(*[self.rounding.centers[0]] * 3)
         codec = self
         if self.rounding.lows:
             ranges = measure_ranges(images)
             codec = replace(self, rounding=self.rounding._replace(lows=ranges.lows, highs=ranges.highs))
         codec._run(_Pass.ROUND, images, codes=0)
-        return torch.where(tensor.isfinite(), images.to(tensor).nan_to_num_(), tensor)
+        return images if is_tame else torch.where(tensor.isfinite(), images.to(tensor).nan_to_num_(), tensor)
 
     def _run(self, number: _Pass, images: Tensor, codes: int) -> None:
         """Does nothing if the rounding is invalid."""

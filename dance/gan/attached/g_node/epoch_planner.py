@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from dance.gan.attached.base.role import MAIN_RANK, EpochAndStep, Role
+from dance.gan.attached.base.role import MAIN_RANK, EpochAndStep, Notices, Role
 from dance.gan.attached.diagnostics.advice import log_catch_up, warn_about_equal_seeds
 from dance.gan.attached.g_node.turns import TurnOrder
 from dance.gan.attached.protocol.noise_division import DivisionHub
@@ -22,6 +22,7 @@ class EpochPlanner:
         """That the sites have been told are over."""
         self._g_node = g_node
         self._turns = turns
+        self._notices = Notices()
         self._division = division
 
     def plan(
@@ -37,6 +38,8 @@ class EpochPlanner:
             self._turns.begin_epoch(site)
             if not request.has_failed:  # otherwise it keeps its sector, as a lost site does
                 self._division.weights[site] = request.weight
+                if not request.weight and site != MAIN_RANK:
+                    self._notices.log_once(f"empty {site}", f"site {site} has no batches, and does not train")
             self.loader_lengths[site] = request.loader_length
         resume_at = None
         if self.until_step is None:  # otherwise these sites join a running epoch

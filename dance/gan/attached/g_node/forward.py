@@ -25,7 +25,6 @@ from dance.gan.attached.g_node.forward_guards import (
     check_gpu_labels,
     forbid_side_effects,
     has_opaque_state,
-    reads_outer_variables,
 )
 from dance.gan.attached.g_node.graphs import GeneratorParts, Graph, OutputPlace, Outputs
 from dance.gan.attached.g_node.joining import Joining
@@ -61,7 +60,7 @@ class ForwardPasses:
     """Runs calls, and records the `Graph` of each pass."""
 
     def __init__(self, generator: nn.Module, failures: Failures, settings: PassSettings) -> None:
-        self.parts = GeneratorParts(generator)
+        self.parts = GeneratorParts(generator, has_versions=settings.has_versions)
         self.joining = Joining(self.parts.modules, settings.batch_norm)
         self._generator = generator
         self._failures = failures
@@ -75,7 +74,6 @@ class ForwardPasses:
         self.retains = settings.retains
         self._num_repeats = 0
         self._is_repeatable = True
-        self._reads_outer_variables: bool | None = None
         self._summed_outputs: dict[int, bool] = {}  # for the scalars among the output's tensors
 
     def run(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallTree]:
@@ -84,13 +82,25 @@ class ForwardPasses:
         groups = self._group_calls(calls, slow_sites)
         if len(calls) > 1 and all(call.modes.training[0] for call in calls.values()):
             all_inputs = [inputs for group in groups for inputs in group.values()]
-            self.joining.decide([inputs.tensors for inputs in all_inputs])
+            self.joining.decide(
+                [inputs.tensors for inputs in all_inputs], lambda: self._runs_alone(all_inputs[0])
+            )
             if len(groups) > 1 and self._has_batch_norm and self.joining.is_on and _are_finite(all_inputs):
                 self.joining.record_split()
         for group in groups:
             self._modes.freeze(next(iter(group.values())).call.modes)
             outputs.update(self._run_group(group))
         return outputs
+
+    def _runs_alone(self, inputs: CallTree) -> bool:
+        """Tries a pass of one site. BatchNorm refuses a single image after a global pooling."""
+        graph = Graph(self.parts, inputs.call.modes, lambda: [self.replay(inputs.call).tensors])
+        graph.keep(None, None)
+        try:
+            with graph.open(retains=False):  # which leaves no trace
+                return True
+        except Exception as error:
+            return not isinstance(error, ValueError)
 
     def _record(
         self, group: list[CallTree], run_pass: Callable[[list[CallTree]], list[CallTree]]
@@ -122,16 +132,18 @@ class ForwardPasses:
             for position, output in enumerate(outputs)
         ]
 
-    def drop_activations(self, graph: Graph, *, is_urgent: bool) -> None:
-        """Does so only if the generator has no hidden state, and a trial has repeated a pass.
+    @contextmanager
+    def retain_graphs(self) -> Iterator[None]:
+        """Lets graphs outlast the backward passes of a block, also those that are computed again for it."""
+        did_retain = self.retains
+        self.retains = did_retain or not self._settings.recomputes
+        try:
+            yield
+        finally:
+            self.retains = self.retains and (did_retain or not self._is_repeatable)
 
-        Outer variables seldom change between two updates, so a shortage of memory outweighs them.
-        """
-        if self._reads_outer_variables is None:  # the script may define them after `attach`
-            self._reads_outer_variables = reads_outer_variables(self._modules)
-            self.retains |= self._reads_outer_variables and not self._settings.recomputes
-        if self._reads_outer_variables and not is_urgent:
-            return
+    def drop_activations(self, graph: Graph) -> None:
+        """Does so only if the generator has no hidden state, and a trial has repeated a pass."""
         if self._num_repeats == 0 and self._is_repeatable:
             if can_rewind(self._modules):
                 graph.try_repeat()

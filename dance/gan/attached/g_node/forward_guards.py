@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -70,22 +69,6 @@ def can_rewind(modules: Sequence[nn.Module]) -> bool:
     """Returns whether all attributes are plain values, which a `Graph` restores, or results of a pass."""
     values = (value for module in modules for _, value in list_own_attributes(module))
     return all(has_graph(value) or all(map(_is_immutable, list_contents(value))) for value in values)
-
-
-def reads_outer_variables(modules: Sequence[nn.Module]) -> bool:
-    """Returns whether a ``forward`` reads data from a global or a closure, which no `Graph` restores."""
-    for module_type in {type(module) for module in modules}:
-        forward = inspect.unwrap(inspect.getattr_static(module_type, "forward"))
-        if not isinstance(forward, FunctionType) or str(forward.__module__).startswith("torch."):
-            continue
-        try:
-            variables = inspect.getclosurevars(forward)
-        except ValueError:  # a variable is not assigned yet
-            return True
-        values = [*variables.globals.values(), *variables.nonlocals.values()]
-        if not all(callable(value) or isinstance(value, ModuleType) for value in values):
-            return True
-    return False
 
 
 def has_graph(value: object) -> bool:

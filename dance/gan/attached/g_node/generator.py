@@ -71,13 +71,13 @@ class ServedGenerator:
     def free_graph(self, site: int, number: int) -> None:
         self._outputs[site].pop(number, None)
 
-    def drop_activations(self, site: int, calls: Iterable[int], *, is_urgent: bool) -> None:
+    def drop_activations(self, site: int, calls: Iterable[int]) -> None:
         """Frees the memory of graphs whose feedback comes much later, if they can be computed again."""
         for number in calls:
             output = self._outputs[site].get(number)
             if output is not None and output.place is not None:
                 with defer_interrupt(signal.SIGTERM):
-                    self.forward_passes.drop_activations(output.place.graph, is_urgent=is_urgent)
+                    self.forward_passes.drop_activations(output.place.graph)
 
     def list_trained_parameters(self) -> list[Tensor]:
         return list(

@@ -27,10 +27,10 @@ Outputs: TypeAlias = list[list[Tensor]]  # of each call in a pass
 class GeneratorParts:
     """All that a pass may read or change."""
 
-    def __init__(self, generator: nn.Module) -> None:
+    def __init__(self, generator: nn.Module, *, has_versions: bool) -> None:
         self.modules = list(generator.modules())
         self.parameters = list(generator.parameters())
-        self.buffers = BufferVersions(self.modules)
+        self.buffers = BufferVersions(self.modules, has_versions=has_versions)
         self.modes = Modes(generator)
         self.devices = {parameter.device for parameter in self.parameters}
         for module in self.modules:
@@ -131,6 +131,8 @@ class Graph:
             if outputs is None:
                 self._rewind(stack)
                 outputs = self._repeat()
+                if retains and self._version is not None:
+                    self.keep(outputs, self._parts.take_snapshot())
             yield outputs
 
     def _rewind(self, stack: ExitStack) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypedDict
 
 import torch
@@ -21,6 +21,7 @@ class JoiningState(TypedDict):
 
     joins_calls: bool
     has_joined_calls: bool
+    is_pinned: bool  # missing before version 0.11
 
 
 class Joining:
@@ -31,19 +32,27 @@ class Joining:
         self.has_batch_norm = bool(self._norms)
         self.is_on = True
         self.has_succeeded = False
+        self.is_pinned = False
+        """Whether no rule parts the sites: the generator needs them all, or version 0.9 began the run."""
 
-    def decide(self, inputs_by_site: Sequence[Sequence[Tensor]]) -> None:
+    def decide(self, inputs_by_site: Sequence[Sequence[Tensor]], runs_alone: Callable[[], bool]) -> None:
         """Applies the rules of ``batch_norm`` to the training calls of several sites."""
-        if not self.is_on or not self.has_batch_norm:
+        if not self.is_on or not self.has_batch_norm or self.is_pinned:
             return
         images = [x for inputs in inputs_by_site for x in inputs if refine_kind(x, "sample") == "image"]
         if self._setting == "local" and images:
-            self.stop('because it takes images, and batch_norm is "local"')
+            reason = 'because it takes images, and batch_norm is "local"'
         elif self._setting == "auto" and not self.has_succeeded and self._is_translator(images):
-            self.stop(
+            reason = (
                 "because it takes images, and trains on single ones or has no running statistics, as in "
                 'pix2pix; batch_norm="all-nodes" joins the batches'
             )
+        else:
+            return
+        if len(images[0]) > 1 or runs_alone():
+            self.stop(reason)
+        else:
+            self.is_pinned = True
 
     def _is_translator(self, images: Sequence[Tensor]) -> bool:
         if not images or any(isinstance(norm, nn.BatchNorm1d) for norm in self._norms):
@@ -81,12 +90,17 @@ class Joining:
             self._notices.log_once(topic, f"the generator's BatchNorm {text}")
 
     def state_dict(self) -> JoiningState:
-        return {"joins_calls": self.is_on, "has_joined_calls": self.has_succeeded}
+        return {
+            "joins_calls": self.is_on,
+            "has_joined_calls": self.has_succeeded,
+            "is_pinned": self.is_pinned,
+        }
 
     def load_state_dict(self, state: JoiningState | None) -> None:
         """Resumes from ``state``; without one, as a new run begins."""
         self.is_on = state is None or state["joins_calls"]
         self.has_succeeded = state is not None and state["has_joined_calls"]
+        self.is_pinned = state is not None and state.get("is_pinned", False)
         if not self.is_on and self.has_batch_norm and self._setting == "all-sites":
             self.is_on = True
         elif not self.is_on:

@@ -6,9 +6,10 @@ again during its backward pass. So hooks, replicas, compiled code and checkpoint
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import pairwise
 
 import torch
 from torch import Tensor, nn
@@ -17,8 +18,9 @@ from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from dance.distributed.pcie import read_scalars
 
 # BatchNorm and writes to `.data` do not count as writes, so small buffers are copied for each pass in any
-# case.
+# case. Large ones are copied for the first passes, which show whether they change.
 _SMALL_BUFFER_NUMEL = 1 << 18
+_TRIAL_PASSES = 8
 
 
 class Snapshot:
@@ -67,24 +69,45 @@ class WeightVersions:
         try:
             _point_to(parameters, self._latest)
             yield
-            for index, (parameter, weight) in enumerate(zip(parameters, weights, strict=True)):
-                if steps:  # the difference is NaN for infinite weights
-                    weight.sub_(weight.add(velocity[index], alpha=steps).sub_(parameter.data).nan_to_num_())
-                else:
-                    weight.copy_(parameter.data)
+            written = [parameter.data for parameter in parameters]
+            if steps:
+                changes = torch._foreach_add(weights, list(velocity), alpha=steps)
+                torch._foreach_sub_(changes, written)
+                # The difference is NaN for infinite weights.
+                torch._foreach_sub_(weights, [change.nan_to_num_() for change in changes])
+            else:
+                torch._foreach_copy_(weights, written)
         finally:
             _point_to(parameters, weights)
 
     def _update_latest(self, weights: list[Tensor], velocity: Sequence[Tensor], steps: int) -> None:
+        version = _clone_blocks(weights)
         if steps:
-            version = [
-                weight.add(change, alpha=steps) for weight, change in zip(weights, velocity, strict=True)
-            ]
-        else:
-            version = [weight.clone() for weight in weights]
+            torch._foreach_add_(version, list(velocity), alpha=steps)
         differences = (new.ne(old).any() for new, old in zip(version, self._latest, strict=True))
         if len(version) != len(self._latest) or any(read_scalars(differences)):
             self._latest = version
+
+
+def _clone_blocks(weights: Sequence[Tensor]) -> list[Tensor]:
+    """Clones weights. Those that share a block of memory still do, as cuDNN needs for recurrent ones."""
+    blocks: dict[int, list[Tensor]] = defaultdict(list)
+    for weight in weights:
+        if weight.layout is torch.strided:
+            blocks[weight.untyped_storage().data_ptr()].append(weight)
+    views = {}
+    for block in blocks.values():
+        if len(block) > 1 and _are_disjoint(block):
+            storage = block[0].untyped_storage()
+            memory = block[0].as_strided([storage.nbytes() // block[0].element_size()], [1], 0).clone()
+            views |= {x: memory.as_strided(x.shape, x.stride(), x.storage_offset()) for x in block}
+    return [views[weight] if weight in views else weight.clone() for weight in weights]
+
+
+def _are_disjoint(block: Sequence[Tensor]) -> bool:
+    spans = sorted((x.data_ptr(), x.data_ptr() + x.nbytes) for x in block)
+    are_plain = all(x.is_contiguous() and x.dtype == block[0].dtype for x in block)
+    return are_plain and all(end <= start for (_, end), (start, _) in pairwise(spans))
 
 
 def _point_to(tensors: Iterable[Tensor], memories: Iterable[Tensor]) -> None:
@@ -96,8 +119,9 @@ def _point_to(tensors: Iterable[Tensor], memories: Iterable[Tensor]) -> None:
 class BufferVersions:
     """Buffers change from pass to pass, so each gets its own copy of those that may be written."""
 
-    def __init__(self, modules: Sequence[nn.Module]) -> None:
+    def __init__(self, modules: Sequence[nn.Module], *, has_versions: bool) -> None:
         self._modules = modules
+        self._trials_left = _TRIAL_PASSES if has_versions else 0
         self._first_writes = {id(buffer): buffer._version for buffer in self.list_all()}
         attributes = {x for module in modules for x in vars(module).values() if isinstance(x, Tensor)}
         addresses = {
@@ -119,7 +143,9 @@ class BufferVersions:
         return [
             buffer
             for buffer in self.list_all()
-            if buffer.numel() <= _SMALL_BUFFER_NUMEL or buffer._version != self._first_writes.get(id(buffer))
+            if self._trials_left
+            or buffer.numel() <= _SMALL_BUFFER_NUMEL
+            or buffer._version != self._first_writes.get(id(buffer))
         ]
 
     def rewind(self, earlier: Mapping[Tensor, Tensor], stack: ExitStack) -> None:
@@ -140,8 +166,17 @@ class BufferVersions:
         try:
             yield
         finally:
+            if self._trials_left:
+                self._trials_left -= 1
+                self._note_changes(memories)
             for buffer, memory in memories.items():
                 buffer.data = memory.copy_(buffer.data) if _can_hold(memory, buffer) else buffer.data.clone()
+
+    def _note_changes(self, memories: Mapping[Tensor, Tensor]) -> None:
+        for buffer, memory in memories.items():
+            is_large = buffer.numel() > _SMALL_BUFFER_NUMEL and buffer.layout is torch.strided
+            if is_large and not torch.equal(buffer, memory):
+                self._first_writes.pop(id(buffer), None)
 
 
 def _can_hold(memory: Tensor, values: Tensor) -> bool:

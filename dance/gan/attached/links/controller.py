@@ -29,7 +29,6 @@ _MATCHED_SHARE = 0.125
 _FINE_SHARE = 0.1
 _GOSSIP_SHARE = 0.2
 _FULL_SHARE = 0.75
-_SAMPLE_SHARE = 2 / 3  # of the time that the lag hides; the feedback gets the rest
 _MIN_LINK_S = 0.005  # shorter transfers cannot be told from the scheduler's delays
 _BUCKET_NBYTES = 1 << 14
 _HOLD_STEPS = 128
@@ -184,8 +183,8 @@ class LinkControl:
         window = self._window
         idle_s = max((lag + 1) * step_s - self.predict(lag, gossip_every).total_s, 0.0)
         most_s = _FULL_SHARE * step_s - self.gossip_s / gossip_every if self._fills else 0.0
-        self.samples.renew(window.down, window.step_s, min(self._down_s + _SAMPLE_SHARE * idle_s, most_s))
-        self.feedback.renew(window.up, window.step_s, min(self._up_s + (1 - _SAMPLE_SHARE) * idle_s, most_s))
+        self.samples.renew(window.down, window.step_s, min(self._down_s + idle_s / 2, most_s))
+        self.feedback.renew(window.up, window.step_s, min(self._up_s + idle_s / 2, most_s))
         if not window.down.mbps:
             return
         fine_s = sum(link.time(link.load.fine_nbytes) for link in (window.down, window.up))
@@ -205,6 +204,7 @@ class Controller:
         self.gossip_every = gossip_every
         self.step_s: float | None = None
         self.links: dict[int, LinkControl] = defaultdict(lambda: LinkControl(fills=fills))
+        self._gossip_share = 2 * _GOSSIP_SHARE if fills else _GOSSIP_SHARE
         self._gossip_choice = CodecChoice()
         self._step = 0
 
@@ -219,7 +219,7 @@ class Controller:
             self.lag = min(self.wanted_lag, limits.fitting_lag)
         self.step_s = self._predict(links, self.lag, queue_s=0.0).predict_step_s(self.lag)
         times_s = [max(link.gossip_s for link in links) / every for every in limits.gossip_intervals]
-        index = self._gossip_choice.choose(times_s, _GOSSIP_SHARE * self.step_s, self._step)
+        index = self._gossip_choice.choose(times_s, self._gossip_share * self.step_s, self._step)
         self.gossip_every = limits.gossip_intervals[index]
         for link in links:
             link.choose_bits(self.lag, self.gossip_every, self.step_s, self._step)

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from dance.base.patching import PatchSet
 from dance.gan.attached.base.forward_stub import ForwardStub
 from dance.gan.attached.base.modes import CallModes
+from dance.gan.attached.base.role import Notices
 from dance.gan.attached.d_node import stand_ins
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
 
@@ -33,6 +34,8 @@ class HostedGenerator(RemoteGenerator):
     def _take_over(self, generator: nn.Module) -> None:
         """Prepares the stubs and the stand-ins of the gradients, without changing ``generator`` yet."""
         self._generator = generator
+        self._notices = Notices()
+        self._grad_marks: list[int] = []
         self._stubs: PatchSet | None = None  # while stubs are installed
         self._forward_stub = ForwardStub(generator, torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
         self._local_forward = generator.forward
@@ -71,6 +74,7 @@ class HostedGenerator(RemoteGenerator):
         """Overrides ``forward``, the optimizer's ``step`` and the class of each parameter, once."""
         if self._stubs is not None:
             return
+        self._grad_marks = self._mark_grads()
         self._stubs = PatchSet()
         self._local_forward = self._generator.forward
         self._stubs.set(self._generator, "forward", self._forward_stub)
@@ -84,6 +88,17 @@ class HostedGenerator(RemoteGenerator):
         if self._stubs is not None:
             self._stubs.undo()
             self._stubs = None
+            if self._mark_grads() != self._grad_marks:
+                self._notices.log_once(
+                    "penalty",
+                    "a loss of rank 0 uses the generator's weights or layers directly, as a penalty does, "
+                    "but only gradients through its samples count; pass that term to gan.add_generator_loss",
+                )
+
+    def _mark_grads(self) -> list[int]:
+        """Returns the writes to each real gradient, which only the G-Node should make."""
+        grads = (parameter.grad for parameter in self._parameters)
+        return [-1 if grad is None else grad._version for grad in grads]
 
     def _forward(self, *args: object, **kwargs: object) -> object:
         """Runs a validation call directly, and turns any other call into a request."""

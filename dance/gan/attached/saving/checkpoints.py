@@ -19,6 +19,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -27,7 +28,7 @@ from dance.distributed.optimizer_states import save_state
 from dance.errors import DanceError
 from dance.gan.attached.base.arguments import LATER_SETTINGS, unwrap_optimizer
 from dance.gan.attached.base.loaders import BatchCounts
-from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
@@ -127,6 +128,12 @@ class Checkpoints:
             role.load_state_dict(checkpoint.role)
         elif checkpoint.offsets is not None and role.norm.layers:
             role.norm.load_offsets(checkpoint.offsets)
+        settings = checkpoint.settings
+        has_same_rules = (
+            settings.get("pipeline") is not None and settings["batch_norm"] == role.choice.batch_norm
+        )
+        if has_same_rules and not is_exact:
+            role.load_rules(checkpoint.role, is_of_0_9="patience_s" not in settings)
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
@@ -266,7 +273,9 @@ class Checkpoints:
             position=position,
             settings=self._settings,
             exact_nodes=list(role.stats()["nodes"]) if is_exact else [],
-            role=role.state_dict() if is_exact else self._models.state_dict(),
+            role=role.state_dict()
+            if is_exact
+            else cast(ModelState, {**self._models.state_dict(), **role.save_rules()}),
             sectors=role.sectors.state_dict(),
             method=role.method.to_dict(),
             offsets=role.norm.state_dict() if role.norm.layers else None,

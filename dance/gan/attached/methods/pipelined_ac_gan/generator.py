@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from typing import TypedDict
+from typing import TypedDict, cast
 
 import torch
 from torch import Tensor
@@ -37,6 +38,7 @@ from dance.gan.attached.protocol.requests import (
     Step,
 )
 
+_SMALL_GRAPHS_NBYTES = 32 << 20
 _PADDING = -1  # the number of a call that only fills a joint batch
 
 
@@ -76,7 +78,9 @@ class LookAheadGenerator:
             ),
         )
         self.size = self._served.size
-        self.memory = MemoryMeter(self._served.forward_passes.parts.devices)
+        self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=options.main_has_data)
+        self._has_site = options.main_has_data
+        self._spans_epochs = False  # whether the next update has feedback of an earlier epoch
         self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
         self._period = 1  # the steps between the last two updates
         self._age = 0  # the steps since the last update
@@ -143,7 +147,16 @@ class LookAheadGenerator:
                 queues[site].popleft()
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
-            self._served.drop_activations(site, report.held_calls, is_urgent=self.memory.is_short)
+            if not self._may_keep(len(report.held_calls)):
+                self._served.drop_activations(site, report.held_calls)
+
+    def _may_keep(self, num_flights: int) -> bool:
+        """A repeated pass would see what the script of rank 0 has changed meanwhile, such as a global.
+
+        Without data that script rests until the epoch's end, so large graphs need not stay.
+        """
+        is_small = num_flights * self.memory.last_flight_nbytes < _SMALL_GRAPHS_NBYTES
+        return self.memory.has_room() and (self._has_site or self._spans_epochs or is_small)
 
     def _hold(self, queues: Mapping[int, deque[Update]]) -> None:
         """Keeps late feedback for the next update, if the scripts do not step the generator in each batch."""
@@ -154,7 +167,11 @@ class LookAheadGenerator:
     def apply_leftovers(self, site_weights: Mapping[int, float]) -> None:
         """Gives the weights the gradients that the script expects after its loop."""
         if self._leftovers:
-            self._served.backward(self._leftovers, site_weights, late_sites=())
+            num_passes = max(len(leftover.outputs) for leftover in self._leftovers.values())
+            self._spans_epochs = num_passes > 0
+            fits = self.memory.has_room(num_passes)
+            with self._served.forward_passes.retain_graphs() if fits else nullcontext():  # for the next epoch
+                self._served.backward(self._leftovers, site_weights, late_sites=())
         for leftover in self._leftovers.values():
             self._served.fill_missing_grads(set(leftover.zeroed_parameters))
         self._leftovers = {}
@@ -194,6 +211,7 @@ class LookAheadGenerator:
         else:
             torch._foreach_add_(changes[: len(self._velocity)], self._velocity)
         self._velocity = list(changes)
+        self._spans_epochs = False
         self._age = 0
 
     def take_overflow(self) -> float:
@@ -206,6 +224,14 @@ class LookAheadGenerator:
         for site in sites:
             self._served.free_graphs(site, live_calls=[])
 
+    def save_rules(self) -> dict[str, object]:
+        return {"joining": self._served.forward_passes.joining.state_dict()}
+
+    def load_rules(self, state: Mapping[str, object], *, is_of_0_9: bool) -> None:
+        joining = self._served.forward_passes.joining
+        joining.load_state_dict(cast("JoiningState | None", state.get("joining")))
+        joining.is_pinned |= is_of_0_9
+
     def state_dict(self) -> LookAheadState:
         return {
             "joining": self._served.forward_passes.joining.state_dict(),
@@ -215,7 +241,7 @@ class LookAheadGenerator:
         }
 
     def load_state_dict(self, state: LookAheadState) -> None:
-        self._served.forward_passes.joining.load_state_dict(state.get("joining"))
+        self.load_rules(state, is_of_0_9="velocity" in state and "rhythm" not in state)
         for tensor, saved_tensor in zip(self._velocity, state.get("velocity", ()), strict=False):
             tensor.copy_(saved_tensor)
         self._overflow = state.get("overflow", 0.0)

@@ -140,7 +140,9 @@ class SlicedGossip:
         node = self._nodes[index]
         is_whole = node.round == 0 and not self._knows_copies and not isinstance(self._codec, Uncompressed)
         node.codec = _WHOLE_CODEC if is_whole else self._codec
-        theta = weights.flatten(self._view(index))
+        is_frozen = node.round > 0 and not any(self._is_trained(rows) for rows in self._slices[index])
+        # A slice without a change packs into a few bytes.
+        theta = node.reference if is_frozen else weights.flatten(self._view(index))
         if not are_finite([theta]):
             self._return_to_public_copies()
             theta = weights.flatten(self._view(index))
@@ -198,8 +200,11 @@ class SlicedGossip:
         views = self._view(index)
         parts = torch.split(vector, [view.numel() for view in views])
         for rows, view, part in zip(self._slices[index], views, parts, strict=True):
-            if rows.parameter.requires_grad or rows.parameter in self._trained:
+            if self._is_trained(rows):
                 yield view, part.view(view.shape).to(view.device)
+
+    def _is_trained(self, rows: _Rows) -> bool:
+        return rows.parameter.requires_grad or rows.parameter in self._trained
 
     def _note_trained(self, optimizer: Optimizer, *_: object) -> None:
         """Is a pre hook of each step, since scripts often freeze their discriminator between its steps."""

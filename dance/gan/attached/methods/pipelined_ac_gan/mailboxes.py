@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
@@ -18,7 +19,9 @@ from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.g_node.standby import Standby
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.methods.pipelined_ac_gan.generator import LookAheadGenerator
+from dance.gan.attached.methods.pipelined_ac_gan.leftovers import KnownFeedback
 from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+    Hello,
     Preview,
     PreviewRequest,
     Reply,
@@ -41,6 +44,7 @@ class Uplink:
         self._links = links
         self._cluster = cluster
         self._replies: deque[Reply] = deque()
+        self._known = KnownFeedback()
         self._num_previews = 0  # that are on their way; several if the script has caught Ctrl-C
 
     @property
@@ -53,6 +57,10 @@ class Uplink:
         self._links.connect(roster.group.message_group, roster.nodes, {MAIN_RANK, *neighbours})
 
     def send(self, message: SiteMessage) -> None:
+        if isinstance(message, Hello):
+            self._known = KnownFeedback()
+        elif isinstance(message, StepReport):
+            message = replace(message, updates=list(map(self._known.strip, message.updates)))
         self._links.send({MAIN_RANK: encode_message(message)})
 
     def wait(self) -> None:
@@ -99,6 +107,7 @@ class Mailboxes:
         self._links = links
         self._cluster = cluster
         self._generator = generator
+        self._known: dict[int, KnownFeedback] = defaultdict(KnownFeedback)
         self._standby_error: PeerError | None = None
 
     @property
@@ -168,7 +177,9 @@ class Mailboxes:
     @defer_interrupt()
     def _read(self, sites: Iterable[int]) -> None:
         for site in sites:
-            message = decode_site_message(site, self._links.receive(site), self._generator.size)
+            message = decode_site_message(
+                site, self._links.receive(site), self._generator.size, self._known[site]
+            )
             if isinstance(message, PreviewRequest):
                 self.send({site: self._generator.preview(site, message.call)})
             elif len(self.queues[site]) > MAX_LAG + 1:

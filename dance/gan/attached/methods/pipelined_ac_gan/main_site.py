@@ -6,7 +6,7 @@ behind the script within an epoch, and has all of them after the epoch.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar, cast
@@ -130,6 +130,12 @@ class PipelinedMainSite(PipelinedDNode):
 
     def status(self) -> PipelineStatus:
         return self._g_node.status()
+
+    def save_rules(self) -> dict[str, object]:
+        return self._g_node.generator.save_rules()
+
+    def load_rules(self, state: Mapping[str, object], *, is_of_0_9: bool) -> None:
+        self._g_node.generator.load_rules(state, is_of_0_9=is_of_0_9)
 
     def state_dict(self) -> PipelinedMainSiteState:
         return {**super().state_dict(), **self._g_node.generator.state_dict()}

@@ -18,27 +18,48 @@ _PROBE_FLIGHTS = 8  # the free memory is read for so many first steps, and then 
 
 
 class MemoryMeter:
-    def __init__(self, devices: Collection[torch.device]) -> None:
+    """``has_site`` says that this process also trains a discriminator, between the passes."""
+
+    def __init__(self, devices: Collection[torch.device], *, has_site: bool) -> None:
         self.max_lag = MAX_LAG
-        self.is_short = False
-        """Whether the graphs of the steps until the next probe may not fit."""
+        self.last_flight_nbytes = 0
+        self._has_site = has_site
         self._flight_nbytes = dict.fromkeys(devices, 1)  # the most that the passes of one step have kept
+        self._most_used_nbytes = dict.fromkeys(devices, 0)  # after any of them
         self._num_flights = 0
+        self._num_free = 0
+
+    def has_room(self, num_flights: int = 0) -> bool:
+        """Returns whether so many more fit, beside the graphs of the steps until the next probe."""
+        return self._num_free >= num_flights + _PROBE_FLIGHTS + _SPARE_FLIGHTS
 
     @contextmanager
     def measure_flight(self, num_earlier: int) -> Iterator[None]:
         """Measures the passes of one step, while ``num_earlier`` others are in flight."""
         before = {device: _read_used_nbytes(device) for device in self._flight_nbytes}
         yield
-        for device, nbytes in before.items():
-            self._flight_nbytes[device] = max(self._flight_nbytes[device], _read_used_nbytes(device) - nbytes)
+        self.last_flight_nbytes = 0
+        for device, earlier_nbytes in before.items():
+            nbytes = _read_used_nbytes(device)
+            self.last_flight_nbytes += nbytes - earlier_nbytes
+            self._flight_nbytes[device] = max(self._flight_nbytes[device], nbytes - earlier_nbytes)
+            self._most_used_nbytes[device] = max(self._most_used_nbytes[device], nbytes)
         self._num_flights += 1
         if self._num_flights < _PROBE_FLIGHTS or self._num_flights % _PROBE_FLIGHTS == 0:
-            num_free = min(
-                _read_free_nbytes(device) // nbytes for device, nbytes in self._flight_nbytes.items()
-            )
-            self.max_lag = max(0, num_earlier + num_free - _SPARE_FLIGHTS)
-            self.is_short = num_free < _PROBE_FLIGHTS + _SPARE_FLIGHTS
+            self._num_free = min(map(self._count_free_flights, self._flight_nbytes))
+            self.max_lag = max(0, num_earlier + self._num_free - _SPARE_FLIGHTS)
+
+    def _count_free_flights(self, device: torch.device) -> int:
+        site_nbytes = _read_peak_nbytes(device) - self._most_used_nbytes[device] if self._has_site else 0
+        return (_read_free_nbytes(device) - max(site_nbytes, 0)) // self._flight_nbytes[device]
+
+
+def _read_peak_nbytes(device: torch.device) -> int:
+    if device.type == "cuda":
+        return torch.cuda.max_memory_allocated(device)
+    with suppress(OSError, ValueError):
+        return 1024 * _read_field(Path("/proc/self/status"), "VmHWM:")
+    return 0
 
 
 def _read_used_nbytes(device: torch.device) -> int:

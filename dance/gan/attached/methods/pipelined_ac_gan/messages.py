@@ -19,6 +19,7 @@ from typing import TypeAlias, TypeVar, get_args
 from dance.errors import PeerError
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.links.peer_links import Part
+from dance.gan.attached.methods.pipelined_ac_gan.leftovers import KnownFeedback
 from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
     Tuning,
 )
@@ -156,7 +157,9 @@ def decode_reply(parts: Sequence[object]) -> Reply:
         return _decode_named(_REPLY_TYPES, part)
 
 
-def decode_site_message(site: int, parts: Sequence[object], size: GeneratorSize) -> SiteMessage:
+def decode_site_message(
+    site: int, parts: Sequence[object], size: GeneratorSize, known: KnownFeedback
+) -> SiteMessage:
     """Raises PeerError if the message is invalid."""
     with blame_sender(site):
         head, *requests = parts
@@ -167,21 +170,23 @@ def decode_site_message(site: int, parts: Sequence[object], size: GeneratorSize)
             case PreviewRequest():
                 check_request(message.call, size)
             case StepReport():
-                return _add_requests(message, requests, size)
+                return _add_requests(message, requests, size, known)
         return message
 
 
-def _add_requests(report: StepReport, parts: Sequence[object], size: GeneratorSize) -> StepReport:
+def _add_requests(
+    report: StepReport, parts: Sequence[object], size: GeneratorSize, known: KnownFeedback
+) -> StepReport:
     check_labels(report.labels)
     calls = {}
-    updates = []
+    updates: list[Update] = []
     for part in parts:
         match part:
             case [int(step), *values]:
                 calls[step] = decode(Call, values)
                 check_request(calls[step], size)
             case _:
-                updates.append(_decode_named(_UPDATE_TYPES, part))
+                updates.append(known.restore(_decode_named(_UPDATE_TYPES, part)))
                 check_request(updates[-1], size)
     return replace(report, updates=updates, calls=calls)
 

@@ -31,9 +31,7 @@ class Tuner:
         self._links = links
         self._is_automatic = setup.options.choice.pipeline == "auto"
         self._levels = tuning.make_levels(setup.options.codecs)
-        numel = sum(
-            weight.numel() for weight in setup.discriminators.trained_parameters() if weight.requires_grad
-        )
+        numel = sum(weight.numel() for weight in setup.discriminators.list_unfrozen_parameters())
         self._gossip_nbytes = self._levels[0]["discriminator"].packet_nbytes(numel)
         self._first = tuning.make_first_tuning(setup.options)
         self._least_every = self._first.gossip_every

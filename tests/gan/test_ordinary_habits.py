@@ -1,0 +1,216 @@
+"""Ordinary loaders, fine-tuning, and scripts that were written for earlier versions."""
+
+import logging
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+from own_gans import descend
+from processes import run_ranks
+from torch import nn
+from torch.utils import data
+
+from dance.gan import attach
+from dance.gan.attached.loader_sizes import count_samples
+from dance.gan.attached.methods.pipelined_ac_gan import generator, memory
+
+ROWS = torch.zeros(100, 2)
+
+
+@pytest.mark.parametrize(
+    "loader",
+    [
+        ROWS[:30].split(8),
+        [{"image": rows} for rows in ROWS[:30].split(7)],
+        ROWS[:30].view(5, 6, 2),
+        data.DataLoader(ROWS[:30], 8, shuffle=True, drop_last=True),
+        data.DataLoader(ROWS, 8, sampler=data.SubsetRandomSampler(range(30))),
+        data.DataLoader(ROWS[:90], 8, sampler=data.DistributedSampler(ROWS[:90], 3, 1)),
+        data.DataLoader(ROWS[:30], 8, sampler=data.RandomSampler(ROWS[:30], num_samples=999)),
+        data.DataLoader(ROWS, 8, sampler=data.WeightedRandomSampler([1] * 30 + [0] * 70, 500)),
+        data.DataLoader(ROWS, batch_sampler=[range(10), range(10, 30)]),
+        data.DataLoader(ROWS, None, sampler=data.BatchSampler(range(30), 8, drop_last=False)),
+        SimpleNamespace(iterable=data.DataLoader(ROWS[:30], 8)),
+    ],
+)
+def test_the_weight_of_a_site_is_its_number_of_samples(loader):
+    assert count_samples(loader) == 30
+
+
+def start(g, d=None, **options):
+    d = d or nn.Linear(1, 1)
+    g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
+    options = {"method": "ac-gan", "pipeline": 1, "codec": "none", "main_has_data": True, **options}
+    return attach(g, d, g_sgd, d_sgd, **options), g_sgd
+
+
+def ones(_):
+    return torch.ones(2, 1)
+
+
+def empty_loaders_are_named(rank, log, _):
+    gan, _ = start(nn.Linear(1, 1))
+    list(gan.samples([range(3), [], iter([])][rank], ones))
+    gan.close()
+    assert ("drop_last" if rank else "site 1 has no batches") in log.read_text()
+
+
+def a_penalty_on_weights_is_named(rank, log, _):
+    g = nn.Linear(1, 1)
+    gan, g_sgd = start(g)
+    for has_penalty in (False, rank == 0):
+        for _, fake in gan.samples(range(4), ones):
+            descend(g_sgd, fake.sum() + (g.weight.sum() if has_penalty else 0))
+        assert ("gan.add_generator_loss" in log.read_text()) == has_penalty
+    gan.close()
+
+
+class Adapted(nn.Linear):
+    def __init__(self):
+        super().__init__(1, 1)
+        self._is_disabled, self._active = False, "a"
+
+    def forward(self, noise):
+        return noise * (0 if self._is_disabled else len(self._active))
+
+
+def a_site_switches_adapters(rank, *_):
+    g = Adapted()
+    gan, _ = start(g)
+    for is_disabled, active, expected in [(True, "a", 0), (False, ["a", "b"], 2), (False, "a", 1)] * rank:
+        g._is_disabled, g._active = is_disabled, active
+        assert gan.preview(torch.ones(1)) == expected
+    gan.close()
+
+
+def frozen_parts_cost_no_gossip(*_):
+    backbone = nn.Sequential(nn.Linear(500, 500), nn.BatchNorm1d(500)).requires_grad_(False)
+    gan, _ = start(nn.Linear(4, 1), nn.Sequential(backbone, nn.Linear(500, 1)), codec="auto")
+    list(gan.samples(range(40), lambda _: gan.randn(2, 4)))
+    gan.close()
+    assert gan.stats()["gossip_every"] == 20
+    assert gan.stats()["bytes_sent"] < 250_000 * 3 / 8  # a quarter of two rounds with two neighbours
+
+
+class Recurrent(nn.GRU):
+    def forward(self, noise):
+        assert len({weight.untyped_storage().data_ptr() for weight in self.parameters()}) == 1
+        return super().forward(noise)[0]
+
+
+def recurrent_weights_keep_their_block(*_):
+    g = Recurrent(1, 2)
+    nn.utils.vector_to_parameters(torch.linspace(-1, 1, 30), g.parameters())
+    expected = g(ones(0)).detach()
+    gan, g_sgd = start(g)
+    for _, fake in gan.samples(range(4), ones):
+        assert torch.equal(fake, expected)
+        descend(g_sgd, fake.sum())
+    gan.close()
+
+
+class Noisy(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.strength = nn.Parameter(torch.ones(()))
+        self.register_buffer("noise", torch.zeros(1 << 19))
+
+    def forward(self, number):
+        self.noise.data.fill_(number.item())
+        return (self.strength * self.noise).mean()
+
+
+def a_large_buffer_belongs_to_its_pass(rank, *_):
+    g, grads = Noisy(), []
+    gan, g_sgd = start(g)
+    g_sgd.register_step_pre_hook(lambda *_: grads.append(g.strength.grad.item()))
+    for _, fake in gan.samples(range(8), torch.tensor):
+        descend(g_sgd, fake)
+    gan.close()
+    assert rank or grads == pytest.approx(range(8), rel=1e-5)
+
+
+def a_setting_changes_between_epochs(rank, *_):
+    config = SimpleNamespace(gain=1)
+    mock.patch.object(generator, "_SMALL_GRAPHS_NBYTES", -float("inf")).start()
+
+    class Scheduled(nn.Linear):
+        def forward(self, noise):
+            return config.gain * super().forward(noise)
+
+    g = Scheduled(1, 1)
+    gan, _ = start(g, main_has_data=False)
+    for config.gain in (1, 2):
+        for _, fake in gan.samples(range(3) if rank else None, ones):
+            fake.mean().backward()
+    gan.close()
+    assert rank or g.bias.grad.item() == 3 * 1 + 3 * 2
+
+
+def a_short_stream_sends_its_feedback_once(rank, *_):
+    g, grads = nn.Linear(1, 5000), []
+    gan, g_sgd = start(g, pipeline=0)
+    g_sgd.register_step_pre_hook(lambda *_: grads.append(g.bias.grad[0].item()))
+
+    class Stream:
+        def __iter__(self):
+            return iter(range(4 if rank == 2 else 24))
+
+    for _, fake in gan.samples(Stream(), ones):
+        fake.sum().backward()
+        if gan.step % 8 == 7:
+            g_sgd.step()
+            g_sgd.zero_grad()
+    gan.close()
+    assert rank or grads[1:] == pytest.approx([2 * 8] * 2)
+    assert not rank or gan.stats()["bytes_sent"] < 25 * 40_000
+
+
+def single_images_stay_joined(rank, log, folder):
+    """At first the generator needs that. After a resume with another lag, it is the run's rule."""
+    for lag, side in ((1, 1), (2, 4)):
+        g = nn.Sequential(nn.AdaptiveAvgPool2d(side), nn.BatchNorm2d(1))
+        gan, g_sgd = start(g, pipeline=lag, checkpoints=folder / "run")
+        for _ in range(gan.epoch, lag):
+            for _, fake in gan.samples(range(3), lambda _: torch.full((1, 1, 8, 8), 1.0 * rank)):
+                assert fake.mean().item() == pytest.approx((rank - 1) * 1.5**0.5, abs=1e-4)
+                descend(g_sgd, fake.sum())
+        gan.close()
+
+
+def run_habit(rank, habit, folder):
+    log = folder / f"{rank}.log"
+    logging.getLogger("dance.gan").addHandler(logging.FileHandler(log))
+    habit(rank, log, folder)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "habit",
+    [
+        empty_loaders_are_named,
+        a_penalty_on_weights_is_named,
+        a_site_switches_adapters,
+        frozen_parts_cost_no_gossip,
+        recurrent_weights_keep_their_block,
+        a_large_buffer_belongs_to_its_pass,
+        a_setting_changes_between_epochs,
+        a_short_stream_sends_its_feedback_once,
+        single_images_stay_joined,
+    ],
+)
+def test_a_habit_works_or_is_named(habit, tmp_path):
+    run_ranks(run_habit, 3, habit, tmp_path)
+
+
+@pytest.mark.parametrize(("has_site", "lag"), [(False, 7), (True, 1)])
+def test_the_lag_leaves_room_for_the_discriminator(has_site, lag, monkeypatch):
+    """Of 100 bytes, a step's passes take 10, and the discriminator 60. Two steps stay spare."""
+    monkeypatch.setattr(memory, "_read_used_nbytes", mock.Mock(side_effect=[0, 10]))
+    monkeypatch.setattr(memory, "_read_free_nbytes", lambda _: 90)
+    monkeypatch.setattr(memory, "_read_peak_nbytes", lambda _: 70)
+    meter = memory.MemoryMeter([torch.device("cpu")], has_site=has_site)
+    with meter.measure_flight(0):
+        pass
+    assert meter.max_lag == lag
