@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -111,6 +112,10 @@ class Injector:
             run.await_epoch(run.nodes)
             return
         run.await_reports(set(run.nodes) - self._away_nodes, "finished")
+        if self._script.method in PIPELINED_METHODS:
+            # Its sites end before the hub, so a victim may have the last work, and may offer to resume.
+            run.await_reports(self._away_nodes, "told", "finished", "warned", after_s=start_s)
+            return
         run.await_reports(self._away_nodes, "told", "finished", after_s=start_s)
         run.kill(fault.victim)
         late_s = time.monotonic()
@@ -159,6 +164,10 @@ class Injector:
                 killed_s = time.monotonic()
                 run.kill(victim)
                 run.await_reports(others, "failed", after_s=killed_s)
+                if self._script.method in PIPELINED_METHODS:
+                    # Only the sites have saved, and their error asks for empty folders.
+                    for disk in self._script.folder.glob("disk-*"):
+                        shutil.rmtree(disk)
                 self._restart([*others, victim])
             case "kill" | "kill while joining":
                 for _ in range(1 if fault.kind == "kill" else 2):
@@ -225,7 +234,7 @@ class Injector:
 
     def _await_outage(self, fault: Fault) -> None:
         """Waits for about the heartbeat timeout, or until the others have gone on."""
-        if fault.victim == self._leader:
+        if fault.victim == self._leader or self._script.method == "patience":  # neither is dropped
             self._sleep_up_to(3.0 * self._script.timeout_s)
         elif fault.moment != "last step" and self._rng.random() < 0.3:
             self._run.sleep(self._rng.uniform(0.7, 1.5) * self._script.timeout_s)

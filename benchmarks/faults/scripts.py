@@ -215,7 +215,8 @@ class _Trainer:
                         time.sleep(self._script.step_s)
                     _descend(d_optimizer, torch.cat([discriminator(real) - 1, discriminator(fake.detach())]))
                     _descend(self._optimizer, discriminator(fake) - 1)
-                if gan.has_data:
+                # The sites of a pipeline may leave before the hub has applied their last feedback.
+                if gan.has_data and not (is_pipelined and self._script.get_end_file(gan.epoch).exists()):
                     self.report("saved", gan.epoch, gan.step, gan.stats()["nodes"])
         self.report("finished", gan.epoch, gan.step)
 

@@ -1,4 +1,4 @@
-"""Image quality and bytes of `dance.gan.attach`, beside central training, pooling, FL-GAN and MD-GAN.
+"""Image quality and bytes of `dance.gan.attach`, beside central training and pooling.
 
     python -m benchmarks.own_gan --photographs flower_photos     all missing runs; four hours of one core
     python -m benchmarks.own_gan --only dcgan --sites 4 --methods synchronous --seeds 0 --again

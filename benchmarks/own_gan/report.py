@@ -23,7 +23,7 @@ images per step. Samples come from a moving average of the generator, in `eval()
   too. They have the codecs of a slow link: `int4` for images, `eden` at 2 bits for feedback, at 3 bits for
   averaged weights, and at 1 bit for gossip. `with-offsets` is `model-parallel` with `batch_norm="all-sites"`.
 - `synchronous` has plain noise and `lowrank` at 1 bit, the rate of a slow link for these networks.
-- `fl-gan` averages both networks every 10 steps, `md-gan` swaps discriminators after each epoch, and `pooled`
+- `pooled`
   sites train alone and pool their samples. These are simulated, and send float32.
 - KID compares 1,000 final samples with 1,000 held-out images in the features of DINOv2 at 56 pixels. Its
   standard error is that of the samples, not of the training.

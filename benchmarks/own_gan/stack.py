@@ -29,13 +29,6 @@ class Stack(nn.Module):
         outputs: Tensor = call(state, tuple(torch.unflatten(each, 0, (self._copies, -1)) for each in inputs))
         return outputs.flatten(0, 1)
 
-    def average(self) -> dict[str, Tensor]:
-        """Sets all copies to their mean, and returns its state."""
-        state = self.network.state_dict()
-        for tensor in state.values():
-            tensor.copy_(tensor.float().mean(0))
-        return self.split_state(state)[0]
-
     def split_state(self, state: dict[str, Tensor]) -> Snapshot:
         """Returns each copy's part of a state of ``network``."""
         return [{name: tensor[index] for name, tensor in state.items()} for index in range(self._copies)]

@@ -13,7 +13,7 @@ from benchmarks.own_gan.tasks import Task
 
 CENTRAL = "central"
 REAL = "real"
-_RIVALS = ("fl-gan", "md-gan", "pooled")
+_RIVALS = ("pooled",)
 # The packet codecs of a slow link. A mean of discriminators has 3 bits on any link.
 _SLOW_LINK = {"input": "int8", "image": "int4", "feedback": "eden:bits=2", "model": "eden:bits=3"}
 _SLOW_GOSSIP = _SLOW_LINK | {"discriminator": "eden:bits=1"}
@@ -49,8 +49,6 @@ METHODS = {
     "data-parallel": _make_data_parallel(),
     "without-scaled-rates": _make_data_parallel("scaled_rates"),
     "without-scaled-rates-and-drift": _make_data_parallel("scaled_rates", "drift"),
-    "fl-gan": Method(rivals.train_fl_gan, 1 / rivals.FL_GAN_EVERY),
-    "md-gan": Method(rivals.train_md_gan, 1),
     "pooled": Method(rivals.train_pooled),
 }
 
@@ -94,7 +92,7 @@ STUDIES = {
     "pix2pix": Study(
         "A U-Net and a patch discriminator, both with BatchNorm, which turn drawings of edges into 3,200 "
         "images of Fashion-MNIST at 28 pixels. Each pooled generator gets the test drawings of its classes. "
-        "`uncompressed` is the synchronous method in float32, like its rivals.",
+        "`uncompressed` is the synchronous method in float32.",
         Task(data="edges", network="pix2pix", steps=400, total_batch=32, learning_rate=2e-3),
         {1: (CENTRAL,), 4: (*_FROM_IMAGES, "uncompressed"), 16: _FROM_IMAGES},
         max_repeated_sites=16,

@@ -39,10 +39,11 @@ inline void decode_codes(const CodeOf<Codec>* __restrict codes, float scale, flo
   }
 }
 
-// Like decode_codes, with prefetching if the size is fixed.
+// Like decode_codes, with prefetching if the size is fixed. The compiler unrolls each step, which `none` needs even
+// without prefetching: half of its instructions would be those of the loop.
 template <class Codec, bool add, uint32_t kFixedSize>
 inline void decode_block(const CodeOf<Codec>* codes, float scale, float weight, float* out, uint32_t n) {
-  if constexpr (kPrefetches && kFixedSize != kRuntimeSize) {
+  if constexpr (kFixedSize != kRuntimeSize && (kPrefetches || Codec::bits == 32)) {
     constexpr uint32_t kStep = kFixedSize < kPrefetchStep ? kFixedSize : kPrefetchStep;
 #pragma GCC unroll 1
     for (uint64_t i = 0; i < kFixedSize; i += kStep) {

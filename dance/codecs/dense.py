@@ -391,7 +391,6 @@ DENSE: tuple[type[Codec], ...] = (
     Fp16,
     Bf16,
     Fp8,
-    Int16,
     Int8,
     Int4,
     Int2,
@@ -401,6 +400,7 @@ DENSE: tuple[type[Codec], ...] = (
     Sign,
     Ternary,
     Eden,
+    Int16,
 )
 
 

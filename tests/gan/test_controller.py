@@ -49,7 +49,7 @@ def make_window(mbps, down, up, site_s=0.03, g_node_s=0.002, round_trip_s=0.0, s
     return Window(
         site_s=np.broadcast_to(site_s, 5),
         g_node_s=[g_node_s] * 5,
-        step_s=step_s,
+        steps_s=[step_s] * 5,
         round_trip_s=round_trip_s,
         gossip_nbytes=gossip,
         down=Direction(mbps, mbps, down),

@@ -209,7 +209,7 @@ def test_the_lag_leaves_room_for_the_discriminator(has_site, lag, monkeypatch):
     """Of 100 bytes, a step's passes take 10, and the discriminator 60. Two steps stay spare."""
     monkeypatch.setattr(memory, "_read_used_nbytes", mock.Mock(side_effect=[0, 10]))
     monkeypatch.setattr(memory, "_read_free_nbytes", lambda _: 90)
-    monkeypatch.setattr(memory, "_read_peak_nbytes", lambda _: 70)
+    monkeypatch.setattr(memory, "_read_peak_nbytes", mock.Mock(side_effect=[0, 70]))
     meter = memory.MemoryMeter([torch.device("cpu")], has_site=has_site)
     with meter.measure_flight(0):
         pass

@@ -164,3 +164,23 @@ def stop_one_site(rank, lag, folder):
 def test_the_hub_takes_exactly_the_extra_steps_without_a_stopped_site(lag, tmp_path):
     heard, *_ = run_ranks(stop_one_site, 3, lag, tmp_path)
     assert heard[: EXTRA + 1] == [0] * EXTRA + [(EXTRA + 1) / 2]
+
+
+def stop_near_the_end(rank, folder):
+    """Site 2 holds the last batches of an epoch until site 1 is in the next one."""
+    g, d = nn.Linear(1, 1), nn.Linear(1, 1)
+    g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
+    gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=2, extra_steps=8, patience_s=0.5)
+    for epoch in range(2):
+        for _, fake in gan.samples(range(4) if rank else None, lambda _: torch.ones(1, 1)):
+            descend(g_sgd, fake.sum())
+            (folder / f"{rank} {epoch}").touch()
+            if rank == 2:
+                wait_for((folder / "1 1").exists)
+    gan.close()
+    return gan.step
+
+
+@pytest.mark.processes
+def test_patience_also_ends_the_wait_after_an_epoch(tmp_path):
+    assert list(run_ranks(stop_near_the_end, 3, tmp_path))[:2] == [8, 8]

@@ -105,12 +105,6 @@ def test_one_bit_is_the_floor_of_the_networks_that_train_synchronously(study):
         assert budget.choose_floor_bits(under_muon=False) == 1
 
 
-def test_md_gan_sends_two_batches_per_step_and_a_discriminator_per_epoch(tmp_path):
-    discriminator_numel = 785 * 128 + 129 * 64 + 65
-    outcome = Run("rules", TASK, "md-gan", 0, tmp_path).train()
-    assert outcome.nbytes == 4 * (10 * 2 * 200 * 784 + 2 * discriminator_numel)
-
-
 def test_a_run_is_kept_only_for_its_own_task_and_seed(tmp_path):
     run = Run("rules", replace(TASK, sites=1, total_batch=4), "central", 0, tmp_path)
     outcome = run.train()

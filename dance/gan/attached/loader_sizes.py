@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sized
+from collections.abc import Callable, Iterable, Sequence, Sized
 from functools import partial
 
+import numpy as np
 from torch import Tensor
-from torch.utils.data import RandomSampler, WeightedRandomSampler
+from torch.utils.data import DistributedSampler, RandomSampler, WeightedRandomSampler
 
 from dance.gan.attached.base.role import Notices, Role
 from dance.gan.attached.batches import LoaderLengths
@@ -101,7 +102,10 @@ def count_samples(loader: object) -> int | None:
         return int(sampler.weights.count_nonzero())
     if isinstance(sampler, RandomSampler):
         return len(sampler.data_source)
-    return min(get_length(sampler) or dataset_size, dataset_size)
+    indices = getattr(sampler, "indices", sampler)
+    if isinstance(indices, (Sequence, Tensor, np.ndarray, DistributedSampler)):
+        return min(len(indices), dataset_size)
+    return dataset_size
 
 
 def get_length(loader: object) -> int | None:

@@ -61,7 +61,14 @@ class Modes:
                 _refuse_replacement("a layer or a tensor")
             self._views = _view_contents(self._modules)
             self._contents = list(chain.from_iterable(self._views))
-        return replace(self.read_flags(), attributes=self._attributes)
+        attributes = self._attributes
+        if self._generator.training:  # a private number may be a site's counter, and must not split BatchNorm
+            attributes = [
+                (index, name, value)
+                for index, name, value in attributes
+                if not name.startswith("_") or type(value) not in (int, float)
+            ]
+        return replace(self.read_flags(), attributes=attributes)
 
     def read_flags(self) -> CallModes:
         """Returns the modes without the attributes."""

@@ -66,8 +66,13 @@ class GanRecovery(Recovery):
         """Lets rank 0 leave a note, by which the sites tell whether it can and will return."""
         if self._options.outlives_hub and self.members.node == MAIN_RANK and not self.members.is_cut_off():
             with suppress(RuntimeError):  # without a store the sites cannot wait
+                # A start with the wrong folder must not end the sites' wait.
+                self._has_saved |= "saved" in self._read_hub_note()
                 words = ["quit" if has_quit else "running", "saved" if self._has_saved else "unsaved"]
                 self.members.notes().set(_HUB_NOTE, " ".join(words))
+
+    def _read_hub_note(self) -> list[str]:
+        return (self.members.notes().get(_HUB_NOTE) or "").split()
 
     def record_checkpoint(self, step: int) -> None:
         self.members.record_checkpoint(step)
@@ -140,7 +145,7 @@ class GanRecovery(Recovery):
         """Waits a while in a group without rank 0. Raises PeerError when the nodes change."""
         if MAIN_RANK in roster.nodes:
             return
-        words = (self.members.notes().get(_HUB_NOTE) or "").split()
+        words = self._read_hub_note()
         if "unsaved" in words and any(status["gan_step"] for status in roster.statuses.values()):
             LOG.warning("dance.gan: rank 0 is gone before its first checkpoint, so it cannot return")
             return

@@ -142,15 +142,17 @@ class ForwardPasses:
         finally:
             self.retains = self.retains and (did_retain or not self._is_repeatable)
 
-    def drop_activations(self, graph: Graph) -> None:
-        """Does so only if the generator has no hidden state, and a trial has repeated a pass."""
-        if self._num_repeats == 0 and self._is_repeatable:
-            if can_rewind(self._modules):
-                graph.try_repeat()
-            else:
+    def hold(self, graph: Graph, *, fits: bool) -> None:
+        """Frees a graph that does not fit, unless the generator has hidden state, or fails a trial repeat."""
+        if self._num_repeats == 0 and self._is_repeatable and not (fits and graph.may_be_dropped):
+            if not can_rewind(self._modules):
                 self._keep_graphs()
+            elif not fits:
+                graph.try_repeat()
         if self._is_repeatable:
-            graph.drop_activations()
+            graph.may_be_dropped = True
+            if not fits:
+                graph.drop_activations()
 
     def _keep_graphs(self) -> None:
         self._is_repeatable = False

@@ -71,13 +71,13 @@ class ServedGenerator:
     def free_graph(self, site: int, number: int) -> None:
         self._outputs[site].pop(number, None)
 
-    def drop_activations(self, site: int, calls: Iterable[int]) -> None:
-        """Frees the memory of graphs whose feedback comes much later, if they can be computed again."""
+    def hold_graphs(self, site: int, calls: Iterable[int], *, fits: bool) -> None:
+        """For graphs whose feedback comes much later; ``fits`` says whether their memory may stay."""
         for number in calls:
             output = self._outputs[site].get(number)
             if output is not None and output.place is not None:
                 with defer_interrupt(signal.SIGTERM):
-                    self.forward_passes.drop_activations(output.place.graph)
+                    self.forward_passes.hold(output.place.graph, fits=fits)
 
     def list_trained_parameters(self) -> list[Tensor]:
         return list(

@@ -92,10 +92,12 @@ class Graph:
         self._outputs: Outputs | None = None
         self._version: Snapshot | None = None
         self._num_writes = 0
+        self.may_be_dropped = False
+        """It then has its own backward pass, so that no sum depends on the free memory."""
 
     def make_backward_key(self) -> Hashable:
         """Graphs with equal keys can share a backward pass: they are there, and need the same generator."""
-        if self._outputs is None:
+        if self._outputs is None or self.may_be_dropped:
             return self
         if self._version is None:
             return None

@@ -95,7 +95,7 @@ def _clone_blocks(weights: Sequence[Tensor]) -> list[Tensor]:
     for weight in weights:
         if weight.layout is torch.strided:
             blocks[weight.untyped_storage().data_ptr()].append(weight)
-    views = {}
+    views: dict[Tensor, Tensor] = {}
     for block in blocks.values():
         if len(block) > 1 and _are_disjoint(block):
             storage = block[0].untyped_storage()

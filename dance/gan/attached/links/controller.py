@@ -11,7 +11,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import fmean
+from statistics import fmean, median
 from typing import NamedTuple
 
 from dance.gan.attached.base.codec_choice import CodecChoice
@@ -51,7 +51,7 @@ class Window:
 
     site_s: Sequence[float]  # of computing, like the G-Node's
     g_node_s: Sequence[float]
-    step_s: float  # with all waiting
+    steps_s: Sequence[float]  # with all waiting
     round_trip_s: float
     gossip_nbytes: float  # to send each weight to all neighbours
     down: Direction
@@ -163,7 +163,7 @@ class LinkControl:
         times.last_step = step
         self._down_s = self._time_needs(window.down, self.samples)
         self._up_s = self._time_needs(window.up, self.feedback)
-        self._most_total_s = math.inf if lag else window.step_s  # without a lag, a step is a whole circuit
+        self._most_total_s = math.inf if lag else fmean(window.steps_s)  # without a lag, a whole circuit
         self.gossip_s = window.up.time(window.gossip_nbytes)
 
     def _time_needs(self, link: Direction, budget: Budget) -> float:
@@ -181,13 +181,16 @@ class LinkControl:
 
     def choose_bits(self, lag: int, gossip_every: int, step_s: float, step: int) -> None:
         window = self._window
+        measured_s = median(window.steps_s)
         idle_s = max((lag + 1) * step_s - self.predict(lag, gossip_every).total_s, 0.0)
         most_s = _FULL_SHARE * step_s - self.gossip_s / gossip_every if self._fills else 0.0
-        self.samples.renew(window.down, window.step_s, min(self._down_s + idle_s / 2, most_s))
-        self.feedback.renew(window.up, window.step_s, min(self._up_s + idle_s / 2, most_s))
+        self.samples.renew(window.down, measured_s, min(self._down_s + idle_s / 2, most_s))
+        self.feedback.renew(window.up, measured_s, min(self._up_s + idle_s / 2, most_s))
         if not window.down.mbps:
             return
-        fine_s = sum(link.time(link.load.fine_nbytes) for link in (window.down, window.up))
+        fine_s = sum(
+            link.time(max(link.load.fine_nbytes, link.load.nbytes)) for link in (window.down, window.up)
+        )
         if window.down.load.fine_nbytes < 2 * _BUCKET_NBYTES:
             fine_s = math.inf
         # The fine level doubles all bits, and the congested one halves those of the feedback.

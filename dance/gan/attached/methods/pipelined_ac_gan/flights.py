@@ -27,6 +27,7 @@ class Lane:
     missed_steps: int = 0  # in a row
     idle_batches: int = 0  # since its script has last stepped the generator
     has_reported: bool = False
+    has_had_samples: bool = False
     end_step: int | None = None  # as in its last report
     is_open: bool = True  # until it is told that the epoch has ended
 
@@ -48,6 +49,10 @@ class Flights:
             self.lanes[site] = Lane(flight.step)
         self.lanes[site].flights.append(flight)
         self.lanes[site].last_step = flight.step
+        self.lanes[site].has_had_samples |= flight.has_samples
+
+    def list_training_sites(self) -> list[int]:
+        return [site for site, lane in self.lanes.items() if lane.has_had_samples]
 
     def find_due(self) -> dict[int, Flight]:
         """Returns the oldest flight of each site, except of one that returns in a later step."""

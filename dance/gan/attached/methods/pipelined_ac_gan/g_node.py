@@ -101,12 +101,15 @@ class PipelinedGNode(Role):
 
     def serve(self) -> bool:
         """Answers the next message of all sites; returns False if the scripts of all have ended."""
+        is_round = bool(self._flights)
         messages = self._collect_messages()
+        if is_round and not messages:  # the last sites of an epoch were excused
+            return True
         if not self._is_closing:
             self._cluster.check_membership()
         self._stalls.record_round()
         with defer_interrupt():
-            if self._flights:
+            if is_round:
                 self.mailboxes.pop(messages)
                 self._run_round(
                     {site: expect(StepReport, message, site) for site, message in messages.items()}
@@ -126,12 +129,14 @@ class PipelinedGNode(Role):
         if is_last_wait or self._options.is_lock_step:
             self.mailboxes.wait_for_all(sites)
             return self.mailboxes.peek(sites)
-        standings = dict.fromkeys(sites, Standing())
+        # Sites that have ended the epoch count towards the quorum against one that is late.
+        done_sites = [site for site, lane in self._flights.lanes.items() if due and not lane.flights]
+        standings = dict.fromkeys([*sites, *done_sites], Standing())
         for site, flight in due.items():
             step_s = self._tuner.estimate_step_s(site) if flight.has_samples else None
             standings[site] = Standing(self._flights.lanes[site].missed_steps, step_s)
         extra_steps = self._options.extra_steps if due and self._is_in_epoch(self._flights.step) else 0
-        arrivals_s: dict[int, float] = {}
+        arrivals_s = dict.fromkeys(done_sites, 0.0)
         while True:
             for site in self.mailboxes.peek(sites):
                 arrivals_s.setdefault(site, time.monotonic() - self._round_start_s)
@@ -140,7 +145,7 @@ class PipelinedGNode(Role):
                 break
         for site in decision.excused_sites:
             self._excuse(site)
-        return self.mailboxes.peek(arrivals_s)
+        return self.mailboxes.peek(arrivals_s.keys() - done_sites)
 
     def _is_in_epoch(self, step: int) -> bool:
         return self._first_step <= step and (self._epochs.until_step is not None or step < self._end_step)
@@ -190,6 +195,7 @@ class PipelinedGNode(Role):
         step = self._flights.step
         due = self._flights.find_due()
         landed = self._flights.land(reports)
+        self._tuner.follow_sites(self._flights.list_training_sites(), len(self.mailboxes.queues))
         self._read_counters(reports)
         if step >= self._first_step:
             self._count_feedback(step, reports, landed)
@@ -221,10 +227,11 @@ class PipelinedGNode(Role):
             report.end_step is None or report.end_step > due[site].step for site, report in reports.items()
         ):
             self.generator.count_batch()
+        expected_sites = sampled_sites if self._is_in_epoch(step) else self._flights.list_training_sites()
         attendees = Attendees(
             weights=self._division.weights,
             loader_lengths=self._epochs.loader_lengths,
-            expected_sites=sampled_sites if self._options.extra_steps else (),
+            expected_sites=expected_sites if self._options.extra_steps else (),
             timely_sites=timely_sites,
             period=self._flights.period,
         )
@@ -257,8 +264,10 @@ class PipelinedGNode(Role):
             if not lane.has_reported:  # it is just returning
                 continue
             limits = [] if lane.end_step is None else [lane.end_step]
-            if self._options.extra_steps and (self._epochs.loader_lengths[site] or self._tuner.is_slow(site)):
+            if self._options.extra_steps and self._epochs.loader_lengths[site]:
                 limits.append(until_step)
+            elif self._options.extra_steps and lane.has_had_samples and self._tuner.is_slow(site):
+                limits.append(max(until_step, lane.last_step + 1))
             if not limits:
                 return None
             end_step = max(end_step, min(limits))
@@ -309,7 +318,6 @@ class PipelinedGNode(Role):
         epochs = {site: hello.epoch for site, hello in hellos.items()}
         plan = self._epochs.plan(begins, epochs, len(hellos), self.mailboxes.absent_sites)
         self.generator.begin_epoch()
-        self._tuner.follow_sites([site for site in self.mailboxes.queues if self._division.weights.get(site)])
         if plan.resume_at is None:
             first_step = min(begin.step for begin in begins.values())
             if not self._options.is_lock_step:  # a late site must not take the others back

@@ -39,6 +39,7 @@ from dance.gan.attached.protocol.requests import (
 )
 
 _SMALL_GRAPHS_NBYTES = 32 << 20
+_PROMPT_SHARE = 0.9
 _PADDING = -1  # the number of a call that only fills a joint batch
 
 
@@ -89,11 +90,11 @@ class LookAheadGenerator:
         self._leftovers: dict[int, Leftover] = {}
         self._last_calls: dict[int, Call] = {}
         self._has_extra_steps = options.extra_steps > 0
-        self._leading_step: Step | None = None  # of the site whose schedulers have run longest
+        self._last_steps: dict[int, Step] = {}
 
     def begin_epoch(self) -> None:
         self._last_calls.clear()
-        self._leading_step = None
+        self._last_steps.clear()
 
     def _list_weights(self) -> list[Tensor]:
         return [parameter.data for parameter in self._served.list_trained_parameters()]
@@ -147,8 +148,7 @@ class LookAheadGenerator:
                 queues[site].popleft()
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
-            if not self._may_keep(len(report.held_calls)):
-                self._served.drop_activations(site, report.held_calls)
+            self._served.hold_graphs(site, report.held_calls, fits=self._may_keep(len(report.held_calls)))
 
     def _may_keep(self, num_flights: int) -> bool:
         """A repeated pass would see what the script of rank 0 has changed meanwhile, such as a global.
@@ -188,20 +188,26 @@ class LookAheadGenerator:
             self._served.change_gradients(changes)
             return changes
         if not self._has_overflowed:  # the sites' GradScalers learn of that too late to skip the step
-            self._step(self._adopt_leading_rates(narrow(heads, Step)), attendees.loader_lengths)
+            self._step(narrow(heads, Step), attendees.loader_lengths)
         return heads
 
-    def _adopt_leading_rates(self, requests: Mapping[int, Step]) -> Mapping[int, Step]:
-        """The schedulers of a site that skips steps are behind."""
-        if not self._has_extra_steps:
-            return requests
-        candidates = filter(None, [*requests.values(), self._leading_step])
-        self._leading_step = max(candidates, key=lambda request: request.steps_taken)
-        groups = self._leading_step.param_groups
+    def _adopt_leading_rates(
+        self, requests: Mapping[int, Step], lengths: Mapping[int, int]
+    ) -> Mapping[int, Step]:
+        """The longest loader decides, except at slow sites, whose schedulers are behind."""
+        self._last_steps.update(requests)
+        counts = {site: request.steps_taken for site, request in self._last_steps.items()}
+        prompt_sites = [
+            site for site, count in counts.items() if count >= _PROMPT_SHARE * max(counts.values())
+        ]
+        leader = max(prompt_sites, key=lambda site: (lengths.get(site, 0), counts[site]))
+        groups = self._last_steps[leader].param_groups
         return {site: replace(request, param_groups=groups) for site, request in requests.items()}
 
     def _step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
         """Steps the optimizer. Several steps within one batch count as one update."""
+        if self._has_extra_steps:
+            requests = self._adopt_leading_rates(requests, loader_lengths)
         weights = self._list_weights()
         changes = torch._foreach_neg(weights)
         self._served.step_optimizer(requests, loader_lengths)

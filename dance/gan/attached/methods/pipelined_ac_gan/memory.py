@@ -28,6 +28,7 @@ class MemoryMeter:
         self._most_used_nbytes = dict.fromkeys(devices, 0)  # after any of them
         self._num_flights = 0
         self._num_free = 0
+        self._earlier_peaks = {device: _read_peak_nbytes(device) for device in devices if has_site}
 
     def has_room(self, num_flights: int = 0) -> bool:
         """Returns whether so many more fit, beside the graphs of the steps until the next probe."""
@@ -50,7 +51,10 @@ class MemoryMeter:
             self.max_lag = max(0, num_earlier + self._num_free - _SPARE_FLIGHTS)
 
     def _count_free_flights(self, device: torch.device) -> int:
-        site_nbytes = _read_peak_nbytes(device) - self._most_used_nbytes[device] if self._has_site else 0
+        """A peak from before the run, as of pretraining, says nothing about the discriminator."""
+        site_nbytes = 0
+        if self._has_site and (peak_nbytes := _read_peak_nbytes(device)) != self._earlier_peaks[device]:
+            site_nbytes = peak_nbytes - self._most_used_nbytes[device]
         return (_read_free_nbytes(device) - max(site_nbytes, 0)) // self._flight_nbytes[device]
 
 

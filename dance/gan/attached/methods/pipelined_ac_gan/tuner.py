@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from statistics import fmean
+from itertools import pairwise
 from typing import NamedTuple
 
 from dance.distributed.connections import estimate_path
@@ -31,8 +31,8 @@ class Tuner:
         self._links = links
         self._is_automatic = setup.options.choice.pipeline == "auto"
         self._levels = tuning.make_levels(setup.options.codecs)
-        numel = sum(weight.numel() for weight in setup.discriminators.list_unfrozen_parameters())
-        self._gossip_nbytes = self._levels[0]["discriminator"].packet_nbytes(numel)
+        self._discriminators = setup.discriminators
+        self._num_neighbours = 0
         self._first = tuning.make_first_tuning(setup.options)
         self._least_every = self._first.gossip_every
         self._fitting_lag = tuning.get_max_lag(setup.options)
@@ -68,9 +68,9 @@ class Tuner:
     def _estimate_round_s(self) -> float:
         return min(map(self.estimate_step_s, self._sites), default=math.inf)
 
-    def follow_sites(self, sites: Collection[int]) -> None:
-        """Learns which sites have data."""
-        self._sites = sites
+    def follow_sites(self, training_sites: Collection[int], ring_size: int) -> None:
+        self._sites = training_sites or self._sites
+        self._num_neighbours = min(2, ring_size - 1)
 
     def follow_noise(self, sectors: Sectors) -> None:
         """Adopts the method's interval of gossip, which depends on whether the sites draw from sectors."""
@@ -133,13 +133,15 @@ class Tuner:
         first, *steps = self._steps[site]
         self._steps[site] = steps[-1:]
         tally = self._links.tallies[site]
-        site_s = [step.site_s for step in steps]
+        numel = sum(weight.numel() for weight in self._discriminators.list_unfrozen_parameters())
         window = Window(
-            site_s=site_s,
+            site_s=[step.site_s for step in steps],
             g_node_s=[step.g_node_s for step in steps],
-            step_s=fmean(site_s) + (steps[-1].total_wait_s - first.total_wait_s) / len(steps),
+            steps_s=[
+                new.site_s + new.total_wait_s - old.total_wait_s for old, new in pairwise([first, *steps])
+            ],
             round_trip_s=0.0 if site == MAIN_RANK else self._estimate_round_trip_s(site, report),
-            gossip_nbytes=min(2, len(self._sites) - 1) * self._gossip_nbytes,
+            gossip_nbytes=self._num_neighbours * self._levels[0]["discriminator"].packet_nbytes(numel),
             down=self._links.rates.describe(site, tally.sent.divide(len(steps)), is_incoming=False),
             up=self._links.rates.describe(site, tally.received.divide(len(steps)), is_incoming=True),
         )
