@@ -104,11 +104,9 @@ BITS = Race(
         "uncompressed, on fast links": Entry(
             replace(_PLAIN, image="none", feedback="none", gossip="none"), 3, mbps=1000
         ),
-        "no option": Entry(_PLAIN, 3),
+        "no option": Entry(_PLAIN),
         "nearest": Entry(_NEAREST),
-        "nearest, finer samples": Entry(replace(_NEAREST, max_error=0.02)),
-        "nearest, finer feedback": Entry(replace(_NEAREST, feedback="eden:bits=3")),
-        "nearest, more gossip": Entry(replace(_NEAREST, every=20)),
+        "filled links, nearest, no gossip": Entry(replace(_FILLED, every=NEVER)),
     },
 )
 TRACES = Race(

@@ -29,6 +29,7 @@ _MATCHED_SHARE = 0.125
 _FINE_SHARE = 0.1
 _GOSSIP_SHARE = 0.2
 _FULL_SHARE = 0.75
+_SAMPLE_SHARE = 2 / 3  # of the time that the lag hides; feedback needs half the bits for the same error
 _MIN_LINK_S = 0.005  # shorter transfers cannot be told from the scheduler's delays
 _BUCKET_NBYTES = 1 << 14
 _HOLD_STEPS = 128
@@ -184,8 +185,8 @@ class LinkControl:
         measured_s = median(window.steps_s)
         idle_s = max((lag + 1) * step_s - self.predict(lag, gossip_every).total_s, 0.0)
         most_s = _FULL_SHARE * step_s - self.gossip_s / gossip_every if self._fills else 0.0
-        self.samples.renew(window.down, measured_s, min(self._down_s + idle_s / 2, most_s))
-        self.feedback.renew(window.up, measured_s, min(self._up_s + idle_s / 2, most_s))
+        self.samples.renew(window.down, measured_s, min(self._down_s + _SAMPLE_SHARE * idle_s, most_s))
+        self.feedback.renew(window.up, measured_s, min(self._up_s + (1 - _SAMPLE_SHARE) * idle_s, most_s))
         if not window.down.mbps:
             return
         fine_s = sum(
