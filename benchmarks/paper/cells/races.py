@@ -117,7 +117,7 @@ TRACES = Race(
     entries={
         "the estimator": Entry(_FIT, 3),
         "8 and 4 bits": _fix_codecs("int8", "eden:bits=4"),
-        "4 and 2 bits": _fix_codecs("int4", "eden:bits=2"),
+        "4 and 2 bits": _fix_codecs("int4", "eden:bits=2", seeds=3),
         "2 and 1 bits": _fix_codecs("eden:bits=2", "eden:bits=1"),
     },
 )
