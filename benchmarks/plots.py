@@ -210,8 +210,7 @@ def paper(results: Path) -> Figure:
     records = read_records(Findings(**stored))
     figure = _figure("A GAN over sites behind recorded 3G links", stored, 3.8)
     shown = {
-        "4 sites by class, in colour": races.COLOUR,
-        "the same in grey": races.CLASSES,
+        "4 sites with different classes": races.CLASSES,
         "8 small sites that are alike": races.ALIKE,
     }
     panels = figure.subplots(1, len(shown), sharey=True)

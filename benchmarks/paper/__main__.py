@@ -1,11 +1,12 @@
 """The paper's experiment: AC-GAN races its rivals over recorded mobile links; needs root.
 
-    python -m benchmarks.paper --traces FOLDER                                all missing runs; three hours
-    python -m benchmarks.paper --traces FOLDER --races colour --out my.json   one race
+    python -m benchmarks.paper --traces FOLDER                                all missing runs; two hours
+    python -m benchmarks.paper --traces FOLDER --races alike --out my.json    one race
     python -m benchmarks.paper --report                                       only the tables
 
 FOLDER is `cooked_3gp` of github.com/confiwent/Real-world-bandwidth-traces (Riiser et al., MMSys 2013).
-The experiment downloads DINOv2, and needs `dance data fetch` of mnist, fashion-mnist and cifar10.
+The experiment downloads DINOv2, and needs `dance data fetch fashion-mnist`. `benchmarks.paper.cells` has the
+races on real laboratories.
 
 Each finished run is added to `--out`, and is skipped from then on; delete that file after you change the
 code. Keep the machine quiet. `python -m benchmarks.plots` draws the pictures.
@@ -26,7 +27,7 @@ from benchmarks.paper.records import Record, read_records
 from benchmarks.paper.report import write_report
 from benchmarks.paper.rivals import Alone
 from benchmarks.paper.runs import Run, find_trace
-from benchmarks.paper.scoring import score, score_real_images
+from benchmarks.paper.scoring import score
 from benchmarks.paper.shaped import run_on_links
 from benchmarks.testbed.namespaces import why_unavailable
 from benchmarks.testbed.ranks import end_on_sigterm
@@ -62,8 +63,6 @@ class Experiment:
     def run_race(self, race: Race, seed: int) -> None:
         for trial in race.list_trials():
             self.run(race, trial, TRIAL_SEED)
-        if race.task.has_labels and not self._findings.of(real_images_of=race.name):
-            self._store({"real_images_of": race.name, "accuracies": score_real_images(race.task)})
         for entry in race.entries.values():
             method = race.choose_method(entry, read_records(self._findings))
             if method is not None and seed < entry.seeds:

@@ -32,7 +32,6 @@ class AcGan(Method):
     extra_steps: int = 0
     fill_links: bool = False
     rounding: Literal["stochastic", "nearest"] = "stochastic"
-    max_error: float | None = None
 
     def train(self, node: Node) -> None:
         for _ in self.take_steps(node):
@@ -62,7 +61,7 @@ class AcGan(Method):
         for batch, fake in gan.samples(loader, nets.make_inputs):
             real = batch
             if self.matches:
-                pixels = gan.match(batch.pixels, max_error=self.max_error, rounding=self.rounding)
+                pixels = gan.match(batch.pixels, rounding=self.rounding)
                 real = replace(batch, pixels=pixels)
             with stretch(node.step_s):
                 nets.step_discriminator(real, fake)

@@ -18,7 +18,6 @@ POOLED = "pooled sites"
 
 _EPOCH = 100  # steps at a site with 800 images
 _FL_GAN = FlGan(learning_rate=0.003, every=10, codec="eden:bits=1", overlaps=True)
-_LARGE_FL_GAN = replace(_FL_GAN, every=20)  # the larger networks need so many steps to travel
 _MD_GAN = MdGan(learning_rate=0.003, swap_every=NEVER)
 _PUBLISHED_FL_GAN = {"every": _EPOCH, "codec": "none", "has_sectors": False, "overlaps": False}
 _PUBLISHED_MD_GAN = {
@@ -45,7 +44,7 @@ _PARTS = {
 
 CLASSES = Race(
     name="classes",
-    task=Task(data="fashion-mnist", sites=4, site_images=800, is_sorted=True),
+    task=Task(sites=4, site_images=800, is_sorted=True),
     seconds=40,
     trials={
         AC_GAN: [AcGan(learning_rate=rate) for rate in (0.003, 0.01)],
@@ -73,7 +72,7 @@ CLASSES = Race(
 )
 ALIKE = Race(
     name="alike",
-    task=Task(data="fashion-mnist", sites=8, site_images=100, is_sorted=False),
+    task=Task(sites=8, site_images=100, is_sorted=False),
     seconds=90,
     trials={
         AC_GAN: [
@@ -88,63 +87,4 @@ ALIKE = Race(
     },
     entries={**_FIELD, MD_GAN: Entry(MD_GAN), "AC-GAN, gossip every 160": Entry(AC_GAN, 3, {"every": None})},
 )
-LABELS = Race(
-    name="labels",
-    task=replace(ALIKE.task, data="mnist", has_labels=True),
-    seconds=ALIKE.seconds,
-    trials={  # the first of each has won in ALIKE
-        AC_GAN: [AcGan(learning_rate=0.01, every=20, gossip="eden:bits=1")],
-        FL_GAN: [
-            replace(_FL_GAN, learning_rate=0.01),
-            _FL_GAN,
-            replace(_FL_GAN, learning_rate=0.01, augments=True),
-        ],
-        MD_GAN: [MdGan(learning_rate=0.01, swap_every=20)],
-        POOLED: [Alone(learning_rate=rate, augments=True) for rate in (0.01, 0.003)],
-    },
-    entries={**_FIELD, MD_GAN: Entry(MD_GAN)},
-)
-COLOUR = Race(
-    name="colour",
-    task=replace(CLASSES.task, is_dyed=True),
-    seconds=60,
-    trials={
-        AC_GAN: [AcGan(learning_rate=rate) for rate in (0.003, 0.01)],
-        FL_GAN: [
-            _LARGE_FL_GAN,
-            replace(_LARGE_FL_GAN, learning_rate=0.01),
-            replace(_LARGE_FL_GAN, learning_rate=0.01, every=10),
-            replace(_LARGE_FL_GAN, learning_rate=0.01, augments=True),
-        ],
-        MD_GAN: [_MD_GAN, replace(_MD_GAN, learning_rate=0.01)],
-        POOLED: [Alone(learning_rate=0.003)],
-    },
-    entries={
-        **_FIELD,
-        "FL-GAN without augmentation": Entry(FL_GAN, 3, {"augments": False}),
-        "AC-GAN at 4 and 2 bits": _fix_codecs("int4", "eden:bits=2"),
-        "AC-GAN at 4 and 1 bits": _fix_codecs("int4", "eden:bits=1"),
-        "AC-GAN at 2 and 1 bits": _fix_codecs("eden:bits=2", "eden:bits=1", seeds=3),
-        "AC-GAN at 1 and 1 bits": _fix_codecs("eden:bits=1", "eden:bits=1", seeds=3),
-    },
-)
-# No method gets beyond patches of colour in this time, so there are only trials.
-PHOTOGRAPHS = Race(
-    name="photographs",
-    task=replace(CLASSES.task, data="cifar10"),
-    seconds=COLOUR.seconds,
-    trials={
-        AC_GAN: [
-            AcGan(learning_rate=0.001),
-            AcGan(learning_rate=0.003),
-            AcGan(learning_rate=0.003, has_sectors=False, every=20),
-        ],
-        FL_GAN: [
-            replace(_LARGE_FL_GAN, learning_rate=0.001),
-            _LARGE_FL_GAN,
-            replace(_LARGE_FL_GAN, has_sectors=False),
-        ],
-    },
-    entries={},
-)
-RACES = {race.name: race for race in (CLASSES, ALIKE, LABELS, COLOUR, PHOTOGRAPHS)}
+RACES = {race.name: race for race in (CLASSES, ALIKE)}

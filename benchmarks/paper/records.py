@@ -17,7 +17,6 @@ class Scores:
     distance: float
     kid: float
     copies: float
-    accuracy: float | None
     preview: str
     """The first samples, as `encode_preview` returns them."""
 
@@ -67,4 +66,4 @@ def compute_time_share(ours: Sequence[Record], theirs: Sequence[Record]) -> floa
 
 
 def read_records(findings: Findings) -> list[Record]:
-    return [Record(**fields) for fields in findings.records if "method" in fields]
+    return [Record(**fields) for fields in findings.records]

@@ -32,11 +32,10 @@ generator, in eval mode and with `torch.randn`.
 - **The settings** of a method are those of its [trial](#trials) with the least product of distance and KID.
   `attached.py` and `rivals.py` in `benchmarks/paper` have their defaults.
 - **Distance** is the Fréchet distance of 1,000 samples from 2,000 held-out images, in the features of a small
-  classifier that ships with dance; it sees dyed images in grey. **KID** compares 500 samples with 1,000 such
+  classifier that ships with dance. **KID** compares 500 samples with 1,000 such
   images, in the features of DINOv2 at 56 pixels. Pooled sites get the best of {NUM_SNAPSHOTS} checkpoints,
   and all others the last.
 - **Copies** are closer to one training image than 99 % of held-out images are.
-- **Accuracy** is that of a small CNN on held-out images, after it has learned from 8,000 samples.
 - **MB** are what a site sends and receives, with all headers, by the kernel's counters.
 - **Time** is when AC-GAN first reaches the least distance of that row, divided by when the row does.
 
@@ -68,9 +67,6 @@ def _describe_race(race: Race, findings: Findings) -> Iterator[str]:
     rows = [_make_row(name, runs, groups.get(AC_GAN, [])) for name, runs in groups.items()]
     columns = [column for column in rows[0] if any(row[column] for row in rows)]
     yield table(columns, [[row[column] for column in columns] for row in rows], left=1)
-    for fields in findings.of(real_images_of=race.name):
-        accuracies = [f"{percent:.1f} % for {owner}" for owner, percent in fields["accuracies"].items()]
-        yield f"With real images in place of samples, the accuracy is {', and '.join(accuracies)}."
     yield "\n".join(f"- {name}: `{runs[0].method}`" for name, runs in groups.items())
 
 
@@ -83,7 +79,6 @@ def _make_row(name: str, runs: Sequence[Record], ours: Sequence[Record]) -> dict
         "method": name,
         "distance": _show_seeds([run.distance for run in runs], ".0f"),
         "KID": _show_seeds([run.kid for run in runs], ".2f"),
-        "accuracy, %": _show_seeds([run.accuracy for run in runs if run.accuracy is not None], ".1f"),
         "copies": f"{fmean(run.copies for run in runs):.1%}",
         "steps": f"{fmean(run.steps for run in runs):.0f}",
         "MB": f"{fmean(run.nbytes for run in runs) / 1e6:.1f}",

@@ -209,16 +209,18 @@ struct VectorLoops {
 #if defined(__AVX512BW__)
 // Stochastic rounding to bytes is bound by arithmetic and not by memory, so it takes vectors of 512 bits.
 // NOLINTBEGIN(portability-simd-intrinsics)
-template <class Codec>
-struct VectorLoops<Codec, Operation::encode,
+template <class Codec, Operation op>
+struct VectorLoops<Codec, op,
                    std::enable_if_t<Codec::kStochastic && Codec::bits == 8 && Codec::statistic == Statistic::max_abs>> {
   static constexpr uint32_t kWideFloats = 16;
   static constexpr uint32_t kWideStep = kStepVectors * kWideFloats;
 
-  static inline float compute_statistic(const float* x, const float*, float*) {
+  static inline float compute_statistic(const float* __restrict x, const float* __restrict state, float* __restrict v) {
+    for (uint32_t i = 0; op != Operation::encode && i < kDefaultBlock; ++i) v[i] = combine<op>(x[i], state[i]);
+    const float* values = op == Operation::encode ? x : v;
     __m512i largest{};
     for (uint32_t i = 0; i < kDefaultBlock; i += kWideFloats) {
-      largest = _mm512_max_epu32(largest, _mm512_loadu_si512(x + i) & _mm512_set1_epi32(kMagnitudeMask));
+      largest = _mm512_max_epu32(largest, _mm512_loadu_si512(values + i) & _mm512_set1_epi32(kMagnitudeMask));
     }
     return bits_float(_mm512_reduce_max_epu32(largest));
   }
@@ -233,8 +235,19 @@ struct VectorLoops<Codec, Operation::encode,
     return _mm512_cvtps_epi32(_mm512_load_ps(scaled));
   }
 
-  static inline void encode(typename Codec::Coder coder, uint32_t prefetch_distance, const float* x, const float*,
-                            float*, const uint16_t* noise, uint8_t* codes) {
+  // Updates the state of 16 elements, given the result of round_vector.
+  static inline void update_vector(typename Codec::Coder coder, __m512i rounded, const float* __restrict v,
+                                   float* __restrict state) {
+    const __m512 levels = _mm512_max_ps(_mm512_min_ps(_mm512_cvtepi32_ps(rounded), _mm512_set1_ps(coder.bound)),
+                                        _mm512_set1_ps(-coder.bound));
+    alignas(64) float decoded[kWideFloats];
+    _mm512_store_ps(decoded, levels * coder.scale);
+#pragma GCC unroll 1
+    for (uint32_t l = 0; l < kWideFloats; ++l) state[l] = next_state<op>(state[l], v[l], decoded[l]);
+  }
+
+  static inline void encode(typename Codec::Coder coder, uint32_t prefetch_distance, const float* x, const float* v,
+                            float* state, const uint16_t* noise, uint8_t* codes) {
     const __m512i high = _mm512_set1_epi8(static_cast<char>(coder.bound));
     const __m512i low = _mm512_set1_epi8(static_cast<char>(-coder.bound));
     // Narrowing works within each 128 bits, and this permutation restores the order.
@@ -242,11 +255,17 @@ struct VectorLoops<Codec, Operation::encode,
     for (uint64_t i = 0; i < kDefaultBlock; i += kWideStep) {
       __builtin_prefetch(x + prefetch_distance + i / 2);
       __builtin_prefetch(x + prefetch_distance + i / 2 + kLineFloats);
+      if (op != Operation::encode) {
+        __builtin_prefetch(state + prefetch_distance + i / 2);
+        __builtin_prefetch(state + prefetch_distance + i / 2 + kLineFloats);
+      }
       prefetch_ahead(codes + i, kWideStep);
       __m512i rounded[kStepVectors];
 #pragma GCC unroll 4
       for (uint32_t k = 0; k < kStepVectors; ++k) {
-        rounded[k] = round_vector(coder, x + i + k * kWideFloats, noise + i + k * kWideFloats);
+        const uint64_t offset = i + uint64_t{k} * kWideFloats;
+        rounded[k] = round_vector(coder, v + offset, noise + offset);
+        if (op != Operation::encode) update_vector(coder, rounded[k], v + offset, state + offset);
       }
       const __m512i bytes =
           _mm512_packs_epi16(_mm512_packs_epi32(rounded[0], rounded[1]), _mm512_packs_epi32(rounded[2], rounded[3]));

@@ -163,6 +163,8 @@ def kind_of(words):
         return "make"
     if words == ["export", "OMP_NUM_THREADS=1"]:  # as `make test` does
         return "export"
+    if words[:2] == ["dance", "fit"] or words[-3:] == ["data", "fetch", "cells"]:  # need downloads
+        return "fit"  # the tests of `dance fit` and of the cells run them on local files
     if words[:2] == ["pip", "install"]:  # as `make test` does in CI
         extras = ",".join(re.findall(r"\[(.*)\]", words[-1])).split(",")
         return "pip" if {*extras} <= {*metadata("dance-gan").get_all("Provides-Extra")} else None

@@ -8,16 +8,20 @@ import pytest
 import torch
 from processes import run_ranks
 from torch import nn
+from torch.nn.functional import interpolate
 
 from benchmarks.findings import RESULTS, load
+from benchmarks.own_gan.images import Images
 from benchmarks.paper.attached import pass_on
+from benchmarks.paper.cells import report as cells_report
 from benchmarks.paper.entries import TRIAL_SEED, Entry
 from benchmarks.paper.nodes import Average
-from benchmarks.paper.races import CLASSES, COLOUR
+from benchmarks.paper.races import CLASSES
 from benchmarks.paper.records import Record, compute_time_share
 from benchmarks.paper.report import write_report
 from benchmarks.paper.rivals import Alone, Averager
-from benchmarks.paper.tasks import BATCH, Dcgan
+from benchmarks.paper.styled import StyledGan
+from benchmarks.paper.wire import read_vector
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
@@ -97,11 +101,19 @@ def test_md_gan_passes_each_discriminator_to_the_next_site():
     assert list(run_ranks(swap, 3)) == [2, 0, 1]
 
 
-def test_the_colour_generator_has_as_many_weights_per_value_as_public_recipes():
-    nets = Dcgan(COLOUR.task)
-    samples = nets.generate(torch.zeros(BATCH))
-    assert samples.shape[1:] == (3, 32, 32)
-    assert 6 <= sum(weight.numel() for weight in nets.g.parameters()) / samples.numel() <= 15
+def test_a_style_is_what_only_its_site_trains():
+    nets = StyledGan(32, 3, 0.0, lambda images: [interpolate(images, 16)])
+    nets.d.heads = nets.d.heads[:1]
+    nets.d.common, nets.d.conditional = (nn.Parameter(x[:1]) for x in (nets.d.common, nets.d.conditional))
+    nets.step(Images(torch.randn(2, 3, 32, 32), torch.full((2,), 1)))
+    grads = read_vector([weight.grad for weight in (*nets.g.parameters(), *nets.d.parameters())])
+    assert grads[nets.mark_style(1)].all()
+    assert not grads[nets.mark_style(0) | nets.mark_style(2)].any()
+
+
+def test_the_tables_of_cells_are_those_of_the_stored_runs(tmp_path):
+    cells_report.write_report(load(RESULTS / "cells.json"), tmp_path / "cells.json")
+    assert (tmp_path / "cells.md").read_text() == (RESULTS / "cells.md").read_text()
 
 
 def test_the_stored_tables_are_those_of_the_stored_runs(tmp_path):

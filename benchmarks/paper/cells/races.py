@@ -17,8 +17,7 @@ CENTRAL = "central training"
 
 _RATE = 2e-3
 _PLAIN = AcGan(learning_rate=_RATE, has_sectors=False)
-_NEAREST = replace(_PLAIN, rounding="nearest")
-_FILLED = replace(_NEAREST, fill_links=True)
+_FILLED = replace(_PLAIN, rounding="nearest", fill_links=True)
 _FIT = replace(_FILLED, extra_steps=8)  # the settings of `dance fit`
 _FL_GAN = FlGan(learning_rate=_RATE, every=5, codec="eden:bits=3", has_sectors=False, overlaps=True)
 _MD_GAN = MdGan(learning_rate=_RATE, has_sectors=False, rounding="nearest", extra_steps=8, swap_every=NEVER)
@@ -105,7 +104,6 @@ BITS = Race(
             replace(_PLAIN, image="none", feedback="none", gossip="none"), 3, mbps=1000
         ),
         "no option": Entry(_PLAIN),
-        "nearest": Entry(_NEAREST),
         "filled links, nearest, no gossip": Entry(replace(_FILLED, every=NEVER)),
     },
 )

@@ -151,6 +151,8 @@ class LinkControl:
         self.feedback = Budget()
         self._fills = fills
         self._choice = CodecChoice()
+        # The estimate of a link that mostly idles is often too high, so there the slowest recent one counts.
+        self._gossip_times_s: deque[float] = deque(maxlen=1 if fills else _HISTORY)
         self._times: dict[int, _ComputeTimes] = {}  # by lag
         self._round_trips_s: deque[float] = deque(maxlen=_HISTORY)  # the least is without our own queue
 
@@ -165,7 +167,8 @@ class LinkControl:
         self._down_s = self._time_needs(window.down, self.samples)
         self._up_s = self._time_needs(window.up, self.feedback)
         self._most_total_s = math.inf if lag else fmean(window.steps_s)  # without a lag, a whole circuit
-        self.gossip_s = window.up.time(window.gossip_nbytes)
+        self._gossip_times_s.append(window.up.time(window.gossip_nbytes))
+        self.gossip_s = max(self._gossip_times_s)
 
     def _time_needs(self, link: Direction, budget: Budget) -> float:
         """Bits that only fill the lag must not ask for a longer one."""
