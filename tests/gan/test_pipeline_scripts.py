@@ -386,7 +386,7 @@ def test_alone_samples_just_calls_the_generator(inputs):
         *(({"pipeline": lag}, "a lag of 0 to 16") for lag in (-1, 17, True, 1.0, "on")),
         ({"method": "auto"}, 'pass method="ac-gan"'),
         ({"noise_only": True}, "leave out noise_only"),
-        ({"extra_steps": 2}, "leave out extra_steps"),
+        ({"pipeline": None, "fill_links": True}, "fill_links=True needs a pipeline"),
     ],
 )
 def test_contradicting_options_are_refused(options, remedy):
