@@ -16,6 +16,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.checkpoint import checkpoint
 
 from dance.gan import attach
+from dance.gan.attached.methods.pipelined_ac_gan import generator as pipelined_generator
 from dance.gan.attached.methods.pipelined_ac_gan import memory
 
 pytestmark = pytest.mark.processes
@@ -206,6 +207,40 @@ def accumulation_with_an_outer_variable(rank):
         if rank == 0 and free_nbytes:
             assert g.bias.grad.item() == pytest.approx(total)
         assert ("computed again" in script.finish()) == (rank == free_nbytes == 0)
+
+
+def large_accumulation_with_schedules_at_a_hub_without_data(rank):
+    """One gain follows `gan.step`, and a hook of the optimizer raises the other."""
+
+    class Scheduled(nn.Linear):
+        def forward(self, noise):
+            passes.append(None)
+            return super().forward(noise) * (1 + script.gan.step) * gain
+
+    def record_update(*_):
+        nonlocal gain
+        gain += 1
+        grads.append(g.bias.grad.item())
+
+    gain, passes, grads, samples = 1, [], [], []
+    g = Scheduled(4, 1)
+    g.bias.data.fill_(1)
+    script = Script(g, main_has_data=False)
+    script.g_adam.param_groups[0]["lr"] = 0.0
+    script.g_adam.register_step_post_hook(record_update)
+    with mock.patch.object(pipelined_generator, "_SMALL_GRAPHS_NBYTES", -1):
+        for batch, fake in script.samples(lambda _: torch.zeros(1, 4)):
+            fake.sum().backward()
+            samples.append(fake.item())  # which equals its gradient at the bias
+            if batch % 6 == 5:
+                script.g_adam.step()
+                script.g_adam.zero_grad()
+    assert "computed again" not in script.finish()
+    sums = torch.tensor(samples).view(2, 6).sum(1) if rank else torch.zeros(2)
+    dist.all_reduce(sums)
+    if rank == 0:
+        assert len(passes) > 2 * 12 + 1
+        assert grads == pytest.approx((sums / 2).tolist())
 
 
 def a_hook_gets_the_mean_gradient(rank):
@@ -441,6 +476,7 @@ def hidden_noise_is_named(rank):
         activations_and_versions,
         accumulation_with_hidden_state,
         accumulation_with_an_outer_variable,
+        large_accumulation_with_schedules_at_a_hub_without_data,
         a_hook_gets_the_mean_gradient,
         a_break_keeps_the_look_ahead,
         zeroed_gradients_outlast_the_loop,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
 
@@ -48,6 +49,16 @@ class Progress:
 
     epoch: int = 0
     step: int = 0
+
+    @contextmanager
+    def rewind(self, step: int) -> Iterator[None]:
+        """Shows an earlier step within a block."""
+        present_step = self.step
+        self.step = step
+        try:
+            yield
+        finally:
+            self.step = present_step
 
 
 class EpochAndStep(NamedTuple):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +17,7 @@ from dance.distributed.pcie import are_finite, read_scalars
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices
+from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices, Progress
 from dance.gan.attached.base.rules import BatchNormSetting
 from dance.gan.attached.g_node.forward_guards import (
     BufferBackup,
@@ -54,6 +54,7 @@ class PassSettings:
     retains: bool = True  # whether graphs outlast a backward pass, since more feedback may follow
     recomputes: bool = False
     batch_norm: BatchNormSetting | None = None  # None where that argument concerns only the discriminators
+    progress: Progress = field(default_factory=Progress)  # a pass may read it as `gan.step`
 
 
 class ForwardPasses:
@@ -111,14 +112,16 @@ class ForwardPasses:
             return [
                 replace(output, tensors=[x.detach() for x in output.tensors]) for output in run_pass(group)
             ]
+        settings = self._settings
+        step = settings.progress.step
         first_values: list[Tensor] = []
 
         def repeat() -> Outputs:
-            repeated_outputs = run_pass(group)
+            with settings.progress.rewind(step):
+                repeated_outputs = run_pass(group)
             self._check_repeat(first_values, repeated_outputs)
             return [output.tensors for output in repeated_outputs]
 
-        settings = self._settings
         graph = Graph(self.parts, modes, repeat)
         with self.parts.buffers.use_copies() if settings.has_versions else nullcontext():
             outputs = run_pass(group)

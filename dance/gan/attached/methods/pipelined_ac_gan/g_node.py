@@ -72,7 +72,7 @@ class PipelinedGNode(Role):
         self._flights = Flights()
         self._round_start_s = time.monotonic()
         self._patience_s: float | None = None  # until all sites of a group have agreed on their epoch
-        self.generator = LookAheadGenerator(setup.generators, setup.options)
+        self.generator = LookAheadGenerator(setup.generators, setup.options, setup.progress)
         self.mailboxes = Mailboxes(links, setup.cluster, self.generator, self._check_stall)
         self._tuner = Tuner(setup, links)
         self._division = DivisionHub()

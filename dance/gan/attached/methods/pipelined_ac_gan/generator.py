@@ -17,6 +17,7 @@ from torch import Tensor
 
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.role import Progress
 from dance.gan.attached.g_node.forward import PassSettings
 from dance.gan.attached.g_node.generator import ServedGenerator
 from dance.gan.attached.g_node.joining import JoiningState
@@ -64,7 +65,7 @@ class LookAheadState(TypedDict):
 class LookAheadGenerator:
     """It keeps the last update, and a version of the weights for each step whose feedback is outstanding."""
 
-    def __init__(self, models: ModelSet, options: Options) -> None:
+    def __init__(self, models: ModelSet, options: Options, progress: Progress) -> None:
         self.failures = Failures()
         self._served = ServedGenerator(
             models.modules[0],
@@ -76,6 +77,7 @@ class LookAheadGenerator:
                 retains=options.extra_steps > 0 and not options.recompute,  # a joint pass awaits late sites
                 recomputes=options.recompute,
                 batch_norm=options.choice.batch_norm,
+                progress=progress,
             ),
         )
         self.size = self._served.size
@@ -89,6 +91,7 @@ class LookAheadGenerator:
         self._has_overflowed = False
         self._leftovers: dict[int, Leftover] = {}
         self._last_calls: dict[int, Call] = {}
+        self._early_numbers: dict[int, int] = {}  # of each site's last call before the last update
         self._has_extra_steps = options.extra_steps > 0
         self._last_steps: dict[int, Step] = {}
 
@@ -148,7 +151,14 @@ class LookAheadGenerator:
                 queues[site].popleft()
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
-            self._served.hold_graphs(site, report.held_calls, fits=self._may_keep(len(report.held_calls)))
+            self._hold_graphs(site, report.held_calls)
+
+    def _hold_graphs(self, site: int, calls: Collection[int]) -> None:
+        """The optimizer's hooks have run since the early calls, and may have changed what a pass reads."""
+        early_calls = [number for number in calls if number <= self._early_numbers.get(site, -1)]
+        later_calls = [number for number in calls if number not in early_calls]
+        self._served.hold_graphs(site, early_calls, fits=self.memory.has_room())
+        self._served.hold_graphs(site, later_calls, fits=self._may_keep(len(calls)))
 
     def _may_keep(self, num_flights: int) -> bool:
         """A repeated pass would see what the script of rank 0 has changed meanwhile, such as a global.
@@ -217,6 +227,7 @@ class LookAheadGenerator:
         else:
             torch._foreach_add_(changes[: len(self._velocity)], self._velocity)
         self._velocity = list(changes)
+        self._early_numbers = {site: call.number for site, call in self._last_calls.items()}
         self._spans_epochs = False
         self._age = 0
 
