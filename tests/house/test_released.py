@@ -8,8 +8,10 @@ import shutil
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from copy import deepcopy
+from functools import cache
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -109,9 +111,34 @@ def test_tables_open(release: Path) -> None:
     assert json.loads(recipes.to_json()) == json.loads((release / "recipes.json").read_text())
 
 
+def read_weights(run: Path) -> dict[str, torch.Tensor]:
+    """Returns the networks and the moving averages of all nodes after round 9."""
+    return {
+        f"{file.stem} {name}": tensor
+        for file in (run / "checkpoints" / "round-00000009").glob("*.safetensors")
+        for name, tensor in load_file(file).items()
+        if name in ("w", "theta", "ema.average")
+    }
+
+
+@pytest.fixture(scope="module")
+def train_unbroken(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """Trains from the start. Runs of one name have the same settings in all releases."""
+    configs = {run.name: run / "config.json" for run in RUNS}
+
+    @cache
+    def train(name: str) -> Path:
+        out = tmp_path_factory.mktemp(name)
+        assert cli.main(["train", "--config", str(configs[name]), "--rounds", "9", "--out", str(out)]) == 0
+        return out
+
+    return train
+
+
 @pytest.mark.parametrize("run", RUNS, ids=lambda path: f"{path.parents[1].name} {path.name}")
 @pytest.mark.slow
-def test_runs_go_on(run: Path, tmp_path: Path) -> None:
+def test_runs_go_on(run: Path, tmp_path: Path, train_unbroken: Callable[[str], Path]) -> None:
+    """A round moves a weight by about 1e-3; the bound allows for some hundred roundings of values below 1."""
     shutil.copytree(run, tmp_path / "run")
     assert cli.main(["train", "--resume", str(tmp_path / "run"), "--rounds", "9"]) == 0
     rows = (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()
@@ -120,6 +147,9 @@ def test_runs_go_on(run: Path, tmp_path: Path) -> None:
     assert (before["round"], after["round"]) == (8, 9)
     assert after["bytes_sent"] >= before["bytes_sent"]
     assert after.get("switched") == before.get("switched")
+    expected = read_weights(train_unbroken(run.name))
+    assert {name.split()[1] for name in expected} == {"w", "theta", "ema.average"}
+    torch.testing.assert_close(read_weights(tmp_path / "run"), expected, rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize("release", SINCE_0_2, ids=lambda path: path.name)
