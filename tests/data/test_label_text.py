@@ -1,16 +1,58 @@
 """Names of a class that look alike are one class."""
 
+import json
+
 import pytest
 from PIL import Image
 
 import dance.data
+from dance import cli
+from dance.data.label_text import keep_spellings
+from dance.gan import load_generator
+
+
+def write_table(folder, labels):
+    folder.mkdir(parents=True, exist_ok=True)
+    for index in range(len(labels)):
+        Image.new("L", (8, 8), 10 * index).save(folder / f"{index:02d}.png")
+    rows = [f"{index:02d}.png,{label}" for index, label in enumerate(labels)]
+    (folder / "labels.csv").write_text("\n".join(["file,label", *rows]), encoding="utf-8")
 
 
 @pytest.mark.parametrize("spelling", ["très\u00a0dense", "très\u202fdense\u200b", "tre\u0300s dense"])
 def test_another_spelling_does_not_split_a_class(spelling, tmp_path):
-    labels = ["très dense", spelling, "clair", "clair"] * 3
-    for index in range(len(labels)):
-        Image.new("L", (8, 8), 10 * index).save(tmp_path / f"{index:02d}.png")
-    rows = [f"{index:02d}.png,{label}" for index, label in enumerate(labels)]
-    (tmp_path / "labels.csv").write_text("\n".join(["file,label", *rows]), encoding="utf-8")
+    write_table(tmp_path, ["très dense", spelling, "clair", "clair"] * 3)
     assert dance.data.load(tmp_path).labels.tolist() == [1, 1, 0, 0] * 3
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("names", "folders", "partition"),
+    [
+        (("e\u0301rable", "pin"), [""], "iid"),
+        (("a b", "a\u00a0b", "pin"), [""], "iid"),
+        (("e\u0301rable", "pin"), ["node-1", "node-2", "test"], "folders"),
+    ],
+)
+def test_a_run_from_before_the_cleaning_keeps_its_classes(names, folders, partition, tmp_path):
+    for folder in folders:
+        write_table(tmp_path / "photos" / folder, names * 8)
+    run = tmp_path / "run"
+    flags = [
+        "--algorithm",
+        "ac-gan",
+        "--simulate",
+        "--conditional",
+        "--d-nodes",
+        "2",
+        "--batch-size",
+        "4",
+        "--evaluate-every",
+        "0",
+    ]
+    flags += ["--data", str(tmp_path / "photos"), "--partition", partition, "--out", str(run)]
+    with keep_spellings():
+        assert cli.main(["train", *flags, "--rounds", "2"]) == 0
+    assert cli.main(["train", "--resume", str(run), "--rounds", "3"]) == 0
+    assert json.loads((run / "summary.json").read_text())["rounds"] == 3
+    assert load_generator(run).class_names == names

@@ -31,6 +31,9 @@ ROWS = torch.zeros(100, 2)
         data.DataLoader(ROWS, 8, sampler=data.WeightedRandomSampler([1] * 30 + [0] * 70, 500)),
         data.DataLoader(ROWS, batch_sampler=[range(10), range(10, 30)]),
         data.DataLoader(ROWS, None, sampler=data.BatchSampler(range(30), 8, drop_last=False)),
+        data.DataLoader(ROWS, None, sampler=torch.arange(30).split(8)),
+        data.DataLoader(ROWS, None, sampler=torch.arange(30).view(5, 6)),
+        SimpleNamespace(dataset=ROWS, sampler=SimpleNamespace(indices=[range(10), [], range(10, 30)])),
         SimpleNamespace(iterable=data.DataLoader(ROWS[:30], 8)),
     ],
 )
@@ -82,6 +85,46 @@ def a_site_switches_adapters(rank, *_):
         g._is_disabled, g._active = is_disabled, active
         assert gan.preview(torch.ones(1)) == expected
     gan.close()
+
+
+class Cached(nn.BatchNorm1d):
+    def __init__(self):
+        super().__init__(1)
+        self._is_stale = False
+        self.register_buffer("rebuilds", torch.zeros(()))
+
+    def forward(self, noise):
+        if self._is_stale:
+            self.rebuilds += 1
+            self._is_stale = False
+        return super().forward(noise)
+
+
+def a_flag_that_forward_clears_stays_clear(rank, *_):
+    for options in ({}, {"method": "auto", "pipeline": None}):
+        g = Cached()
+        gan, g_sgd = start(g, **options)
+        for _ in range(2):
+            g._is_stale = True
+            for _, fake in gan.samples(range(4), ones):
+                descend(g_sgd, fake.sum())
+        gan.close()
+        assert rank or (g.rebuilds, g.num_batches_tracked) == (2, 2 * 4)
+
+
+def a_norm_without_weights_is_not_frozen_by_its_mode(*_):
+    d = nn.Sequential(nn.BatchNorm1d(1, affine=False), nn.Linear(1, 1)).eval()
+    gan, _ = start(nn.Linear(4, 1), d)
+    list(gan.samples(range(3), lambda _: gan.randn(2, 4)))
+    gan.close()
+    assert gan.stats()["gossip_every"] == 160
+
+
+def a_server_may_pass_an_empty_list(rank, log, _):
+    gan, _ = start(nn.Linear(1, 1), method="auto", pipeline=None, layout="data-parallel", main_has_data=False)
+    list(gan.samples(range(3) if rank else [], ones))
+    gan.close()
+    assert "drop_last" not in log.read_text()
 
 
 def frozen_parts_cost_no_gossip(*_):
@@ -192,6 +235,9 @@ def run_habit(rank, habit, folder):
         empty_loaders_are_named,
         a_penalty_on_weights_is_named,
         a_site_switches_adapters,
+        a_flag_that_forward_clears_stays_clear,
+        a_norm_without_weights_is_not_frozen_by_its_mode,
+        a_server_may_pass_an_empty_list,
         frozen_parts_cost_no_gossip,
         recurrent_weights_keep_their_block,
         a_large_buffer_belongs_to_its_pass,

@@ -32,7 +32,7 @@ from dance.gan.attached.diagnostics.habits import (
     warn_about_repeated_epochs,
     warn_main_skips_loop,
 )
-from dance.gan.attached.diagnostics.privacy import check_private_optimizers
+from dance.gan.attached.diagnostics.privacy import check_metrics_libraries, check_private_optimizers
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.evaluation.board import Board
@@ -393,11 +393,12 @@ class AttachedGan:
         if loader is None:
             loader = ()
         elif length == 0:
-            self._sizes.name_empty_loader()
+            self._sizes.name_empty_loader(loader)
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
         if not self._is_alone:
             check_private_optimizers(self._role.models)
+            check_metrics_libraries()
         self._role.use_sampler(sampler)
         if self._board is not None:
             self._board.pass_epoch(self._loop.next_epoch)

@@ -11,7 +11,6 @@ from dance.base import slurm
 from dance.distributed.members import Members
 from dance.gan.attached.base.role import LOG, MAIN_RANK
 from dance.gan.attached.cluster.groups import init_default_group
-from dance.gan.attached.diagnostics.privacy import log_default_group
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 
 
@@ -38,8 +37,6 @@ def connect_from_environment(checkpoints: str | os.PathLike[str] | None = None) 
         elif slurm.may_be_sweep():
             warnings.warn(f"attach: {slurm.TASKS_TRAIN_APART}", stacklevel=3)
         return None
-    if os.environ.get("LOCAL_RANK", "0") == "0":  # once on each machine
-        log_default_group()
     if dist.is_torchelastic_launched():  # torchrun ends all ranks when one fails
         init_default_group()
         return None

@@ -291,8 +291,9 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
 
 
 def _is_unfrozen(norm: nn.Module, unfrozen: set[Tensor]) -> bool:
+    """A layer without parameters counts as unfrozen, since the script may change its mode at any time."""
     parameters = list(norm.parameters())
-    return not unfrozen.isdisjoint(parameters) if parameters else norm.training
+    return not parameters or not unfrozen.isdisjoint(parameters)
 
 
 def find_coarse_codec(codecs: Codecs) -> str | None:

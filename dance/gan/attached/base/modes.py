@@ -50,6 +50,13 @@ class Modes:
         self._views = _view_contents(self._modules)
         self._contents: list[object] = []
         self._attributes: list[tuple[int, str, object]] = []
+        self._switches = [
+            (index, name)
+            for index, attributes in enumerate(self._initial_attributes)
+            for name, value in attributes.items()
+            if name.startswith("_") and _is_setting(name) and _is_switch(value)
+        ]
+        self._written: set[tuple[int, str]] = set()  # the switches that a pass has changed
 
     def read(self) -> CallModes:
         """Returns the modes at a site. Raises RuntimeError for changes that cannot travel."""
@@ -99,10 +106,15 @@ class Modes:
                     attributes.append((index, name, value))
         return attributes
 
+    def drop_written_attributes(self, modes: CallModes) -> CallModes:
+        """A site runs no pass, so its copy of a flag that ``forward`` clears stays set for good."""
+        attributes = [attribute for attribute in modes.attributes if attribute[:2] not in self._written]
+        return replace(modes, attributes=attributes)
+
     def drop_current_attributes(self, modes: CallModes) -> CallModes:
         """Returns ``modes`` without the attributes that the generator at the G-Node has already."""
         attributes = []
-        for index, name, value in modes.attributes:
+        for index, name, value in self.drop_written_attributes(modes).attributes:
             current_value = vars(self._modules[index]).get(name)
             if _is_plain_change(current_value, value):
                 attributes.append((index, name, value))
@@ -121,9 +133,16 @@ class Modes:
                 if module.training is not training:
                     _override_attribute(module, "training", training, stack)
             for index, name, value in modes.attributes:
-                if _is_setting(name):
+                if _is_setting(name) and (index, name) not in self._written:
                     _override_attribute(self._modules[index], name, value, stack)
+            switches = self._read_switches()
             yield
+            for key, value in self._read_switches().items():
+                if value is not switches[key]:
+                    self._written.add(key)
+
+    def _read_switches(self) -> dict[tuple[int, str], object]:
+        return {(index, name): vars(self._modules[index]).get(name) for index, name in self._switches}
 
     @contextmanager
     def apply(self, modes: CallModes) -> Iterator[None]:

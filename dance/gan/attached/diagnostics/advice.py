@@ -87,8 +87,8 @@ def warn_about_equal_seeds(seeds: Mapping[int, int]) -> None:
     ranks = [str(site) for site in sorted(seeds) if counts[seeds[site]] > 1]
     if ranks:
         warnings.warn(
-            f"attach: ranks {', '.join(ranks)} share a random seed, so torch.randn and dropout draw the "
-            "same values there; call torch.manual_seed(seed + gan.rank) after attach, and give "
+            f"attach: ranks {', '.join(ranks)} share a random seed, so torch.randn and dropout may draw "
+            "the same values there; call torch.manual_seed(seed + gan.rank) after attach, and give "
             "each site its own data",
             stacklevel=4,
         )

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import warnings
 from functools import cache
 
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG
+
+_METRICS_LIBRARIES = frozenset({"torchmetrics", "torcheval", "ignite"})
 
 
 def check_private_optimizers(models: ModelSet) -> None:
@@ -29,9 +32,16 @@ def _warn_about_opacus() -> None:
     )
 
 
-def log_default_group() -> None:
+def check_metrics_libraries() -> None:
+    """Warns once on each machine if the script has imported one, also after `attach`."""
+    if os.environ.get("LOCAL_RANK", "0") == "0" and not _METRICS_LIBRARIES.isdisjoint(sys.modules):
+        _log_gathering()
+
+
+@cache
+def _log_gathering() -> None:
     LOG.warning(
-        "dance.gan: attach makes the default process group, over which metrics libraries gather: "
-        "torchmetrics' KID sends each image's features to all sites. Use gan.evaluate, or pass "
+        "dance.gan: metrics libraries gather over the default process group, which has all sites: "
+        "torchmetrics' KID sends each image's features to them. Use gan.evaluate, or pass "
         "sync_on_compute=False"
     )

@@ -104,6 +104,7 @@ class ServedGenerator:
     def forward_on_copy(self, site: int, call: Call) -> CallResult | None:
         """Runs a call while the script of rank 0 may use the generator, or change its training mode."""
         passes = ForwardPasses(_copy_modules(self._generator), self._failures, PassSettings())
+        call = replace(call, modes=self.forward_passes.parts.modes.drop_written_attributes(call.modes))
 
         def run(call: Call) -> CallResult | None:
             outputs = passes.run_separately({site: call})

@@ -10,7 +10,8 @@ from torch import Tensor
 
 from dance.base.store import hash_bytes
 from dance.data import Fit, ImageData
-from dance.data.load import load_runner_up
+from dance.data.label_text import keep_spellings
+from dance.data.load import load_path, load_runner_up
 from dance.errors import DanceError
 
 
@@ -31,15 +32,17 @@ class LabelHistory:
     Attributes:
         had_labels: None for a new run, or if it is not known.
         digests: The shortened ones of the D-Nodes' labels.
+        class_names: Those of a conditional run.
     """
 
     had_labels: bool | None = None
     digests: frozenset[int] = frozenset()
+    class_names: tuple[str, ...] = ()
 
-    def restore_column(
+    def restore_reading(
         self, data: ImageData, fit: Fit, divide: Callable[[ImageData], Iterable[Tensor | None]]
     ) -> ImageData:
-        """Returns ``data``, or its table with another column as labels if the run has trained on that.
+        """Returns ``data``, or the reading that the run has trained on: another column, or uncleaned labels.
 
         ``divide`` returns the labels of each D-Node.
         """
@@ -56,6 +59,12 @@ class LabelHistory:
             runner_up = load_runner_up(data, fit)
             if runner_up is not None and is_known(runner_up):
                 return runner_up
+        if data.source is None or data.class_names in ((), self.class_names):
+            return data
+        with suppress(DanceError), keep_spellings():
+            verbatim = load_path(data.source, fit, self.had_labels)
+            if is_known(verbatim) or verbatim.class_names == self.class_names:  # test images have no digest
+                return verbatim
         return data
 
 

@@ -133,7 +133,7 @@ def run_data(
         assert not isinstance(data, Folders)
         if data is None:
             data = load_as_before(config.data, make_image_fit(config), history.had_labels)
-            data = history.restore_column(data, make_image_fit(config), partial(_divide_labels, config))
+            data = history.restore_reading(data, make_image_fit(config), partial(_divide_labels, config))
         name = data.name
         result = _divide_dataset(config, data, is_rank=gather is not None)
     _check_data_fits(config, result, name)
@@ -427,7 +427,7 @@ def _read_folders(
 def _read_folder(config: RunConfig, folder: Path, history: LabelHistory) -> ImageData:
     fit = make_image_fit(config)
     data = load_path(folder, fit, history.had_labels)
-    data = history.restore_column(data, fit, lambda reading: [reading.labels])
+    data = history.restore_reading(data, fit, lambda reading: [reading.labels])
     return hide_private_metadata(config, data)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -20,7 +21,8 @@ def recall_labels(config: RunConfig, gather: Gather | None = None) -> LabelHisto
 
     If each node is a process, all must call it with `gather`, because only D-Nodes store a digest.
     """
-    digests = _read_digests(config, None if gather is None else int(os.environ["RANK"]))
+    stored = _read_stored(config, None if gather is None else int(os.environ["RANK"]))
+    digests = {each.meta["labels"] for each in stored if "labels" in each.meta}
     no_labels = hash_labels((), None)
     has_labels = config.resume is not None and config.conditional
     findings = [has_labels or bool(digests - {no_labels}), no_labels in digests]
@@ -31,16 +33,17 @@ def recall_labels(config: RunConfig, gather: Gather | None = None) -> LabelHisto
         short_digests = set(rows[:, -1].tolist()) - {0}
     some_had_labels, some_had_none = findings
     had_labels = None if some_had_labels == some_had_none else some_had_labels
-    return LabelHistory(had_labels, frozenset(short_digests))
+    images = (stored[0].meta.get("images") if stored else None) or {}
+    return LabelHistory(had_labels, frozenset(short_digests), tuple(images.get("class_names", ())))
 
 
-def _read_digests(config: RunConfig, rank: int | None) -> set[str]:
-    """Returns the digests in the newest round: that of `rank`, or else those of all nodes."""
+def _read_stored(config: RunConfig, rank: int | None) -> list[checkpoint.Checkpoint]:
+    """Returns the newest checkpoint of `rank`, or else those of all nodes, without their tensors."""
     round_folder = None if config.resume is None else checkpoint.latest(Path(config.resume), rank)
     if round_folder is None:
-        return set()
-    digests = set()
+        return []
+    stored = []
     for node in checkpoint.nodes_of(round_folder) if rank is None else [rank]:
-        with suppress(DanceError, KeyError):  # A damaged file is reported when the round is chosen.
-            digests.add(checkpoint.load(round_folder, node).meta["labels"])
-    return digests
+        with suppress(DanceError):  # A damaged file is reported when the round is chosen.
+            stored.append(replace(checkpoint.load(round_folder, node), tensors={}))
+    return stored
