@@ -27,6 +27,8 @@ from benchmarks.kernels.lossless import BARE_PACKET, WITH_CHECKSUM
 from benchmarks.lowrank.fixed_batch_table import find_speed, group_seeds, is_lone, name_run
 from benchmarks.lowrank.race_table import ALONE, choose_best_runs
 from benchmarks.paper import races
+from benchmarks.paper.cells import races as cell_races
+from benchmarks.paper.cells.report import group_runs, make_curve
 from benchmarks.paper.records import average_curves, read_records
 
 RESULTS = Path(__file__).parent / "results"
@@ -55,9 +57,10 @@ REDUCERS = {
 GAN_LINES = {  # label, colour and style
     races.AC_GAN: ("AC-GAN (dance)", OURS[0], "-"),
     races.FL_GAN: ("FL-GAN", OTHERS[1], "-"),
-    "FL-GAN without augmentation": ("FL-GAN without augmentation", OTHERS[1], "--"),
     races.MD_GAN: ("MD-GAN", OTHERS[4], "-"),
     races.POOLED: ("pooled sites: one generator each", OTHERS[2], ":"),
+    cell_races.ALONE: ("sites alone", OTHERS[2], ":"),
+    cell_races.CENTRAL: ("central training", OTHERS[0], "--"),
 }
 
 
@@ -228,6 +231,33 @@ def paper(results: Path) -> Figure:
     return figure
 
 
+def cells(results: Path) -> Figure:
+    """Returns each method's KID at five laboratories over time, as the mean of its seeds."""
+    stored = _read(results / "cells.json")
+    figure = _figure("Generators of blood cells at five laboratories", stored, 3.8)
+    equal = group_runs(cell_races.EQUAL, Findings(**stored))
+    long = {name: runs[:1] for name, runs in equal.items() if cell_races.EQUAL.entries[name].is_long}
+    shown = {
+        "equal sites": (cell_races.EQUAL, equal),
+        "the same, one seed for longer": (cell_races.EQUAL, long),
+        "unequal sites on 3G": (cell_races.UNEQUAL, group_runs(cell_races.UNEQUAL, Findings(**stored))),
+    }
+    panels = figure.subplots(1, len(shown), sharey=True)
+    for axes, (title, (race, groups)) in zip(panels, shown.items(), strict=True):
+        for name, runs in groups.items():
+            label, colour, style = GAN_LINES[name]
+            curve = make_curve(race, runs)
+            width = 2.8 if name == races.AC_GAN else 1.5
+            axes.plot(curve.times_s, curve.distances, style, color=colour, lw=width, label=label)
+        end_s = race.times_s[-1] if groups is long else race.seconds
+        axes.set(title=title, xlabel="seconds", xlim=(0, end_s), yscale="log")
+        axes.grid()
+    _plain(panels[0].yaxis)
+    panels[0].set_ylabel("KID (lower is better)")
+    panels[0].legend(fontsize=8, labelspacing=0.2, loc="lower left")
+    return figure
+
+
 PLOTS: Sequence[Callable[[Path], Figure]] = (
     kernels,
     lossless,
@@ -235,6 +265,7 @@ PLOTS: Sequence[Callable[[Path], Figure]] = (
     loss_by_time,
     fixed_batch,
     paper,
+    cells,
 )
 
 

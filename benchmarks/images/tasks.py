@@ -14,8 +14,8 @@ from PIL import Image
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.own_gan.images import load_dataset
-from benchmarks.own_gan.scores import compute_frechet_distance
+from benchmarks.paper.distances import compute_frechet_distance
+from benchmarks.paper.images import load_dataset
 from dance.gan.common.pretrained import normalize_for_imagenet
 
 _STILLS = ("astronaut", "chelsea", "coffee", "ihc", "motorcycle_left")

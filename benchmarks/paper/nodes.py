@@ -13,8 +13,8 @@ from typing import ClassVar
 
 from torch import Tensor, nn
 
-from benchmarks.own_gan.gans import Gan
-from benchmarks.own_gan.images import Images
+from benchmarks.paper.gans import Gan
+from benchmarks.paper.images import Images
 from benchmarks.paper.runs import Workload
 
 WHOLE_STEP_FACTOR = 1.28  # with the styled generator a step takes 126 ms of a core, and without it 98

@@ -7,19 +7,15 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 
-from PIL import Image, ImageDraw
-
 from benchmarks.findings import Findings, heading
 from benchmarks.markdown import table, write_page
-from benchmarks.own_gan.records import decode_preview
 from benchmarks.paper.entries import TRIAL_SEED, Race
+from benchmarks.paper.previews import draw_previews
 from benchmarks.paper.races import AC_GAN, RACES, TRACES
 from benchmarks.paper.records import Record, compute_time_share, read_records
 from benchmarks.paper.runs import NUM_SNAPSHOTS, ROUND_TRIP_S
 from benchmarks.paper.tasks import BATCH
 
-_LABEL_WIDTH = 230  # pixels
-_ROW_GAP = 2
 _LEGEND = f"""\
 A DCGAN with BatchNorm trains on batches of {BATCH} images per site. Samples come from a moving average of the
 generator, in eval mode and with `torch.randn`.
@@ -55,7 +51,7 @@ def write_report(findings: Findings, out: Path) -> None:
         for race in RACES.values()
         for name, runs in race.group_runs(records).items()
     }
-    draw_samples(previews, out.with_suffix(".jpg"))
+    draw_previews(previews, out.with_suffix(".jpg"))
 
 
 def _describe_race(race: Race, findings: Findings) -> Iterator[str]:
@@ -97,20 +93,6 @@ def _tabulate_trials(records: Sequence[Record]) -> str:
         if run is not None
     ]
     return table(["race", "settings", "distance", "KID", "steps"], rows, left=2)
-
-
-def draw_samples(previews: dict[str, str], path: Path) -> None:
-    strips = {label: decode_preview(preview) for label, preview in previews.items() if preview}
-    if not strips:
-        return
-    width = _LABEL_WIDTH + max(strip.width for strip in strips.values())
-    row_height = _ROW_GAP + max(strip.height for strip in strips.values())
-    picture = Image.new("RGB", (width, len(strips) * row_height), "white")
-    for row, (label, strip) in enumerate(strips.items()):
-        top = row * row_height
-        ImageDraw.Draw(picture).text((4, top + row_height // 3), label, "black")
-        picture.paste(strip, (_LABEL_WIDTH, top))
-    picture.save(path, quality=90)
 
 
 def _show_seeds(values: Sequence[float], form: str) -> str:

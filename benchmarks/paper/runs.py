@@ -8,13 +8,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from benchmarks.own_gan.gans import Gan
-from benchmarks.own_gan.images import Images
-from benchmarks.own_gan.outcome import Snapshot
+from torch import Tensor
+
+from benchmarks.paper.gans import Gan
+from benchmarks.paper.images import Images
 from dance.bandwidth import Trace, read_trace
 
 ROUND_TRIP_S = 0.05
 NUM_SNAPSHOTS = 8
+Snapshot = list[dict[str, Tensor]]
+"""The states of the generators whose samples are pooled; most methods have one."""
 
 
 class Workload(Protocol):
@@ -38,16 +41,19 @@ class Run:
     step_times_s: Sequence[float] = ()
     """For each site, how long its discriminator's work takes. Pauses fill that time."""
     num_snapshots: int = NUM_SNAPSHOTS
+    later_times_s: Sequence[float] = ()
+    """The run goes on after ``seconds``, for snapshots at these times."""
 
     @property
     def snapshot_times_s(self) -> list[float]:
-        return [self.seconds * (index + 1) / self.num_snapshots for index in range(self.num_snapshots)]
+        times_s = [self.seconds * (index + 1) / self.num_snapshots for index in range(self.num_snapshots)]
+        return [*times_s, *self.later_times_s]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Course:
     snapshots: list[Snapshot]
-    """The moving averages of the generators, at equal intervals."""
+    """The moving averages of the generators."""
     seconds: float
     steps: int
     site_steps: list[int]

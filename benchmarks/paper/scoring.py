@@ -7,12 +7,12 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from benchmarks.own_gan.images import Images, join_images, load_dataset
-from benchmarks.own_gan.networks import CLASSES
-from benchmarks.own_gan.outcome import Snapshot
-from benchmarks.own_gan.records import encode_preview
-from benchmarks.own_gan.scores import compute_frechet_distance, measure_kid
+from benchmarks.paper.distances import compute_frechet_distance, measure_kid
+from benchmarks.paper.images import Images, join_images, load_dataset
+from benchmarks.paper.networks import CLASSES
+from benchmarks.paper.previews import encode_preview
 from benchmarks.paper.records import Scores
+from benchmarks.paper.runs import Snapshot
 from benchmarks.paper.tasks import DATA, Dcgan, Task, divide_images, load_test_images
 from dance.gan.builtin.metrics.network import FeatureNetwork, cached_network, features_of
 from dance.gan.common.copies import isolation_in_pixels, share_of_copies

@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from benchmarks.own_gan.gans import Gan
-from benchmarks.own_gan.images import Images
+from benchmarks.paper.gans import Gan
+from benchmarks.paper.images import Images
 from dance.gan.styled import Discriminator, Features, Generator, Muon
 
 

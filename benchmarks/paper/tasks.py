@@ -8,9 +8,9 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from benchmarks.own_gan.gans import Gan
-from benchmarks.own_gan.images import Images, load_dataset
-from benchmarks.own_gan.networks import make_dcgan
+from benchmarks.paper.gans import Gan
+from benchmarks.paper.images import Images, load_dataset
+from benchmarks.paper.networks import make_dcgan
 from dance.gan.builtin.nodes.augment import augment_images
 
 BATCH = 8  # images of a site in a step

@@ -11,10 +11,11 @@ from torch import nn
 from torch.nn.functional import interpolate
 
 from benchmarks.findings import RESULTS, load
-from benchmarks.own_gan.images import Images
 from benchmarks.paper.attached import pass_on
 from benchmarks.paper.cells import report as cells_report
+from benchmarks.paper.distances import compute_frechet_distance
 from benchmarks.paper.entries import TRIAL_SEED, Entry
+from benchmarks.paper.images import Images
 from benchmarks.paper.nodes import Average
 from benchmarks.paper.races import CLASSES
 from benchmarks.paper.records import Record, compute_time_share
@@ -36,6 +37,13 @@ def test_the_share_compares_the_first_crossing_with_the_best_point_of_the_rivals
     # Their mean is best at the second point, with 5. Ours is there three quarters of the way from 8 to 4.
     assert compute_time_share([ours], theirs) == pytest.approx(7 / 20)
     assert compute_time_share(theirs, [ours]) is None
+
+
+def test_the_distance_of_a_scaled_and_shifted_set_has_its_closed_form():
+    rows = torch.randn(100, 3, generator=torch.Generator().manual_seed(0))
+    rows -= rows.mean(0)
+    expected = 3 * 5**2 + float(rows.var(0).sum())
+    assert compute_frechet_distance(rows, 2 * rows + 5) == pytest.approx(expected, rel=1e-4)
 
 
 def test_an_entry_waits_for_all_trials_and_takes_the_best():

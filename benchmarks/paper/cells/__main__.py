@@ -1,14 +1,14 @@
 """AC-GAN races its rivals, and its own options, on the cells of real laboratories; needs root.
 
     python -m benchmarks.paper.cells --traces FOLDER --wbc CLONE     all missing runs; two hours
-    python -m benchmarks.paper.cells --races paces --out my.json     one race
+    python -m benchmarks.paper.cells --races equal --out my.json     one race
     python -m benchmarks.paper.cells --races                         only the tables
 
 FOLDER is `cooked_3gp` of github.com/confiwent/Real-world-bandwidth-traces, and CLONE is
 github.com/zxaoyou/segmentation_WBC at fa9c0162. The other cells, ResNet and DINOv2 are downloaded.
 
 Each finished run is added to `--out`, and is skipped from then on; delete that file after you change the
-code. Several commands may share it, as long as the cores have time to spare.
+code. Keep the machine quiet, except for central training, which has no clock and may share the file.
 """
 
 from __future__ import annotations
@@ -65,6 +65,7 @@ def _list_links(config: Config, race: Race, name: str) -> list[Trace]:
 
 
 def _measure(config: Config, race: Race, name: str, seed: int) -> Record:
+    entry = race.entries[name]
     task = Cells(len(race.step_times_s), config.wbc)
     run = Run(
         task=task,
@@ -74,14 +75,14 @@ def _measure(config: Config, race: Race, name: str, seed: int) -> Record:
         steps=race.steps,
         step_times_s=race.step_times_s,
         num_snapshots=race.num_snapshots,
+        later_times_s=race.later_times_s if entry.is_long and seed == 0 else (),
     )
     if name == CENTRAL:
         steps = round(race.seconds / min(race.step_times_s))
         run = replace(run, task=replace(task, is_central=True), traces=run.traces[:1])
         run = replace(run, seconds=0, steps=steps, step_times_s=())
     judge = _load_judge(task)
-    course = run_on_links(run, race.entries[name].method)
-    scores = judge.score(course.snapshots)
+    course = run_on_links(run, entry.method)
     return Record(
         race=race.name,
         entry=name,
@@ -92,7 +93,8 @@ def _measure(config: Config, race: Race, name: str, seed: int) -> Record:
         cpu_share=round(course.cpu_share, 2),
         site_cpu_s=round(course.site_cpu_s, 1),
         site_memory_nbytes=course.site_memory_nbytes,
-        **asdict(scores if seed == 0 else replace(scores, preview="")),
+        scores=list(map(judge.score, course.snapshots)),
+        preview=judge.draw_preview(course.snapshots[-1]) if seed == 0 else "",
     )
 
 
@@ -117,7 +119,7 @@ def _run_missing(config: Config, race: Race, seed: int) -> None:
             say(f"{race.name}, seed {seed}: {name}")
             record = _measure(config, race, name, seed)
             _store(record, config.out)
-            say(f"steps {record.site_steps} in {record.seconds:g} s, KID {record.kids[-1]}")
+            say(f"steps {record.site_steps} in {record.seconds:g} s, KID {record.scores[-1].kids}")
 
 
 def main() -> int:

@@ -19,7 +19,8 @@ _RATE = 2e-3
 _PLAIN = AcGan(learning_rate=_RATE, has_sectors=False)
 _FILLED = replace(_PLAIN, rounding="nearest", fill_links=True)
 _FIT = replace(_FILLED, extra_steps=8)  # the settings of `dance fit`
-_FL_GAN = FlGan(learning_rate=_RATE, every=5, codec="eden:bits=3", has_sectors=False, overlaps=True)
+# A mean of steps is shorter than each. In 250 steps of seed 3, twice the rate lowers the KID from 3.7 to 2.5.
+_FL_GAN = FlGan(learning_rate=2 * _RATE, every=5, codec="eden:bits=3", has_sectors=False, overlaps=True)
 _MD_GAN = MdGan(learning_rate=_RATE, has_sectors=False, rounding="nearest", extra_steps=8, swap_every=NEVER)
 _ALONE = Alone(learning_rate=_RATE)
 
@@ -30,6 +31,8 @@ class Entry:
     seeds: int = 1
     mbps: float | None = None
     """In place of the race's links."""
+    is_long: bool = False
+    """Whether its first seed goes on for the race's later times."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,7 +47,13 @@ class Race:
     seconds: float = 0.0
     steps: int = 0
     num_snapshots: int = 1
+    later_times_s: tuple[float, ...] = ()
     entries: Mapping[str, Entry]
+
+    @property
+    def times_s(self) -> list[float]:
+        times_s = [self.seconds * (index + 1) / self.num_snapshots for index in range(self.num_snapshots)]
+        return [*times_s, *self.later_times_s]
 
     def __str__(self) -> str:
         times = ", ".join(f"{step_s:g}" for step_s in self.step_times_s)
@@ -61,37 +70,31 @@ def _fix_codecs(image: str, feedback: str, seeds: int = 1) -> Entry:
 
 EQUAL = Race(
     name="equal",
-    step_times_s=(0.45,) * 5,
+    step_times_s=(0.56,) * 5,
     mbps=10,
     seconds=160,
     num_snapshots=4,
+    later_times_s=(280, 400, 520),
     entries={
-        AC_GAN: Entry(_FIT, 3),
-        FL_GAN: Entry(_FL_GAN, 3),
+        AC_GAN: Entry(_FIT, 3, is_long=True),
+        FL_GAN: Entry(_FL_GAN, 3, is_long=True),
         MD_GAN: Entry(_MD_GAN),
-        ALONE: Entry(_ALONE),
+        ALONE: Entry(_ALONE, is_long=True),
         CENTRAL: Entry(_ALONE),
     },
 )
 UNEQUAL = Race(
     name="unequal",
-    step_times_s=(0.27, 0.54, 1.08, 0.27, 1.08),
+    step_times_s=(0.35, 0.7, 1.4, 0.35, 1.4),
     seconds=160,
     num_snapshots=4,
     entries={
         AC_GAN: Entry(_FIT, 3),
-        FL_GAN: Entry(replace(_FL_GAN, every=8, round_s=2.7), 3),
-        MD_GAN: Entry(_MD_GAN),
+        FL_GAN: Entry(replace(_FL_GAN, every=8, round_s=3.5, codec="eden:bits=1")),
+        MD_GAN: Entry(_MD_GAN, 3),
         ALONE: Entry(_ALONE),
+        CENTRAL: Entry(_ALONE),
     },
-)
-PACES = Race(
-    name="paces",
-    step_times_s=(0.2, 0.4, 0.8),
-    mbps=10,
-    seconds=150,
-    num_snapshots=5,
-    entries={"extra steps": Entry(_FIT, 3), "all wait": Entry(_FILLED, 3)},
 )
 BITS = Race(
     name="bits",
@@ -119,4 +122,4 @@ TRACES = Race(
         "2 and 1 bits": _fix_codecs("eden:bits=2", "eden:bits=1"),
     },
 )
-RACES = {race.name: race for race in (EQUAL, UNEQUAL, PACES, BITS, TRACES)}
+RACES = {race.name: race for race in (EQUAL, UNEQUAL, BITS, TRACES)}

@@ -15,9 +15,9 @@ from benchmarks.paper.cells.races import CENTRAL, RACES, Race
 from benchmarks.paper.cells.scoring import JUDGE_SIDE, SAMPLES, Scores
 from benchmarks.paper.cells.task import BATCH, LABORATORIES, SIDE
 from benchmarks.paper.nodes import WHOLE_STEP_FACTOR
+from benchmarks.paper.previews import draw_previews
 from benchmarks.paper.races import TRACES
 from benchmarks.paper.records import Curve
-from benchmarks.paper.report import draw_samples
 from benchmarks.paper.runs import ROUND_TRIP_S
 
 _LEGEND = f"""\
@@ -33,12 +33,12 @@ TXL-PBC (Gan and Li 2024), and those of the last two laboratories from Zheng et 
   features of DINOv2 at {JUDGE_SIDE} pixels. **Pooled KID** mixes the sites first.
 - **Copies** are closer to one training image than 99 % of held-out images are.
 - **Time** is when the first row reaches the final KID of that row, as a share of the race.
-- A site's **traffic** has all headers, and its **memory** leaves out libraries and frozen weights. The kernel
-  counts both, and the **CPU** time of a step."""
+- A site's **traffic** has all headers in both directions, and its **memory** leaves out libraries and frozen
+  weights. The kernel counts both, and the **CPU** time of a step."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Record(Scores):
+class Record:
     """A run, with the fields of its `Course`."""
 
     race: str
@@ -50,20 +50,29 @@ class Record(Scores):
     cpu_share: float
     site_cpu_s: float
     site_memory_nbytes: int
+    scores: list[Scores]
+    """Of each snapshot."""
+    preview: str
 
 
 def group_runs(race: Race, findings: Findings) -> dict[str, list[Record]]:
     """Returns the runs of each entry that has any, in the order of their seeds."""
     groups = {}
     for name in race.entries:
-        if runs := [Record(**fields) for fields in findings.of(race=race.name, entry=name)]:
+        runs = [
+            Record(**fields | {"scores": [Scores(**scores) for scores in fields["scores"]]})
+            for fields in findings.of(race=race.name, entry=name)
+        ]
+        if runs:
             groups[name] = sorted(runs, key=lambda run: run.seed)
     return groups
 
 
 def make_curve(race: Race, runs: Sequence[Record]) -> Curve:
-    times_s = np.linspace(0, race.seconds, race.num_snapshots + 1)[1:]
-    return Curve(times_s.tolist(), np.mean([run.kids for run in runs], (0, 2)).tolist())
+    """Returns the mean KID, for as long as all ``runs`` have lasted."""
+    by_snapshot = zip(*(run.scores for run in runs), strict=False)
+    kids = [fmean(scores.kid for scores in seeds) for seeds in by_snapshot]
+    return Curve(race.times_s[: len(kids)], kids)
 
 
 def write_report(findings: Findings, out: Path) -> None:
@@ -73,18 +82,26 @@ def write_report(findings: Findings, out: Path) -> None:
     for race in RACES.values():
         if groups := group_runs(race, findings):
             parts += _describe_race(race, groups)
-            previews |= {f"{race.name}: {name}": runs[0].preview for name, runs in groups.items()}
+            for name, (run, *_) in groups.items():
+                previews[f"{race.name}, {run.seconds:.0f} s: {name}"] = run.preview
     write_page(out, "Races on cells", *parts)
-    draw_samples(previews, out.with_suffix(".jpg"))
+    draw_previews(previews, out.with_suffix(".jpg"))
 
 
 def _describe_race(race: Race, groups: dict[str, list[Record]]) -> Iterator[str]:
     yield f"## {race.name}"
     yield str(race)
     ours = groups.get(next(iter(race.entries)), [])
-    yield _tabulate({name: _list_scores(runs) | _compare(race, ours, runs) for name, runs in groups.items()})
+    ends = {name: [run.scores[race.num_snapshots - 1] for run in runs] for name, runs in groups.items()}
+    yield _tabulate({name: _list_scores(ends[name]) | _compare(race, ours, groups[name]) for name in groups})
+    yield _tabulate({name: _list_kids(seeds) for name, seeds in ends.items()})
     yield _tabulate({name: _list_costs(runs) for name, runs in groups.items() if name != CENTRAL})
-    yield _tabulate({name: _list_kids(runs) for name, runs in groups.items()})
+    long_runs = {name: runs[0] for name, runs in groups.items() if len(runs[0].scores) > race.num_snapshots}
+    if long_runs:
+        yield f"One seed goes on until {race.times_s[-1]:g} seconds:"
+        yield _tabulate({name: _list_scores(run.scores[-1:]) for name, run in long_runs.items()})
+        yield _tabulate({name: _list_kids(run.scores[-1:]) for name, run in long_runs.items()})
+        yield _tabulate({name: _list_course(race, run) for name, run in long_runs.items()})
     yield "\n".join(f"- {name}: `{race.entries[name].method}`" for name in groups)
 
 
@@ -94,39 +111,44 @@ def _tabulate(rows: dict[str, dict[str, str]]) -> str:
     return table(["entry", *columns], cells, left=1)
 
 
-def _list_scores(runs: Sequence[Record]) -> dict[str, str]:
+def _list_scores(seeds: Sequence[Scores]) -> dict[str, str]:
     return {
-        "seeds": str(len(runs)),
-        "KID": f"{fmean(fmean(run.kids[-1]) for run in runs):.2f}",
-        "worst site's KID": f"{fmean(max(run.kids[-1]) for run in runs):.2f}",
-        "pooled KID": f"{fmean(run.pooled_kid for run in runs):.2f}",
-        "coverage": f"{fmean(run.coverage for run in runs):.2f}",
-        "copies": f"{fmean(run.copies for run in runs):.1%}",
+        "seeds": str(len(seeds)),
+        "KID": f"{fmean(scores.kid for scores in seeds):.2f}",
+        "worst site's KID": f"{fmean(max(scores.kids) for scores in seeds):.2f}",
+        "pooled KID": f"{fmean(scores.pooled_kid for scores in seeds):.2f}",
+        "coverage": f"{fmean(scores.coverage for scores in seeds):.2f}",
+        "copies": f"{fmean(scores.copies for scores in seeds):.1%}",
     }
 
 
 def _compare(race: Race, ours: Sequence[Record], theirs: Sequence[Record]) -> dict[str, str]:
     if not ours or ours is theirs or race.num_snapshots == 1:
         return {}
-    our_s = make_curve(race, ours).find_first_s(make_curve(race, theirs).distances[-1])
+    their_kid = make_curve(race, theirs).distances[race.num_snapshots - 1]
+    our_s = make_curve(race, ours).find_first_s(their_kid)
     return {"time": "never" if our_s is None else f"{our_s / race.seconds:.2f}"}
 
 
 def _list_costs(runs: Sequence[Record]) -> dict[str, str]:
-    site_steps = zip(LABORATORIES, np.mean([run.site_steps for run in runs], 0), strict=False)
+    paces = np.mean([60 * np.array(run.site_steps) / run.seconds for run in runs], 0)
     return {
-        "seconds": f"{fmean(run.seconds for run in runs):.0f}",
-        "traffic, MB": f"{fmean(run.nbytes for run in runs) / 1e6:.1f}",
+        "traffic, MB/min": f"{fmean(60 * run.nbytes / run.seconds for run in runs) / 1e6:.1f}",
         "CPU, ms": f"{1e3 * fmean(run.site_cpu_s / sum(run.site_steps) for run in runs):.0f}",
         "memory, MB": f"{fmean(run.site_memory_nbytes for run in runs) / 1e6:.0f}",
         "busy": f"{fmean(run.cpu_share for run in runs):.0%}",
-        **{f"steps at {site}": f"{steps:.0f}" for site, steps in site_steps},
+        **{f"{site}, steps/min": f"{pace:.0f}" for site, pace in zip(LABORATORIES, paces, strict=False)},
     }
 
 
-def _list_kids(runs: Sequence[Record]) -> dict[str, str]:
-    site_kids = zip(LABORATORIES, np.mean([run.kids[-1] for run in runs], 0), strict=False)
+def _list_kids(seeds: Sequence[Scores]) -> dict[str, str]:
+    site_kids = zip(LABORATORIES, np.mean([scores.kids for scores in seeds], 0), strict=False)
     return {
         **{f"KID at {site}": f"{kid:.2f}" for site, kid in site_kids},
-        **{f"KID of seed {run.seed}": f"{fmean(run.kids[-1]):.2f}" for run in runs},
+        **{f"KID of run {number}": f"{scores.kid:.2f}" for number, scores in enumerate(seeds, 1)},
     }
+
+
+def _list_course(race: Race, run: Record) -> dict[str, str]:
+    course = list(zip(race.times_s, run.scores, strict=True))[race.num_snapshots - 1 :]
+    return {f"KID at {time_s:g} s": f"{scores.kid:.2f}" for time_s, scores in course}

@@ -8,9 +8,9 @@ from statistics import fmean
 import torch
 from torch import Tensor
 
-from benchmarks.own_gan.outcome import Snapshot
-from benchmarks.own_gan.records import encode_preview
 from benchmarks.paper.cells.task import SIDE, Cells
+from benchmarks.paper.previews import encode_preview
+from benchmarks.paper.runs import Snapshot
 from dance.gan.common import dinov2
 from dance.gan.common.copies import isolation_in_pixels, share_of_copies
 from dance.gan.common.scores import measure_coverage, measure_kid
@@ -23,12 +23,15 @@ _PREVIEW_SAMPLES = 2
 
 @dataclass(frozen=True, kw_only=True)
 class Scores:
-    kids: list[list[float]]
-    """By snapshot and site. The other scores are those of the last snapshot."""
+    kids: list[float]
+    """By site."""
     pooled_kid: float
     coverage: float
     copies: float
-    preview: str
+
+    @property
+    def kid(self) -> float:
+        return fmean(self.kids)
 
 
 class Judge:
@@ -40,23 +43,23 @@ class Judge:
         self._reals = [(rows - self._mean) / self._std for rows in features]
         self._unseen_isolations = self._measure_isolations(task.hold_out())
 
-    def score(self, snapshots: list[Snapshot]) -> Scores:
-        kids = []
-        for snapshot in snapshots:
-            samples = [self._draw(snapshot, site) for site in range(len(self._reals))]
-            fakes = [(self._extract(pixels) - self._mean) / self._std for pixels in samples]
-            kids.append([round(kid, 3) for kid, _ in map(measure_kid, self._reals, fakes)])
+    def score(self, snapshot: Snapshot) -> Scores:
+        samples = [self._draw(snapshot, site) for site in range(len(self._reals))]
+        fakes = [(self._extract(pixels) - self._mean) / self._std for pixels in samples]
         counts = [min(len(rows), SAMPLES) for rows in self._reals]
         pooled_kid, _ = measure_kid(_pool(self._reals, counts), _pool(fakes, counts))
         isolations = self._measure_isolations(samples)
         copies = map(share_of_copies, isolations, self._unseen_isolations, map(len, self._train))
         return Scores(
-            kids=kids,
+            kids=[round(kid, 3) for kid, _ in map(measure_kid, self._reals, fakes)],
             pooled_kid=round(pooled_kid, 3),
             coverage=round(fmean(map(measure_coverage, self._reals, fakes)), 3),
             copies=round(fmean(copies), 3),
-            preview=encode_preview(_pool(samples, [_PREVIEW_SAMPLES] * len(samples))),
         )
+
+    def draw_preview(self, snapshot: Snapshot) -> str:
+        samples = [self._draw(snapshot, site)[:_PREVIEW_SAMPLES] for site in range(len(self._reals))]
+        return encode_preview(torch.cat(samples))
 
     @torch.no_grad()
     def _draw(self, snapshot: Snapshot, site: int) -> Tensor:

@@ -13,7 +13,7 @@ from PIL import Image
 from torch import Tensor
 
 import dance.data
-from benchmarks.own_gan.images import Images, join_images
+from benchmarks.paper.images import Images, join_images
 from benchmarks.paper.styled import StyledGan
 from dance.data.cells import SITES
 from dance.gan.styled import Features

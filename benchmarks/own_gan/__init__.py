@@ -1,1 +1,0 @@
-"""MLPs and a DCGAN over many small sites: `dance.gan.attach` beside its rivals."""
