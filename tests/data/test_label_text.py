@@ -1,14 +1,16 @@
 """Names of a class that look alike are one class."""
 
 import json
+from dataclasses import replace
 
+import numpy as np
 import pytest
 from PIL import Image
 
 import dance.data
 from dance import cli
 from dance.data.label_text import keep_spellings
-from dance.gan import load_generator
+from dance.gan import RunConfig, load_generator, run
 
 
 def write_table(folder, labels):
@@ -37,7 +39,7 @@ def test_another_spelling_does_not_split_a_class(spelling, tmp_path):
 def test_a_run_from_before_the_cleaning_keeps_its_classes(names, folders, partition, tmp_path):
     for folder in folders:
         write_table(tmp_path / "photos" / folder, names * 8)
-    run = tmp_path / "run"
+    out = tmp_path / "run"
     flags = [
         "--algorithm",
         "ac-gan",
@@ -50,9 +52,21 @@ def test_a_run_from_before_the_cleaning_keeps_its_classes(names, folders, partit
         "--evaluate-every",
         "0",
     ]
-    flags += ["--data", str(tmp_path / "photos"), "--partition", partition, "--out", str(run)]
+    flags += ["--data", str(tmp_path / "photos"), "--partition", partition, "--out", str(out)]
     with keep_spellings():
         assert cli.main(["train", *flags, "--rounds", "2"]) == 0
-    assert cli.main(["train", "--resume", str(run), "--rounds", "3"]) == 0
-    assert json.loads((run / "summary.json").read_text())["rounds"] == 3
-    assert load_generator(run).class_names == names
+    assert cli.main(["train", "--resume", str(out), "--rounds", "3"]) == 0
+    assert json.loads((out / "summary.json").read_text())["rounds"] == 3
+    assert load_generator(out).class_names == names
+
+
+@pytest.mark.medium
+def test_so_does_a_run_on_arrays(tmp_path):
+    names = ("e\u0301rable", "pin")
+    arrays = (np.random.default_rng(0).integers(0, 256, (16, 8, 8), np.uint8), np.array(names * 8))
+    settings = {"d_nodes": 2, "batch_size": 4, "evaluate_every": 0, "out": str(tmp_path / "run")}
+    config = RunConfig(simulate=True, conditional=True, rounds=2, **settings)
+    with keep_spellings():
+        run(config, data=arrays)
+    result = run(replace(config, resume=config.out, rounds=3), data=arrays)
+    assert load_generator(result.folder).class_names == names

@@ -34,6 +34,9 @@ ROWS = torch.zeros(100, 2)
         data.DataLoader(ROWS, None, sampler=torch.arange(30).split(8)),
         data.DataLoader(ROWS, None, sampler=torch.arange(30).view(5, 6)),
         SimpleNamespace(dataset=ROWS, sampler=SimpleNamespace(indices=[range(10), [], range(10, 30)])),
+        data.DataLoader(ROWS, 8, sampler=[f"image {index}" for index in range(30)]),
+        data.DataLoader(ROWS, 8, sampler=[(index, 64) for index in range(30)]),
+        SimpleNamespace(dataset=ROWS[:30], sampler=SimpleNamespace(indices=[])),
         SimpleNamespace(iterable=data.DataLoader(ROWS[:30], 8)),
     ],
 )

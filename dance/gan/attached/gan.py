@@ -390,10 +390,11 @@ class AttachedGan:
         if self.rank == MAIN_RANK and not self._is_alone and self._steps.report is None:
             self._steps.report = Report(self._role)
         self._attendance.begin(self._progress.step)
+        may_serve = self._is_main and self._layout == "data-parallel"
         if loader is None:
             loader = ()
-        elif length == 0:
-            self._sizes.name_empty_loader(loader)
+        elif length == 0 and not (may_serve and isinstance(loader, (list, tuple))):
+            self._sizes.name_empty_loader()
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
         if not self._is_alone:
@@ -566,6 +567,8 @@ class AttachedGan:
         if self._is_closed:
             return
         self._is_closed = True
+        if not self._is_alone:
+            check_metrics_libraries()
         self._sizes.close()
         if self._board is not None:
             self._board.pass_epoch(math.inf)

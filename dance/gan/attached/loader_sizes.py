@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import DistributedSampler, RandomSampler, WeightedRandomSampler
 
-from dance.gan.attached.base.role import MAIN_RANK, Notices, Role
+from dance.gan.attached.base.role import Notices, Role
 from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.diagnostics.habits import find_tensors
 from dance.gan.attached.diagnostics.watch import ScriptWatch
@@ -57,9 +57,8 @@ class LoaderSizes:
             self._epoch_lengths = {key: self._lengths.find_longest(self._role.stats()["nodes"])}
         return self._epoch_lengths[key]
 
-    def name_empty_loader(self, loader: object) -> None:
-        is_server = self._role.sectors.rank == MAIN_RANK and isinstance(loader, (list, tuple))
-        if self._role.takes_data and not is_server:
+    def name_empty_loader(self) -> None:
+        if self._role.takes_data:
             self._notices.log_once(
                 "empty",
                 f"the loader of site {self._role.sectors.rank} is empty, so that site does not train. If it "
@@ -108,13 +107,13 @@ def count_samples(loader: object) -> int | None:
     if isinstance(indices, DistributedSampler):
         return min(len(indices), dataset_size)
     if isinstance(indices, (Sequence, Tensor, np.ndarray)):
-        return min(_count_indices(indices), dataset_size)
+        return min(_count_indices(indices), dataset_size) or dataset_size  # it may fill them later
     return dataset_size
 
 
 def _count_indices(indices: Sequence[object] | Tensor | NDArray[np.generic]) -> int:
-    """A sampler may group its indices by class or by batch."""
-    if len(indices) == 0 or get_length(indices[0]) is None:
+    """A sampler may group its indices by class or by batch. A string or a tuple is a single key."""
+    if len(indices) == 0 or isinstance(indices[0], (str, bytes, tuple)) or get_length(indices[0]) is None:
         return len(indices)
     return sum(get_length(group) or 0 for group in indices)
 

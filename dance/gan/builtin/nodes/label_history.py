@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 
 from torch import Tensor
 
 from dance.base.store import hash_bytes
 from dance.data import Fit, ImageData
-from dance.data.label_text import keep_spellings
+from dance.data.label_text import clean_label, keep_spellings
 from dance.data.load import load_path, load_runner_up
 from dance.errors import DanceError
 
@@ -38,6 +38,11 @@ class LabelHistory:
     had_labels: bool | None = None
     digests: frozenset[int] = frozenset()
     class_names: tuple[str, ...] = ()
+
+    def spell_as_before(self) -> AbstractContextManager[None]:
+        """Returns a context for data that can be read only once."""
+        is_clean = all(clean_label(name) == name for name in self.class_names)
+        return nullcontext() if is_clean else keep_spellings()
 
     def restore_reading(
         self, data: ImageData, fit: Fit, divide: Callable[[ImageData], Iterable[Tensor | None]]

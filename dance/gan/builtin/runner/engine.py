@@ -32,6 +32,7 @@ from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.custom import registered
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.builtin.nodes.given_data import read_user_data
+from dance.gan.builtin.nodes.label_history import NEW_RUN
 from dance.gan.builtin.nodes.node_data import Folders, RunData, run_data
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.following import OnEvaluation, check_tensorboard
@@ -192,7 +193,8 @@ def _train(
 
 def _adopt_user_data(config: RunConfig, data: object) -> tuple[RunConfig, ImageData | Folders | None]:
     """Reads the `data` argument of `run`. Returns a config whose `data` is its name, and the images."""
-    with reword_errors_for_resume(config):
+    history = NEW_RUN if data is None else recall_labels(config)
+    with reword_errors_for_resume(config), history.spell_as_before():
         user_data = read_user_data(config, data)
     if isinstance(user_data, ImageData):
         user_data = rename_private_data(config, user_data)
