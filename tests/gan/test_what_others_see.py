@@ -1,5 +1,6 @@
 """The manual lists every field that leaves a site, and what it says stays does stay."""
 
+import logging
 import re
 import sys
 import warnings
@@ -8,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import get_args, get_type_hints
+from unittest import mock
 
 import faults
 import pytest
@@ -32,6 +34,48 @@ from dance.gan.styled.runs import SiteInfo
 
 MESSAGES = [SiteMessage, requests.Envelope, requests.Header, requests.Leftover, headers.Header, Allowance]
 MESSAGES += [LinkReport, Row, Status, PipelineStatus, SampleOrder, SiteScores, SiteInfo]
+# By the first words of a row in the manual's table, the fields that it describes.
+ROWS = {
+    "The generator's inputs, such": (
+        "Call(inputs) StepReport(calls) PreviewRequest(call) Header(dtype shape order on_cpu form kind)"
+    ),
+    "Feedback, with its size": "Gradients(outputs feedback) StepReport(updates) Header(error)",
+    "With `gan.match`: each channel's": (
+        "Allowance(steps centers least_fineness has_max_error is_stochastic)"
+    ),
+    "The generator's modes, attributes": (
+        "Call(modes) CallModes(training requires_grad attributes autocast_dtype is_grad_enabled) "
+        "Step(param_groups parameters_with_grad) Change(operations) Norms(order) Gradients(zero_grad "
+        "parameters_with_grad) Leftover(zeroed_parameters)"
+    ),
+    "Changes of the discriminator's": (
+        "Header(weight_change) WeightChange(step steps_per_batch data moments norms) NormSummary(round "
+        "values)"
+    ),
+    "The counts of labels": "StepReport(labels) Header(labels) LabelCounts(calls rows counts)",
+    "The loader's length, and": (
+        "Begin(loader_length) Done(is_done) StepReport(end_step) Row(until_step is_done) Aggregate(is_idle)"
+    ),
+    "The site's weight, which": "Begin(weight) Row(weight)",
+    "Whether a step had": "StepReport(has_lost_feedback) Gradients(inverse_scale) Step(steps_taken)",
+    "Times of computing, waiting": (
+        "StepReport(busy_us wait_ms clock_offset_s) Header(traffic_nbytes wait_ms) LinkReport(estimate "
+        "is_lower_bound speedup share) Row(model_parallel_nbytes)"
+    ),
+    "torch's seed if it": "Begin(public_seed) Row(seed_or_wait_ms)",
+    "The whole random state": "Call(random_state)",
+    "Its settings, its networks'": (
+        "Hello(epoch begin) Begin(step has_failed) Envelope(epoch step request) Call(number) "
+        "StepReport(live_calls held_calls uses_sectors) Header(live_calls uses_sectors) Row(epoch step "
+        "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps g_writes sectors) "
+        "Position(epoch step batch is_interrupted has_data) PipelineStatus(round epoch until_step)"
+    ),
+    "With [`gan.evaluate`](judge.md): the held-out": (
+        "SampleOrder(calls sample_shape) SiteScores(kid kid_error coverage coverage_error colour copies "
+        "copies_error)"
+    ),
+    "With `dance fit`: its": "SiteInfo(name channels class_names value_range holds_out)",
+}
 
 
 def list_fields(hint):
@@ -49,7 +93,8 @@ def list_fields(hint):
 def test_the_list_has_exactly_the_fields_of_the_messages():
     page = (Path(__file__).parents[2] / "docs" / "own_gan.md").read_text()
     section = page.partition("## What others see")[2].partition("\n## ")[0]
-    records = re.findall(r"(\w+)\(([\w ]+)\)", " ".join(re.findall(r"<!--(.*?)-->", section)))
+    assert [start for start in ROWS if f"\n| {start}" not in section.replace("**", "")] == []
+    records = re.findall(r"(\w+)\(([\w ]+)\)", " ".join(ROWS.values()))
     listed = {(record, name) for record, names in records for name in names.split()}
     assert listed == {field for message in MESSAGES for field in list_fields(message)}
 
@@ -146,3 +191,22 @@ def with_opacus_marks(rank):
 @pytest.mark.processes
 def test_a_site_with_opacus_is_warned_once():
     assert run_ranks(with_opacus_marks, 2)[1] == [0, 1, 0]
+
+
+def with_a_late_import_of_metrics(rank):
+    g, d = nn.Linear(2, 2), nn.Linear(2, 1)
+    sys.modules.pop("torchmetrics", None)
+    counts = []
+    with mock.patch.object(logging.getLogger("dance.gan"), "warning") as log:
+        gan = attach(g, d, *(torch.optim.Adam(each.parameters()) for each in (g, d)), main_has_data=True)
+        for _ in range(3):
+            list(gan.batches(range(1)))
+            counts.append(str(log.call_args_list).count("sync_on_compute"))
+            sys.modules["torchmetrics"] = ModuleType("torchmetrics")
+    gan.close()
+    return counts
+
+
+@pytest.mark.processes
+def test_only_a_script_with_a_metrics_library_is_told_that_it_gathers():
+    assert run_ranks(with_a_late_import_of_metrics, 2)[0] == [0, 1, 1]

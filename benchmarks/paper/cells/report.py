@@ -32,7 +32,7 @@ TXL-PBC (Gan and Li 2024), and those of the last two laboratories from Zheng et 
 - **KID** and **coverage** compare {SAMPLES} samples of a site with its held-out images, in colour, in the
   features of DINOv2 at {JUDGE_SIDE} pixels. **Pooled KID** mixes the sites first.
 - **Copies** are closer to one training image than 99 % of held-out images are.
-- **Time** is when the first row reaches the final KID of that row, as a share of the race.
+- **Time** is when the first row reaches the final KID of that row, as a share of the race, if it does.
 - A site's **traffic** has all headers in both directions, and its **memory** leaves out libraries and frozen
   weights. The kernel counts both, and the **CPU** time of a step."""
 
