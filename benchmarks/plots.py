@@ -252,6 +252,7 @@ def cells(results: Path) -> Figure:
         end_s = race.times_s[-1] if groups is long else race.seconds
         axes.set(title=title, xlabel="seconds", xlim=(0, end_s), yscale="log")
         axes.grid()
+    panels[0].set_yticks([1, 2, 5, 10, 20])
     _plain(panels[0].yaxis)
     panels[0].set_ylabel("KID (lower is better)")
     panels[0].legend(fontsize=8, labelspacing=0.2, loc="lower left")

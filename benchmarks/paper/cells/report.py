@@ -83,7 +83,8 @@ def write_report(findings: Findings, out: Path) -> None:
         if groups := group_runs(race, findings):
             parts += _describe_race(race, groups)
             for name, (run, *_) in groups.items():
-                previews[f"{race.name}, {run.seconds:.0f} s: {name}"] = run.preview
+                length = ", long" if race.entries[name].is_long else ""
+                previews[f"{race.name}{length}: {name}"] = run.preview
     write_page(out, "Races on cells", *parts)
     draw_previews(previews, out.with_suffix(".jpg"))
 
