@@ -115,6 +115,29 @@ def a_flag_that_forward_clears_stays_clear(rank, *_):
         assert rank or (g.rebuilds, g.num_batches_tracked) == (2, 2 * 4)
 
 
+class Gated(nn.Linear):
+    def __init__(self):
+        super().__init__(1, 1)
+        self._is_first = False
+        self.register_buffer("first_passes", torch.zeros(()))
+
+    def forward(self, noise):
+        self.first_passes += self._is_first
+        return super().forward(noise)
+
+
+def a_flag_that_a_hook_of_the_step_clears_stays_clear(rank, *_):
+    g = Gated()
+    gan, g_sgd = start(g, method="auto", pipeline=None, main_has_data=False)
+    if rank == 0:
+        g_sgd.register_step_post_hook(lambda *_: setattr(g, "_is_first", False))
+    g._is_first = True
+    for _, fake in gan.samples(range(4) if rank else None, ones):
+        descend(g_sgd, fake.sum())
+    gan.close()
+    assert rank or g.first_passes <= 2  # one for each site, in the first step
+
+
 def a_norm_without_weights_is_not_frozen_by_its_mode(*_):
     d = nn.Sequential(nn.BatchNorm1d(1, affine=False), nn.Linear(1, 1)).eval()
     gan, _ = start(nn.Linear(4, 1), d)
@@ -239,6 +262,7 @@ def run_habit(rank, habit, folder):
         a_penalty_on_weights_is_named,
         a_site_switches_adapters,
         a_flag_that_forward_clears_stays_clear,
+        a_flag_that_a_hook_of_the_step_clears_stays_clear,
         a_norm_without_weights_is_not_frozen_by_its_mode,
         a_server_may_pass_an_empty_list,
         frozen_parts_cost_no_gossip,

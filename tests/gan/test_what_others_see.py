@@ -113,7 +113,7 @@ def start(rank, **options):
     g, d = nn.Linear(2, 2), nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 1))
     d.register_buffer("peak", torch.zeros(()))
     d.register_buffer("projection", torch.randn(4))
-    optimizers = [torch.optim.Adam(each.parameters()) for each in (d, g)]
+    optimizers = [torch.optim.Adam(network.parameters()) for network in (d, g)]
     gan = attach(g, d, *optimizers[::-1], **options)
 
     def train():
@@ -152,6 +152,25 @@ def test_a_site_that_has_lost_its_checkpoint_gets_no_statistics_of_a_peer(tmp_pa
     assert run_ranks(resumes_without_a_disk, 3, tmp_path)[1:] == [[False, True] * 2, [True, False] * 2]
 
 
+def resumes_twice_without_a_disk(rank, options, folder):
+    """The sites lose their checkpoints in turn, so the second donor has its constant from the first."""
+    projections = []
+    for attempt in range(3):
+        own_folder = folder / f"{rank} {0 < rank <= attempt}"
+        gan, d, train = start(rank, checkpoints=own_folder, **options)
+        projections.append(d.projection.tolist())
+        train()
+        gan.close()
+    return projections
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("options", METHODS)
+def test_a_site_that_has_lost_its_checkpoint_gets_the_constants_of_a_resumed_peer(options, tmp_path):
+    _, first, second = run_ranks(resumes_twice_without_a_disk, 3, options, tmp_path)
+    assert first == second == [first[0]] * 3
+
+
 def trains_on(options, port, node, say, hear):
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=faults.SILENCE_S)
     gan, d, train = start(node, members=members, **options)
@@ -182,7 +201,7 @@ def with_opacus_marks(rank):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             train()
-        counts.append(sum("epsilon" in str(each.message) for each in caught))
+        counts.append(sum("epsilon" in str(warning.message) for warning in caught))
         d[1].weight.summed_grad = None  # as the constructor of its optimizer does
     gan.close()
     return counts
@@ -198,7 +217,9 @@ def with_a_late_import_of_metrics(rank):
     sys.modules.pop("torchmetrics", None)
     counts = []
     with mock.patch.object(logging.getLogger("dance.gan"), "warning") as log:
-        gan = attach(g, d, *(torch.optim.Adam(each.parameters()) for each in (g, d)), main_has_data=True)
+        gan = attach(
+            g, d, *(torch.optim.Adam(network.parameters()) for network in (g, d)), main_has_data=True
+        )
         for _ in range(3):
             list(gan.batches(range(1)))
             counts.append(str(log.call_args_list).count("sync_on_compute"))

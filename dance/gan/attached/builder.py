@@ -19,6 +19,7 @@ from torch.jit._script import RecursiveScriptModule
 
 from dance.distributed.members import Members
 from dance.gan.attached.base.arguments import Options, describe_settings
+from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress, Role
 from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
@@ -54,6 +55,7 @@ class RoleBuilder:
         self._generators = generators
         self._discriminators = discriminators
         self._all_models = generators + discriminators
+        self._constants = ConstantBuffers(discriminators)
         self._options = options
         marked_sectors = take_mark(self._all_models.optimizers)
         self._sectors = options.sectors or marked_sectors
@@ -81,7 +83,13 @@ class RoleBuilder:
         files = CheckpointFiles(folder, self.rank)
         models = self._select_trained_models()
         self.checkpoints = Checkpoints(
-            files, models, self._all_models, self._settings, self._cluster, self._spec.are_same_settings
+            files,
+            models,
+            self._all_models,
+            self._constants,
+            self._settings,
+            self._cluster,
+            self._spec.are_same_settings,
         )
 
     def _select_trained_models(self) -> ModelSet:
@@ -102,8 +110,10 @@ class RoleBuilder:
             start = Start(status.position, is_exact=False)
         else:
             self._spec.prepare(self._make_setup(self._cluster), has_trained=has_trained)
+            if self._is_d_node and not has_trained:
+                self._constants.mark_all()
             start = agree_on_start(
-                status, self._generators, self._discriminators, self._settings, self._cluster
+                status, self._generators, self._discriminators, self._constants, self._settings, self._cluster
             )
             self._cluster.start_step = start.position.step
         if self._options.is_model_parallel and has_trained:
@@ -111,10 +121,15 @@ class RoleBuilder:
             self._discriminator_backup = self._discriminators.state_dict()
         return start
 
+    @property
+    def _is_d_node(self) -> bool:
+        return self._options.is_model_parallel and (self.rank != MAIN_RANK or self._options.main_has_data)
+
     def _make_setup(self, cluster: Cluster) -> RankSetup:
         return RankSetup(
             generators=self._generators,
             discriminators=self._discriminators,
+            constants=self._constants,
             options=self._options,
             progress=self._progress,
             cluster=cluster,

@@ -56,7 +56,7 @@ class Modes:
             for name, value in attributes.items()
             if name.startswith("_") and _is_setting(name) and _is_switch(value)
         ]
-        self._written: set[tuple[int, str]] = set()  # the switches that a pass has changed
+        self._written: set[tuple[int, str]] = set()  # the switches that a pass or a step has changed
 
     def read(self) -> CallModes:
         """Returns the modes at a site. Raises RuntimeError for changes that cannot travel."""
@@ -135,11 +135,17 @@ class Modes:
             for index, name, value in modes.attributes:
                 if _is_setting(name) and (index, name) not in self._written:
                     _override_attribute(self._modules[index], name, value, stack)
-            switches = self._read_switches()
-            yield
-            for key, value in self._read_switches().items():
-                if value is not switches[key]:
-                    self._written.add(key)
+            with self.note_written_switches():
+                yield
+
+    @contextmanager
+    def note_written_switches(self) -> Iterator[None]:
+        """A switch that changes within the block is the generator's own state, which no site overrides."""
+        switches = self._read_switches()
+        yield
+        for key, value in self._read_switches().items():
+            if value is not switches[key]:
+                self._written.add(key)
 
     def _read_switches(self) -> dict[tuple[int, str], object]:
         return {(index, name): vars(self._modules[index]).get(name) for index, name in self._switches}

@@ -19,6 +19,7 @@ from dance.distributed.members import Group
 from dance.distributed.recovery import transfer
 from dance.distributed.settings_check import GroupGather, check_same, gather_settings
 from dance.errors import PeerError
+from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position
 from dance.gan.attached.base.sector_marks import SectorKind
@@ -39,6 +40,10 @@ class _Age(NamedTuple):
 
 
 _UNTRAINED = _Age(checkpoint_step=0, optimizer_steps=0)
+
+
+class _DonatedState(ModelState):
+    withheld: list[int]  # the indices of the tensors that were replaced with zeros
 
 
 @dataclass(frozen=True)
@@ -78,6 +83,7 @@ def agree_on_start(
     status: Status,
     generators: ModelSet,
     discriminators: ModelSet,
+    constants: ConstantBuffers,
     settings: Mapping[str, object],
     cluster: Cluster,
 ) -> Start:
@@ -89,12 +95,14 @@ def agree_on_start(
     if cluster.recovery is None:
         group = cluster.form_fixed_group()
         check_same("attach", settings, group.message_group)  # no rank can continue without the others
-        return _compare_checkpoints(group, status, generators, discriminators, settings)
+        return _compare_checkpoints(group, status, generators, discriminators, constants, settings)
     while True:
         roster = cluster.recovery.enter()
         with suppress(PeerError, RuntimeError):  # a rank was lost
             if not roster.statuses:
-                return _compare_checkpoints(roster.group, status, generators, discriminators, settings)
+                return _compare_checkpoints(
+                    roster.group, status, generators, discriminators, constants, settings
+                )
             if not is_overtaken(roster, status.position.step):
                 cluster.recovery.check_restart(roster, status.position.step)
                 return Start(status.position, is_exact=False)
@@ -105,13 +113,14 @@ def _compare_checkpoints(
     status: Status,
     generators: ModelSet,
     discriminators: ModelSet,
+    constants: ConstantBuffers,
     settings: Mapping[str, object],
 ) -> Start:
     """Agrees on the start in a ``group`` of new processes."""
     statuses = _gather_statuses(group, status, settings)
     start = _choose_start(statuses)
     if not start.is_exact:
-        _share_networks(group, statuses, generators, discriminators, settings)
+        _share_networks(group, statuses, generators, discriminators, constants, settings)
         _warn_about_loaded_weights(group.nodes[group.message_group.rank()], statuses)
     return start
 
@@ -168,6 +177,7 @@ def _share_networks(
     statuses: Mapping[int, Status],
     generators: ModelSet,
     discriminators: ModelSet,
+    constants: ConstantBuffers,
     settings: Mapping[str, object],
 ) -> None:
     """Sends trained networks to the ranks that need them.
@@ -191,14 +201,11 @@ def _share_networks(
     sites = [rank for rank in statuses if rank != MAIN_RANK or settings["main_has_data"]]
     discriminator_ages = {site: statuses[site].discriminator_age for site in sites}
     if sites and discriminator_ages[sites[0]] == _UNTRAINED:
-        _send_most_trained(
-            group,
-            discriminator_ages,
-            sites[:1],
-            discriminators,
-            "discriminator",
-            set(discriminators.list_buffers()),
-        )
+        statistics = constants.find_statistics()
+        with constants.allow_copies():
+            _send_most_trained(
+                group, discriminator_ages, sites[:1], discriminators, "discriminator", statistics
+            )
 
 
 def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:
@@ -232,33 +239,35 @@ def _send_most_trained(
     receivers: list[int],
     models: ModelSet,
     name: str,
-    kept: Set[Tensor] = frozenset(),
+    private: Set[Tensor] = frozenset(),
 ) -> None:
     """Copies ``models``, with the optimizers, from the most trained rank in ``ages`` to ``receivers``.
 
-    All ranks of ``group`` call it. ``name`` describes the networks in the log. The tensors ``kept`` stay.
+    All ranks of ``group`` call it. ``name`` describes the networks in the log. Where the donor's tensors are
+    ``private``, the receivers keep their own.
     """
     donor = max(ages, key=lambda rank: ages[rank])
     donors = {rank: donor for rank in receivers if rank != donor}
     max_nbytes = _STATE_OVERHEAD_NBYTES
     for tensor in models.tensors():
         max_nbytes += _MAX_STATE_FACTOR * tensor.nbytes + _TENSOR_OVERHEAD_NBYTES
-    kept_tensors = {index: tensor for index, tensor in enumerate(models.tensors()) if tensor in kept}
+    tensors = models.tensors()
 
-    def make_state() -> ModelState:
+    def make_state() -> _DonatedState:
+        withheld = [index for index, tensor in enumerate(tensors) if tensor in private]
         copies = models.state_dict()
-        for index in kept_tensors:
+        for index in withheld:
             copies["tensors"][index].zero_()
-        return copies
+        return {**copies, "withheld": withheld}
 
-    state: ModelState | None = transfer(group.message_group, group.nodes, donors, make_state, max_nbytes)
+    state: _DonatedState | None = transfer(group.message_group, group.nodes, donors, make_state, max_nbytes)
     if state is None:  # this rank is no receiver
         return
     for optimizer_state, optimizer in zip(state["optimizers"], models.optimizers, strict=True):
         # The hyperparameters belong to the local schedulers.
         optimizer_state["param_groups"] = optimizer.state_dict()["param_groups"]
-    for index, tensor in kept_tensors.items():
-        state["tensors"][index] = tensor
+    for index in state["withheld"]:
+        state["tensors"][index] = tensors[index]
     models.load_state_dict(state)
     receiver = group.nodes[group.message_group.rank()]
     LOG.warning(

@@ -26,6 +26,7 @@ from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import Tolerance
+from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Progress, Role
 from dance.gan.attached.base.stats import RankStats
@@ -101,6 +102,7 @@ class DNode(Role):
         *,
         options: Options,
         aggregation: type[Aggregation],
+        constants: ConstantBuffers,
     ) -> None:
         super().__init__(discriminator, progress)
         self._discriminator = discriminator
@@ -115,7 +117,7 @@ class DNode(Role):
             links.matcher,
         )
         self.sharing = SharedDiscriminator(discriminator, links, options, self.sectors)
-        self._donation = Donation(discriminator, options.choice, cluster.start_step)
+        self._donation = Donation(discriminator, options.choice, constants)
         self.norm = self.sharing.norms.offsets
         self._labels = LabelReporter(self.sectors)
         self._step_hooks: list[RemovableHandle] = []

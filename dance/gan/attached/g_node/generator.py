@@ -211,7 +211,8 @@ class ServedGenerator:
             if index not in parameters_with_grad:
                 parameter.grad = None
         self._versions.forget()
-        self._optimizer.step()
+        with self.forward_passes.parts.modes.note_written_switches():  # by the optimizer's hooks
+            self._optimizer.step()
 
 
 def _copy_modules(generator: nn.Module) -> nn.Module:

@@ -13,6 +13,7 @@ from typing import TypeVar, cast
 
 from dance.distributed.recovery import Roster
 from dance.gan.attached.base.arguments import Options
+from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import Progress
 from dance.gan.attached.cluster.groups import Cluster, MainStatus
@@ -45,10 +46,18 @@ class MainSite(DNode):
         *,
         options: Options,
         aggregation: type[Aggregation],
+        constants: ConstantBuffers,
         g_node: GNode,
     ) -> None:
         super().__init__(
-            generator, discriminator, progress, cluster, links, options=options, aggregation=aggregation
+            generator,
+            discriminator,
+            progress,
+            cluster,
+            links,
+            options=options,
+            aggregation=aggregation,
+            constants=constants,
         )
         self.models = generator + discriminator
         self.site_waits = g_node.site_waits

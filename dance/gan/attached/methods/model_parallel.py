@@ -31,6 +31,7 @@ def make_node(setup: RankSetup, aggregation: type[Aggregation]) -> Role:
             links,
             options=options,
             aggregation=aggregation,
+            constants=setup.constants,
         )
         cluster.start(d_node)
         return d_node
@@ -56,6 +57,7 @@ def make_node(setup: RankSetup, aggregation: type[Aggregation]) -> Role:
             links,
             options=options,
             aggregation=aggregation,
+            constants=setup.constants,
             g_node=g_node,
         )
     with g_node.standby.pause():  # its background thread must not use the links while they are set up

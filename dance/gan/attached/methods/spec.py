@@ -10,6 +10,7 @@ from typing import ClassVar, NoReturn, get_args
 from dance.codecs import Like
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import Codecs, Setting
+from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import Progress, Role
 from dance.gan.attached.base.rules import Choice, History, Layout, Method
@@ -22,6 +23,7 @@ class RankSetup:
 
     generators: ModelSet
     discriminators: ModelSet
+    constants: ConstantBuffers
     options: Options
     progress: Progress
     cluster: Cluster

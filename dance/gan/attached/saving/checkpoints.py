@@ -27,6 +27,7 @@ from dance.base.packing import pack
 from dance.distributed.optimizer_states import save_state
 from dance.errors import DanceError
 from dance.gan.attached.base.arguments import LATER_SETTINGS, unwrap_optimizer
+from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.loaders import BatchCounts
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.modes import read_hyperparameters
@@ -52,6 +53,7 @@ class Checkpoints:
         files: The folder.
         models: The networks that this rank trains.
         all_models: All networks and optimizers of the script, whose settings are saved.
+        constants: The constants among the buffers of this rank's discriminator.
         settings: The options of `attach` and the shapes of the tensors, by name.
         cluster: The group, unless this process runs alone.
         are_same_settings: Compares the saved settings with the present ones.
@@ -62,6 +64,7 @@ class Checkpoints:
         files: CheckpointFiles,
         models: ModelSet,
         all_models: ModelSet,
+        constants: ConstantBuffers,
         settings: Mapping[str, object],
         cluster: Cluster | None,
         are_same_settings: Callable[[Mapping[str, object], Mapping[str, object]], bool],
@@ -71,6 +74,7 @@ class Checkpoints:
         self._files = files
         self._models = models
         self._all_models = all_models
+        self._constants = constants
         self._optimizers = all_models.optimizers
         self._script = read_script_settings(all_models)
         self._settings = dict(settings)
@@ -104,6 +108,7 @@ class Checkpoints:
                 )
         self._resumption = Resumption(checkpoint, self._all_models, self._script)
         self._resumption.load_networks(self._models)
+        self._constants.mark(checkpoint.constant_buffers)
         self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units
         saved_settings = {**LATER_SETTINGS, **checkpoint.settings}
@@ -279,6 +284,7 @@ class Checkpoints:
             sectors=role.sectors.state_dict(),
             method=role.method.to_dict(),
             offsets=role.norm.state_dict() if role.norm.layers else None,
+            constant_buffers=self._constants.list_indices(),
         )
 
     def _add_script_state(self, checkpoint: Checkpoint, position: Position) -> Checkpoint:

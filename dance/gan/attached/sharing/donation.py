@@ -6,8 +6,8 @@ from collections.abc import Sequence, Set
 
 from torch import Tensor
 
-from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
+from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.rules import Choice
 
@@ -15,25 +15,18 @@ _TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in 
 
 
 class Donation:
-    """Tells statistics from constants, such as a random projection, which all sites need alike.
+    """Withholds the buffers that are no constants, except those of a BatchNorm over all sites."""
 
-    A buffer is a constant while it keeps the values that it had before any training. After a resume that is
-    unknown, so all buffers stay.
-    """
-
-    def __init__(self, models: ModelSet, choice: Choice, start_step: int) -> None:
-        self._models = models
+    def __init__(self, models: ModelSet, choice: Choice, constants: ConstantBuffers) -> None:
+        self._constants = constants
         self._shared_layers = models.list_batch_norms() if choice.batch_norm == "all-sites" else []
-        is_untrained = start_step == 0 and models.count_steps() == 0
-        self._digests = {buffer: digest(buffer) for buffer in models.list_buffers() if is_untrained}
 
     def copy(self, tensors: Sequence[Tensor], roster: Roster, donor: int, receivers: Sequence[int]) -> None:
         """Copies ``tensors`` as `copy_tensors` does, except for the discriminator's statistics."""
-        constants = [buffer for buffer, earlier in self._digests.items() if digest(buffer) == earlier]
-        shared = [buffer for layer in self._shared_layers for buffer in layer.buffers()]
-        private = set(self._models.list_buffers()).difference(constants, shared)
-        copy_tensors(tensors, roster, donor, receivers, private)
-        self._digests = {buffer: digest(buffer) for buffer in constants}
+        shared = {buffer for layer in self._shared_layers for buffer in layer.buffers()}
+        private = self._constants.find_statistics() - shared
+        with self._constants.allow_copies():
+            copy_tensors(tensors, roster, donor, receivers, private)
 
 
 def copy_tensors(

@@ -22,7 +22,7 @@ def recall_labels(config: RunConfig, gather: Gather | None = None) -> LabelHisto
     If each node is a process, all must call it with `gather`, because only D-Nodes store a digest.
     """
     stored = _read_stored(config, None if gather is None else int(os.environ["RANK"]))
-    digests = {each.meta["labels"] for each in stored if "labels" in each.meta}
+    digests = {saved.meta["labels"] for saved in stored if "labels" in saved.meta}
     no_labels = hash_labels((), None)
     has_labels = config.resume is not None and config.conditional
     findings = [has_labels or bool(digests - {no_labels}), no_labels in digests]

@@ -105,7 +105,7 @@ class PipelinedDNode(Role):
             self._levels[0]["discriminator"],
             max_rounds=None if setup.options.is_lock_step else get_max_lag(setup.options) + 2,
         )
-        self._donation = Donation(setup.discriminators, setup.options.choice, setup.cluster.start_step)
+        self._donation = Donation(setup.discriminators, setup.options.choice, setup.constants)
         self._nodes: tuple[int, ...] = ()
         self._begin: Begin | None = None  # of the latest epoch in which this site has taken part
         self._start: EpochStart | None = None  # None between epochs, and at first in a new group
