@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -19,6 +19,13 @@ def clean_label(text: str) -> str:
         return text.strip()
     visible_text = _INVISIBLE.sub("", unicodedata.normalize("NFC", text))
     return _SPACE.sub(" ", visible_text).strip()
+
+
+def adopt_spellings(names: Iterable[str], known_names: Sequence[str]) -> list[str]:
+    """Spells ``names`` like the known ones that look the same, which files of 0.10 have left uncleaned."""
+    spellings = {clean_label(name): name for name in known_names}
+    exact_names = set(known_names)
+    return [name if name in exact_names else spellings.get(clean_label(name), name) for name in names]
 
 
 @contextmanager

@@ -5,12 +5,13 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import tiny_resnet
 from PIL import Image
 
 import dance.data
 from dance import cli
 from dance.data.label_text import keep_spellings
-from dance.gan import RunConfig, load_generator, run
+from dance.gan import RunConfig, by_hand, load_generator, run
 
 
 def write_table(folder, labels):
@@ -70,3 +71,29 @@ def test_so_does_a_run_on_arrays(tmp_path):
         run(config, data=arrays)
     result = run(replace(config, resume=config.out, rounds=3), data=arrays)
     assert load_generator(result.folder).class_names == names
+
+
+def write_old_and_new(write, folder):
+    """Returns the files of two nodes with the same labels, of which the first is from before the cleaning."""
+    write_table(folder / "photos", ("e\u0301rable", "pin") * 12)
+    config = RunConfig(conditional=True, image_size=32)
+    with keep_spellings():
+        old_file = write(folder / "photos", "a", folder / "old", config)
+    return [old_file, write(folder / "photos", "b", folder / "new", config)]
+
+
+@pytest.mark.medium
+def test_gaussians_from_before_the_cleaning_join_newer_ones(tmp_path):
+    files = write_old_and_new(by_hand.gaussians, tmp_path)
+    joined = by_hand.join(files, tmp_path / "joined")
+    assert load_generator(joined.folder).class_names == ("e\u0301rable", "pin")
+
+
+@pytest.mark.slow
+def test_a_node_trains_by_a_plan_with_uncleaned_classes(tmp_path, monkeypatch):
+    tiny_resnet.write(tmp_path, width=64)
+    monkeypatch.setenv("DANCE_PRETRAINED", str(tmp_path))
+    summaries = write_old_and_new(by_hand.summary, tmp_path)
+    plans = by_hand.plan(summaries, tmp_path / "plans", RunConfig(model="painter", rounds=1))
+    by_hand.train(plans["b"], tmp_path / "photos", tmp_path / "new.generator")
+    assert "classes   e\u0301rable, pin\n" in by_hand.show(tmp_path / "new.generator")

@@ -21,6 +21,7 @@ from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
 from dance.data.images import describe_dataset
+from dance.data.label_text import adopt_spellings
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.gaussians import RANK, Hub, fit_node
 from dance.gan.builtin.by_hand.container import File, prepare_output, write
@@ -116,6 +117,7 @@ def merge_gaussians(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
                 f"labels; make all files with --conditional, or all without"
             )
         fits.append(fit)
+        file_classes = adopt_spellings(file_classes, listed_classes)
         cluster_names_by_file.append(_name_clusters(fit, file_classes))
         listed_classes.extend(file_classes)
     nonempty_classes = set(chain.from_iterable(cluster_names_by_file))

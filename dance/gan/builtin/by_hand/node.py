@@ -22,7 +22,7 @@ from dance.base.write_text import escape_invisible
 from dance.codecs.packet import Packet
 from dance.data import ImageData, load
 from dance.data.images import describe_dataset, format_shape, renumber_classes
-from dance.data.label_text import clean_label
+from dance.data.label_text import adopt_spellings
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.base import Algorithm
@@ -210,9 +210,7 @@ def train(
 
 def _relabel(images: ImageData, classes: tuple[str, ...]) -> ImageData:
     """Makes the labels index the plan's classes. If a test label is not among them, all those are dropped."""
-    spellings = {clean_label(name): name for name in classes}  # a plan of version 0.10 has uncleaned ones
-    names = tuple(name if name in classes else spellings.get(name, name) for name in images.class_names)
-    images = replace(images, class_names=names)
+    images = replace(images, class_names=tuple(adopt_spellings(images.class_names, classes)))
     for name in list_nonempty_classes(images):
         if name not in classes:
             raise DanceError(

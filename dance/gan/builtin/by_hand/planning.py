@@ -17,6 +17,7 @@ import torch
 
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible, hash_text, make_file_name
+from dance.data.label_text import adopt_spellings
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.experts.experts import WEIGHT
 from dance.gan.builtin.algorithms.experts.hub import Hub
@@ -175,7 +176,7 @@ def _merge_classes(files: Sequence[File], config: RunConfig) -> tuple[str, ...]:
     unlabelled_paths = []
     for file in files:
         classes = read_classes(file)
-        all_classes.extend(classes)
+        all_classes.extend(adopt_spellings(classes, all_classes))
         if classes:
             labelled_paths.append(escape_invisible(file.path))
         else:
