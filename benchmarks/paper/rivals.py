@@ -45,6 +45,8 @@ class FlGan(Method):
 
     round_s: float | None = None
     """Gives fast sites extra steps: all train for so long, and until the last round's mean has arrived."""
+    counted_steps: int | None = None
+    """Scales each site's change to so many steps, or fast sites would outweigh slow ones (FedNova)."""
 
     def train(self, node: Node) -> None:
         networks = nn.ModuleList([node.nets.g, node.nets.d])
@@ -59,17 +61,21 @@ class FlGan(Method):
             averager.serve(node.sites)
             node.average.update(self.every)
         while True:
-            self._train_round(node, averager)
-            averager.contribute()
+            steps = self._train_round(node, averager)
+            averager.contribute((self.counted_steps or steps) / steps)
 
-    def _train_round(self, node: Node, averager: Averager) -> None:
+    def _train_round(self, node: Node, averager: Averager) -> int:
+        """Returns the number of steps."""
         if self.round_s is None:
             for real in islice(node.draw_batches(), self.every):
                 node.step_both_networks(real)
-            return
+            return self.every
+        steps = 0
         end_s = time.monotonic() + self.round_s
         while time.monotonic() < end_s or averager.is_busy:
             node.step_both_networks(next(node.draw_batches()))
+            steps += 1
+        return steps
 
 
 class Averager:
@@ -94,10 +100,11 @@ class Averager:
     def is_busy(self) -> bool:
         return self._late_correction is not None and not self._late_correction.done()
 
-    def contribute(self) -> None:
+    def contribute(self, weight: float) -> None:
         """Ends a round at a site. The mean change replaces its own, now or at the end of the next round."""
         weights = read_vector(self._parameters)
-        correction = self._thread.submit(self._exchange, weights - self._start, read_vector(self._buffers))
+        change = weights - self._start
+        correction = self._thread.submit(self._exchange, change, weight, read_vector(self._buffers))
         due_correction = self._late_correction if self._overlaps else correction
         self._late_correction = correction
         if due_correction is not None:
@@ -105,8 +112,8 @@ class Averager:
         write_vector(self._parameters, weights)
         self._start = weights
 
-    def _exchange(self, change: Tensor, buffers: Tensor) -> Tensor:
-        upload = to_tensor(self._feedback.encode(self.gains * change, f"site {dist.get_rank()}"))
+    def _exchange(self, change: Tensor, weight: float, buffers: Tensor) -> Tensor:
+        upload = to_tensor(self._feedback.encode(weight * self.gains * change, f"site {dist.get_rank()}"))
         download = torch.empty_like(upload)
         arrival = dist.irecv(download, _HUB)  # gloo sends only after the receiver's notice
         dist.send(torch.cat([buffers.view(torch.uint8), upload]), _HUB)

@@ -79,7 +79,7 @@ def average_one_change(rank, codec, overlaps):
         network.running_mean.fill_(rank)
     errors = []
     for _ in range(10):
-        averager.contribute() if rank else averager.serve(range(1, 3))
+        averager.contribute(1.0) if rank else averager.serve(range(1, 3))
         errors.append((network.bias - changes.mean(0)).std().item())
     averager._thread.shutdown()
     return errors, network.running_mean.mean().item()
@@ -95,6 +95,21 @@ def test_fl_gan_delivers_the_mean_and_later_what_its_codec_has_left_out(codec, o
     for errors, _ in sites:
         assert (errors[0] < 1e-6) == (codec == "none" and not overlaps)
         assert errors[-1] < 1e-4
+
+
+def average_unequal_rounds(rank):
+    """The first site has taken one step of size 1, and the second four of size 3."""
+    network = nn.BatchNorm1d(1)
+    averager = Averager(network, "none", overlaps=False)
+    steps, size = [(0, 0), (1, 1), (4, 3)][rank]
+    network.bias.data += steps * size
+    averager.contribute(2 / steps) if rank else averager.serve(range(1, 3))
+    return network.bias.item()
+
+
+@pytest.mark.processes
+def test_fl_gan_can_count_each_site_for_equally_many_steps():
+    assert list(run_ranks(average_unequal_rounds, 3)) == [2 * (1 + 3) / 2] * 3
 
 
 def swap(rank):
