@@ -130,7 +130,7 @@ def test_duplicates_among_real_images_hide_no_copies() -> None:
     assert Judge(train.repeat(12, 1, 1, 1), photos(20, 1)).evaluate(train).copies == 1
     leaking = Judge(train, torch.cat([train, photos(80, 1)]))
     assert leaking.evaluate(COPIES["mirrored, shifted and noisy"](train)).copies == 1
-    assert leaking.evaluate_real().copies == 0.21  # and the first of the 80 others
+    assert leaking.evaluate_real().copies == 20 / 100  # the margin spares all of the 80 others
 
 
 def test_results_do_not_depend_on_dtype_autocast_or_the_global_seed() -> None:
