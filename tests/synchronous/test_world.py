@@ -259,6 +259,31 @@ def test_a_returning_machine_gets_the_first_results_and_a_new_launch_does_not():
     assert again == [("again", 111, [whole] * 5)] * 3
 
 
+def share_and_crash(rank, start):
+    script = Script(rank)
+    names = gather(start)
+    run = script.attach()
+    client = world.find_world().board.presence.make_client()
+    for _ in run.enumerate(range(2)):
+        script.learn()
+        if start == "first":
+            wait_for(lambda: client.call(lambda store: store.get("pulse/0")))
+            dist.barrier()
+            os.kill(os.getpid(), signal.SIGKILL)
+    run.close()
+    return names
+
+
+def crash_and_restart(launcher):
+    run_machines(launcher, share_and_crash, (1, 1), {"start": "first"})
+    return run_machines(launcher, share_and_crash, (1, 1), {"start": "again"})
+
+
+@slow
+def test_after_a_crash_of_all_machines_none_takes_the_other_for_a_survivor():
+    assert direct(crash_and_restart) == [["again"] * 2] * 2
+
+
 def lose_within_a_round(rank):
     script = Script(rank)
     run = script.attach()

@@ -267,7 +267,7 @@ class Presence:
         signs = first_signs
         deadline_s = time.monotonic() + self._timeout_s
         while time.monotonic() < deadline_s and (ranks := self._list_running_ranks(signs)):
-            if any(signs[rank] != first_signs.get(rank) for rank in ranks):
+            if any(_has_moved(signs[rank], first_signs.get(rank)) for rank in ranks):
                 self._has_restarted = True
                 return
             if self._is_closed.wait(self._interval_s / _BEATS_PER_TIMEOUT):
@@ -307,6 +307,11 @@ class Presence:
         launch, hurried_launch = store.multi_get([_LAUNCH_KEY, _HURRY_KEY])
         self.launch = int(launch or store.compare_set(_LAUNCH_KEY, "", str(self.launch)))
         self._is_hurried = hurried_launch == launch
+
+
+def _has_moved(sign: Sign, earlier: Sign | None) -> bool:
+    """The sign of a dead rank loses its pulse when that rank starts again, which shows no life."""
+    return earlier is None or sign not in (earlier, earlier._replace(pulse=""))
 
 
 def parse_signs(texts: Sequence[bytes]) -> dict[int, Sign]:
