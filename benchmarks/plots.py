@@ -244,9 +244,10 @@ def cells(results: Path) -> Figure:
     }
     panels = figure.subplots(1, len(shown), sharey=True)
     for axes, (title, (race, groups)) in zip(panels, shown.items(), strict=True):
-        for name, runs in groups.items():
+        names = [name for name in groups if name in GAN_LINES]
+        for name in names:
             label, colour, style = GAN_LINES[name]
-            curve = make_curve(race, runs)
+            curve = make_curve(race, groups[name])
             width = 2.8 if name == races.AC_GAN else 1.5
             axes.plot(curve.times_s, curve.distances, style, color=colour, lw=width, label=label)
         end_s = race.times_s[-1] if groups is long else race.seconds

@@ -21,6 +21,8 @@ _FILLED = replace(_PLAIN, rounding="nearest", fill_links=True)
 _FIT = replace(_FILLED, extra_steps=8)  # the settings of `dance fit`
 # A mean of steps is shorter than each. In 250 steps of seed 3, twice the rate lowers the KID from 3.7 to 2.5.
 _FL_GAN = FlGan(learning_rate=2 * _RATE, every=5, codec="eden:bits=3", has_sectors=False, overlaps=True)
+_PLAIN_MEAN = replace(_FL_GAN, every=8, round_s=3.5, codec="eden:bits=1")
+_PACED_MEAN = replace(_PLAIN_MEAN, counted_steps=5)
 _MD_GAN = MdGan(learning_rate=_RATE, has_sectors=False, rounding="nearest", extra_steps=8, swap_every=NEVER)
 _ALONE = Alone(learning_rate=_RATE)
 
@@ -90,7 +92,9 @@ UNEQUAL = Race(
     num_snapshots=4,
     entries={
         AC_GAN: Entry(_FIT, 3),
-        FL_GAN: Entry(replace(_FL_GAN, every=8, round_s=3.5, codec="eden:bits=1")),
+        FL_GAN: Entry(replace(_PACED_MEAN, codec="eden:bits=2")),
+        "FL-GAN, 1 bit": Entry(_PACED_MEAN),
+        "FL-GAN, 1 bit, plain mean": Entry(_PLAIN_MEAN),
         MD_GAN: Entry(_MD_GAN, 3),
         ALONE: Entry(_ALONE),
         CENTRAL: Entry(_ALONE),
@@ -106,7 +110,6 @@ BITS = Race(
         "uncompressed, on fast links": Entry(
             replace(_PLAIN, image="none", feedback="none", gossip="none"), 3, mbps=1000
         ),
-        "no option": Entry(_PLAIN),
         "filled links, nearest, no gossip": Entry(replace(_FILLED, every=NEVER)),
     },
 )
