@@ -229,8 +229,10 @@ def test_the_check_for_gpus_passes_on_a_simulated_one(tmp_path):
 
 
 class InvitedFit(behind_nat.Run):
+    steps = 400
+
     def start(self, node):
-        arguments = [[*FLAGS, "--steps", "400"], ["red"], ["blue"]][node]
+        arguments = [[*FLAGS, "--steps", str(self.steps)], ["red"], ["blue"]][node]
         command = [sys.executable, "-m", "dance", "fit", *arguments, "--out", f"at-{node}"]
         command += ["--invitation", f"{self.names[node]}.invitation"]
         with open(f"{node}.log", "ab") as log:
@@ -265,6 +267,32 @@ def test_a_killed_site_and_a_killed_hub_return_over_a_lossy_link(discs, tmp_path
     for site, channel in (("site-1", 0), ("site-2", 2)):
         assert load_generator("at-0", site=site).sample(20).mean((0, 2, 3)).argmax() == channel
     assert not any("Traceback" in run.log(node) for node in range(3))
+
+
+@pytest.mark.slow
+@pytest.mark.shaped
+def test_sites_report_a_hub_that_is_lost_before_the_last_scores(discs, tmp_path):
+    if reason := behind_nat.unavailable():
+        pytest.skip(reason)
+    with NatTestbed.of(3, Profile(up_mbps=10, down_mbps=10, round_trip_s=0.05)) as bed:
+        run = InvitedFit(bed, tmp_path, [], ranks=1)
+        run.steps = 12
+        try:
+            for node in range(3):
+                run.start(node)
+            run.wait(lambda: all("step 12 of" in run.log(node) for node in range(3)))
+            run.kill(0)
+            run.start(0)
+            for site in (1, 2):
+                assert run.processes[site].wait(HANGS_S) != 0
+                assert "run the same commands again" in run.log(site)
+                run.start(site)
+            run.finish()
+        finally:
+            for node in list(run.processes):
+                run.kill(node)
+    assert list(json.loads(Path("at-0/scores.json").read_text())["scores"]["12"]) == ["site-1", "site-2"]
+    assert Path("at-0/generator.pt2").exists()
 
 
 def _run_script(rank, code):

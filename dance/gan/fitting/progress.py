@@ -11,7 +11,8 @@ import torch
 
 from dance.base.files import write_file
 from dance.base.write_text import quote_for_shell
-from dance.distributed.members import Members
+from dance.distributed.members import Members, Notes
+from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
 from dance.gan.common.pictures import rows_png
 from dance.gan.common.trained import PROGRAM, export, export_parameters
@@ -45,6 +46,7 @@ class Progress:
         self._info = info
         self._average = average
         self._site = site
+        self._members = members
         self._out = Path(config.out)
         self._traffic = Traffic(gan, members)
         self._first_step = gan.step
@@ -64,11 +66,24 @@ class Progress:
         if error_type is not None:
             return
         if self._site is None:
-            export(load_fitted(self._out, self._info), self._out)
+            self._finish_at_hub()
+        else:
+            self._finish_at_site()
+
+    def _finish_at_hub(self) -> None:
+        export(load_fitted(self._out, self._info), self._out)
         self._evaluate()
-        if self._site is None:
-            result = self._out / (PAGE if self._config.evaluate else PICTURE)
-            say(f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}")
+        result = self._out / (PAGE if self._config.evaluate else PICTURE)
+        say(f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}")
+
+    def _finish_at_site(self) -> None:
+        notes = self._members.notes()  # at the hub's present store, which may be a restarted one
+        self._evaluate()
+        if self._members.is_cut_off() or 0 in self._members.lost() or not _is_reachable(notes):
+            raise PeerError(
+                "the hub was lost after the last step; if it has not said 'done', "
+                "run the same commands again, at the hub and at all sites"
+            )
 
     def end_epoch(self) -> None:
         step = self._gan.step
@@ -138,3 +153,11 @@ class Progress:
             self._config.invitation is not None or not self._config.share_scores
         ):
             say(format_scores(self._info.sites[self._gan.rank - 1], scores.own))
+
+
+def _is_reachable(notes: Notes) -> bool:
+    try:
+        notes.get("any")
+    except RuntimeError:
+        return False
+    return True
