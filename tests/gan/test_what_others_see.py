@@ -171,6 +171,74 @@ def test_a_site_that_has_lost_its_checkpoint_gets_the_constants_of_a_resumed_pee
     assert first == second == [first[0]] * 3
 
 
+def trains_an_epoch(rank, options, folder):
+    gan, d, train = start(1, checkpoints=folder, main_has_data=True, **options)
+    train()
+    gan.close()
+    return d.projection.tolist()
+
+
+@pytest.mark.processes
+def test_new_sites_get_the_constants_of_a_run_that_began_alone(tmp_path):
+    projection = trains_an_epoch(0, METHODS[1], tmp_path)
+    assert run_ranks(trains_an_epoch, 3, METHODS[1], tmp_path) == [projection] * 3
+
+
+def test_a_process_alone_may_have_a_sparse_buffer():
+    g, d = nn.Linear(2, 2), nn.Linear(2, 1)
+    d.register_buffer("adjacency", torch.eye(3).to_sparse())
+    gan = attach(g, d, *(torch.optim.Adam(network.parameters()) for network in (g, d)))
+    assert list(gan.batches(range(2))) == [0, 1]
+    gan.close()
+
+
+class Initialized(nn.Module):
+    """Takes its offset from the first batch, as ActNorm does for a parameter, and a codebook for a buffer."""
+
+    def __init__(self, offset, flag_dtype):
+        super().__init__()
+        self.offset = offset
+        self.register_buffer("is_initialized", torch.zeros((), dtype=flag_dtype))
+
+    def forward(self, rows):
+        if not self.is_initialized:
+            self.offset.data.copy_(rows.mean(0))
+            self.is_initialized.fill_(1)
+        return rows - self.offset
+
+
+def resumes_with_flags(rank, options, folder, site):
+    for attempt in range(2):
+        torch.seed()
+        g = nn.Linear(2, 2)
+        d = nn.Sequential(
+            Initialized(nn.Parameter(torch.zeros(2)), torch.uint8),
+            Initialized(nn.Parameter(torch.zeros(2)), torch.float32),
+            Initialized(nn.Buffer(torch.zeros(2)), torch.bool),
+            nn.utils.spectral_norm(nn.Linear(2, 8)),
+            nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8)),
+        )
+        optimizers = [torch.optim.Adam(network.parameters()) for network in (g, d)]
+        gan = attach(g, d, *optimizers, checkpoints=folder / f"{rank} {rank == site and attempt}", **options)
+        buffers = {name: buffer.tolist() for name, buffer in d.named_buffers()}
+        for real, fake in gan.samples(torch.rand(3, 8, 2) + 5 if rank else None, lambda _: torch.randn(8, 2)):
+            d(torch.cat([real, fake])).square().mean().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+                optimizer.zero_grad()
+        gan.close()
+    return buffers
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("options", "site"), [(METHODS[0], 1), (METHODS[1], 2)])
+def test_flags_and_singular_vectors_travel_with_the_weights(options, site, tmp_path):
+    buffers = run_ranks(resumes_with_flags, 3, options, tmp_path, site)
+    new, old = buffers[site], buffers[3 - site]
+    withheld = {name: values for name, values in new.items() if values != old[name]}
+    assert withheld == {"2.offset": [0, 0], "2.is_initialized": False}
+
+
 def trains_on(options, port, node, say, hear):
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=faults.SILENCE_S)
     gan, d, train = start(node, members=members, **options)

@@ -106,12 +106,13 @@ class RoleBuilder:
         """Returns the point at which all ranks start, after they have compared their checkpoints."""
         status = self._make_status()
         has_trained = status.d_steps > 0 or status.position.step > 0
+        if self._cluster is not None:
+            self._spec.prepare(self._make_setup(self._cluster), has_trained=has_trained)
+        if not has_trained and (self._is_d_node or self._cluster is None):  # sites may join a later start
+            self._constants.mark_all()
         if self._cluster is None:
             start = Start(status.position, is_exact=False)
         else:
-            self._spec.prepare(self._make_setup(self._cluster), has_trained=has_trained)
-            if self._is_d_node and not has_trained:
-                self._constants.mark_all()
             start = agree_on_start(
                 status, self._generators, self._discriminators, self._constants, self._settings, self._cluster
             )

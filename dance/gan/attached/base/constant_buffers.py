@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
 from dance.distributed.model_tensors import digest
 from dance.gan.attached.base.model_set import ModelSet
@@ -28,7 +29,8 @@ class ConstantBuffers:
         self._digests = {buffers[index]: digest(buffers[index]) for index in indices}
 
     def mark_all(self) -> None:
-        self.mark(range(len(self._discriminators.list_buffers())))
+        buffers = self._discriminators.list_buffers()
+        self.mark(index for index, buffer in enumerate(buffers) if _has_digest(buffer))
 
     def list_indices(self) -> list[int]:
         """Returns the positions of the constants in `ModelSet.list_buffers`."""
@@ -37,8 +39,18 @@ class ConstantBuffers:
         return [index for index, buffer in enumerate(buffers) if buffer in self._digests]
 
     def find_statistics(self) -> set[Tensor]:
+        """Leaves out what belongs to the weights: the vectors of spectral norm, and flags.
+
+        A flag such as ActNorm's "initialized" stays with the statistics of its layer, if that has any.
+        """
         buffers = self._discriminators.list_buffers()
-        return set(buffers) - {buffers[index] for index in self.list_indices()}
+        constants = {buffers[index] for index in self.list_indices()}
+        statistics: set[Tensor] = set()
+        for layer in self._discriminators.layers():
+            changed = set(layer.buffers(recurse=False)) - constants - _find_singular_vectors(layer)
+            if not all(map(_is_flag, changed)):
+                statistics |= changed
+        return statistics
 
     @contextmanager
     def allow_copies(self) -> Iterator[None]:
@@ -48,3 +60,23 @@ class ConstantBuffers:
             yield
         finally:
             self.mark(indices)
+
+
+def _has_digest(buffer: Tensor) -> bool:
+    """A process that trains alone may have buffers that could not travel."""
+    return buffer.layout == torch.strided and not (buffer.is_meta or buffer.is_quantized)
+
+
+def _is_flag(buffer: Tensor) -> bool:
+    return buffer.numel() == 1 and buffer.item() in (0, 1)
+
+
+def _find_singular_vectors(layer: nn.Module) -> set[Tensor]:
+    """Returns the buffers of torch's two spectral norms, by their names in a ``state_dict``."""
+    if type(layer).__module__ == nn.utils.parametrizations.__name__:
+        stems = [""]
+    else:
+        names = dict(layer.named_parameters(recurse=False))
+        stems = [name.removesuffix("_orig") for name in names if name.endswith("_orig")]
+    vector_names = {stem + suffix for stem in stems for suffix in ("_u", "_v")}
+    return {buffer for name, buffer in layer.named_buffers(recurse=False) if name in vector_names}
