@@ -21,8 +21,8 @@ _FILLED = replace(_PLAIN, rounding="nearest", fill_links=True)
 _FIT = replace(_FILLED, extra_steps=8)  # the settings of `dance fit`
 # A mean of steps is shorter than each. In 250 steps of seed 3, twice the rate lowers the KID from 3.7 to 2.5.
 _FL_GAN = FlGan(learning_rate=2 * _RATE, every=5, codec="eden:bits=3", has_sectors=False, overlaps=True)
-_PLAIN_MEAN = replace(_FL_GAN, every=8, round_s=3.5, codec="eden:bits=1")
-_PACED_MEAN = replace(_PLAIN_MEAN, counted_steps=5)
+# The best of three settings on seed 0. The other two have 1 bit, and one of them takes the plain mean.
+_PACED_FL_GAN = replace(_FL_GAN, every=8, round_s=3.5, counted_steps=5, codec="eden:bits=2")
 _MD_GAN = MdGan(learning_rate=_RATE, has_sectors=False, rounding="nearest", extra_steps=8, swap_every=NEVER)
 _ALONE = Alone(learning_rate=_RATE)
 
@@ -92,9 +92,7 @@ UNEQUAL = Race(
     num_snapshots=4,
     entries={
         AC_GAN: Entry(_FIT, 3),
-        FL_GAN: Entry(replace(_PACED_MEAN, codec="eden:bits=2")),
-        "FL-GAN, 1 bit": Entry(_PACED_MEAN),
-        "FL-GAN, 1 bit, plain mean": Entry(_PLAIN_MEAN),
+        FL_GAN: Entry(_PACED_FL_GAN, 3),
         MD_GAN: Entry(_MD_GAN, 3),
         ALONE: Entry(_ALONE),
         CENTRAL: Entry(_ALONE),
