@@ -1,6 +1,7 @@
 """A pipeline goes on without slow sites, and their late feedback counts."""
 
 import math
+import random
 import time
 from dataclasses import dataclass
 from itertools import count, islice
@@ -141,6 +142,28 @@ def test_a_slow_site_keeps_its_share_of_the_gradient(case, tmp_path):
     for total in torch.tensor(grads).sum(0):
         assert SITES * total == pytest.approx(len(grads), abs=EPOCHS * (EXTRA + 3))
     assert len(grads) <= total_steps / case.period + EPOCHS * (EXTRA + 3)
+
+
+def stumble(rank):
+    """Each site is slow now and then, in short epochs of unknown length."""
+    g, d = nn.Linear(1, 1), nn.Linear(1, 1)
+    g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.0) for network in (g, d))
+    gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=1, extra_steps=EXTRA, every=1, codec="none")
+    chance = random.Random(rank)
+    steps = []
+    for _ in range(60):
+        for _, fake in gan.samples(islice(count(), 8) if rank else None, lambda _: torch.ones(2, 1)):
+            time.sleep(0.02 if rank == SITES or chance.random() < 0.15 else 0.002)
+            steps.append(gan.step)
+            descend(g_sgd, fake.sum())
+        assert not steps or steps[-1] < gan.step
+    gan.close()
+    return gan.step
+
+
+@pytest.mark.processes
+def test_an_epoch_ends_after_the_last_step_of_each_site():
+    assert len(set(run_ranks(stumble, SITES + 1))) == 1
 
 
 def stop_one_site(rank, lag, folder):

@@ -29,7 +29,14 @@ class Lane:
     has_reported: bool = False
     has_had_samples: bool = False
     end_step: int | None = None  # as in its last report
+    has_orders: bool = False  # whether it had batches left in that report, and had not left its loop
     is_open: bool = True  # until it is told that the epoch has ended
+
+    def postpone_end(self, end_step: int) -> int:
+        """Returns ``end_step``, or a later one if samples on their way have skipped steps beyond it."""
+        if not self.has_orders:
+            return end_step
+        return max([end_step, *(flight.step + 1 for flight in self.flights if flight.has_samples)])
 
 
 class Flights:
@@ -70,6 +77,7 @@ class Flights:
             lane.missed_steps = 0
             lane.has_reported = True
             lane.end_step = report.end_step
+            lane.has_orders = report.end_step is None or report.end_step > landed[site].step + 1
             lane.idle_batches += landed[site].has_samples
             if report.has_step:
                 lane.idle_batches = 0

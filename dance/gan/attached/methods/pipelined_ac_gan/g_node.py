@@ -271,6 +271,8 @@ class PipelinedGNode(Role):
             if not limits:
                 return None
             end_step = max(end_step, min(limits))
+            if self._options.extra_steps:
+                end_step = lane.postpone_end(end_step)
         return end_step
 
     def _deliver_samples(self, calls: Mapping[int, Call | None], position: int) -> None:

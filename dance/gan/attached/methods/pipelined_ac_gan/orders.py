@@ -116,6 +116,8 @@ class Orders(Generic[_T]):
     def postpone(self, first_step: int, steps: int) -> None:
         """Moves the orders from ``first_step`` on, since the G-Node has gone on without this site."""
         self._orders = {step + steps: order for step, order in self._orders.items() if step >= first_step}
+        if self.end_step is not None:
+            self.end_step = max([self.end_step, *(step + 1 for step, order in self._orders.items() if order)])
 
     def list_call_numbers(self) -> list[int]:
         return [order.call.number for order in self._orders.values() if order is not None]
