@@ -236,6 +236,12 @@ def _list_folders() -> dict[str, Program]:
         "resumed": Program(
             [_alone(f"{script} resume")], stored=[_alone(f"{script} train")], quantities=_STEPS
         ),
+        "fit-resumed": Program(
+            [_alone("scripts/fit_folder.py resume")],
+            stored=[_alone("scripts/fit_folder.py train")],
+            quantities=["samples", "steps"],
+            is_slow=True,
+        ),
     }
     return {f"folder-{name}": program for name, program in programs.items()}
 
