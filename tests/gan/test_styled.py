@@ -4,6 +4,7 @@ import pytest
 import tiny_resnet
 import torch
 
+from dance.gan.common.muon import compute_update
 from dance.gan.common.pretrained import normalize_for_imagenet, resnet18
 from dance.gan.styled import Discriminator, Features, Generator, Muon
 from dance.gan.styled.runs import RunInfo, SiteInfo, wrap_generator
@@ -68,6 +69,20 @@ def test_muon_steps_convolutions_along_their_singular_vectors_and_the_rest_as_ad
     torch.testing.assert_close(bias, twin)
     # The iteration keeps singular values between 0.68 and 1.21.
     assert torch.linalg.matrix_norm(weight.flatten(1) + left @ right, 2) < 0.33
+
+
+def test_muon_steps_weights_of_one_shape_as_it_would_each_alone():
+    torch.manual_seed(0)
+    weights = [torch.zeros(shape, requires_grad=True) for shape in [(24, 8, 3, 3)] * 2 + [(32, 24, 1, 1)]]
+    twins = [weight.detach().clone() for weight in weights]
+    momenta = [torch.zeros_like(weight) for weight in weights]
+    muon = Muon(weights, 0.1)
+    for _ in range(2):
+        for scale, (weight, twin, momentum) in enumerate(zip(weights, twins, momenta, strict=True)):
+            weight.grad = 100**scale * torch.randn_like(weight)
+            twin.sub_(compute_update(weight.grad, momentum))
+        muon.step()
+    torch.testing.assert_close(weights, twins)
 
 
 def test_a_class_is_drawn_only_in_the_styles_of_the_sites_that_have_it():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 import torch
@@ -18,16 +19,17 @@ _NEWTON_SCHULZ_COEFFICIENTS = (3.4445, -4.775, 2.0315)
 
 
 def orthogonalise(matrix: Tensor) -> Tensor:
-    """Returns the matrix with all singular values near 1. It overwrites its argument.
+    """Returns the matrix, or each of a batch, with all singular values near 1. It overwrites its argument.
 
     A Newton-Schulz iteration is X = a X + (b G + c G^2) X, with the Gram matrix G = X X^T.
     """
     a, b, c = _NEWTON_SCHULZ_COEFFICIENTS
-    matrix /= matrix.norm() + 1e-12
+    multiply_add = torch.addmm if matrix.dim() == 2 else torch.baddbmm
+    matrix /= torch.linalg.matrix_norm(matrix, keepdim=True) + 1e-12
     for _ in range(_NEWTON_SCHULZ_STEPS):
-        gram = matrix @ matrix.T
-        polynomial = torch.addmm(gram, gram, gram, beta=b, alpha=c)
-        matrix = torch.addmm(matrix, polynomial, matrix, beta=a)
+        gram = matrix @ matrix.mT
+        polynomial = multiply_add(gram, gram, gram, beta=b, alpha=c)
+        matrix = multiply_add(matrix, polynomial, matrix, beta=a)
     return matrix
 
 
@@ -62,24 +64,44 @@ class Muon(Optimizer):
         return loss
 
     def _step_group(self, parameters: Iterable[Tensor], lr: float, betas: tuple[float, float]) -> None:
-        adam_grads = {}
+        large: list[Tensor] = []
+        small: list[Tensor] = []
         for parameter in parameters:
             if parameter.grad is None:
                 continue
-            is_large = parameter.dim() == 4 and min(len(parameter), parameter[0].numel()) >= _MIN_SIDE
+            shape = parameter.shape
+            is_large = len(shape) == 4 and min(shape[0], shape[1:].numel()) >= _MIN_SIDE
             state = self.state[parameter]
             if not state:
                 state["exp_avg"] = torch.zeros_like(parameter)
                 if not is_large:
                     state.update(exp_avg_sq=torch.zeros_like(parameter), step=torch.zeros((), device="cpu"))
-            if is_large:
-                parameter.sub_(compute_update(parameter.grad, state["exp_avg"]), alpha=LR_FACTOR * lr)
-            else:
-                adam_grads[parameter] = parameter.grad
-        states = [self.state[parameter] for parameter in adam_grads]
+            (large if is_large else small).append(parameter)
+        if large:
+            self._step_muon(large, LR_FACTOR * lr)
+        self._step_adam(small, lr, betas)
+
+    def _step_muon(self, weights: list[Tensor], lr: float) -> None:
+        """As `compute_update`, but weights of one shape share their operators."""
+        grads = _list_grads(weights)
+        momenta = [self.state[weight]["exp_avg"] for weight in weights]
+        torch._foreach_mul_(momenta, MOMENTUM)
+        torch._foreach_add_(momenta, grads)
+        groups: dict[object, dict[Tensor, Tensor]] = defaultdict(dict)
+        for weight, direction in zip(
+            weights, torch._foreach_add(grads, momenta, alpha=MOMENTUM), strict=True
+        ):
+            groups[weight.shape, weight.dtype, weight.device][weight] = direction
+        for directions in groups.values():
+            stacked = torch.stack(list(directions.values()))
+            updates = orthogonalise(stacked.flatten(2)).reshape(stacked.shape)
+            torch._foreach_sub_(list(directions), updates.unbind(), alpha=lr)
+
+    def _step_adam(self, weights: list[Tensor], lr: float, betas: tuple[float, float]) -> None:
+        states = [self.state[weight] for weight in weights]
         adam(
-            params=list(adam_grads),
-            grads=list(adam_grads.values()),
+            params=weights,
+            grads=_list_grads(weights),
             exp_avgs=[state["exp_avg"] for state in states],
             exp_avg_sqs=[state["exp_avg_sq"] for state in states],
             max_exp_avg_sqs=[],
@@ -93,3 +115,7 @@ class Muon(Optimizer):
             maximize=False,
             foreach=True,
         )
+
+
+def _list_grads(weights: Iterable[Tensor]) -> list[Tensor]:
+    return [weight.grad for weight in weights if weight.grad is not None]

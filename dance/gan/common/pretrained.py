@@ -137,18 +137,27 @@ def normalize_for_imagenet(images: Tensor) -> Tensor:
     return torch.div(images + (1 - 2 * mean), 2 * std)
 
 
-class _Convolution(NamedTuple):
+def cut_into_squares(images: Tensor) -> Tensor:
+    """Returns the input of ResNet's convolution "unshuffled", with a channel for each of 2 x 2 pixels.
+
+    A backward pass to three channels would be slow.
+    """
+    squares = F.pixel_unshuffle(F.pad(normalize_for_imagenet(images), (4, 2, 4, 2)), 2)
+    return squares.contiguous(memory_format=torch.channels_last)
+
+
+class Convolution(NamedTuple):
     weight: Tensor
     bias: Tensor
 
 
-def _fold_batch_norm(weights: dict[str, Tensor], conv_name: str, norm_name: str) -> _Convolution:
+def _fold_batch_norm(weights: dict[str, Tensor], conv_name: str, norm_name: str) -> Convolution:
     """Returns one convolution that equals a convolution and the BatchNorm after it, from a state_dict."""
     inverse_std = (weights[f"{norm_name}.running_var"] + _BATCH_NORM_EPS).rsqrt()
     gain = weights[f"{norm_name}.weight"].double() * inverse_std
     bias = weights[f"{norm_name}.bias"] - gain * weights[f"{norm_name}.running_mean"]
     weight = weights[f"{conv_name}.weight"] * gain.view(-1, 1, 1, 1)
-    return _Convolution(weight.float(), bias.float())
+    return Convolution(weight.float(), bias.float())
 
 
 class FrozenResNet:
@@ -173,8 +182,8 @@ class FrozenResNet:
                 norm_by_conv[f"{stage}.0.downsample.0"] = f"{stage}.0.downsample.1"
         self._convs = {conv: _fold_batch_norm(weights, conv, norm) for conv, norm in norm_by_conv.items()}
         weight, bias = self._convs["conv1"]
-        self._convs["unshuffled"] = _Convolution(F.pixel_unshuffle(F.pad(weight, (1, 0, 1, 0)), 2), bias)
-        self._converted_convs: dict[tuple[str, torch.device, torch.dtype], _Convolution] = {}
+        self._convs["unshuffled"] = Convolution(F.pixel_unshuffle(F.pad(weight, (1, 0, 1, 0)), 2), bias)
+        self._converted_convs: dict[tuple[str, torch.device, torch.dtype], Convolution] = {}
         self.channels = tuple(len(self._convs[f"{stage}.1.conv2"].bias) for stage in self._stages)
 
     def __deepcopy__(self, memo: object) -> FrozenResNet:
@@ -194,10 +203,9 @@ class FrozenResNet:
 
     def extract_early_maps(self, images: Tensor) -> list[Tensor]:
         """Like a call, but it ends within the third stage, which is cheaper. The sides must be even."""
-        # The first convolution runs on squares of 2 x 2 pixels: a backward pass to three channels is slow.
-        x = F.pixel_unshuffle(F.pad(normalize_for_imagenet(images), (4, 2, 4, 2)), 2)
-        weight, bias = self._convert("unshuffled", x)
-        x = F.conv2d(x.contiguous(memory_format=torch.channels_last), weight, bias)
+        x = cut_into_squares(images)
+        weight, bias = self.get_convolution("unshuffled", x)
+        x = F.conv2d(x, weight, bias)
         x = F.max_pool2d(x, 3, stride=2, padding=1).relu()
         first = self._run_block(self._run_block(x, "layer1.0"), "layer1.1")
         second = self._run_block(self._run_block(first, "layer2.0"), "layer2.1")
@@ -213,17 +221,17 @@ class FrozenResNet:
         return residual.add_(shortcut).relu_()
 
     def _convolve(self, x: Tensor, name: str, stride: int) -> Tensor:
-        weight, bias = self._convert(name, x)
+        weight, bias = self.get_convolution(name, x)
         return F.conv2d(x, weight, bias, stride, padding=weight.shape[-1] // 2)
 
-    def _convert(self, name: str, x: Tensor) -> _Convolution:
-        """Returns the convolution of that name, converted once to the device and the dtype of ``x``."""
+    def get_convolution(self, name: str, x: Tensor) -> Convolution:
+        """Returns the convolution of timm's ``name``, converted once to the device and the dtype of ``x``."""
         key = (name, x.device, x.dtype)
         if key not in self._converted_convs:
             conv = self._convs[name]
             with torch.inference_mode(False):  # a later call may need gradients
                 weight = conv.weight.to(x.device, x.dtype).contiguous(memory_format=torch.channels_last)
-                self._converted_convs[key] = _Convolution(weight, conv.bias.to(x.device, x.dtype))
+                self._converted_convs[key] = Convolution(weight, conv.bias.to(x.device, x.dtype))
         return self._converted_convs[key]
 
 

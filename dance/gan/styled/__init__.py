@@ -4,7 +4,9 @@ from dance.errors import needed_by
 
 with needed_by("dance.gan.styled"):
     from dance.gan.common.muon import Muon
-    from dance.gan.styled.discriminator import Discriminator, Features
+    from dance.gan.styled.critic import Critic
+    from dance.gan.styled.discriminator import Discriminator
+    from dance.gan.styled.features import Features
     from dance.gan.styled.generator import Generator
 
-__all__ = ["Discriminator", "Features", "Generator", "Muon"]
+__all__ = ["Critic", "Discriminator", "Features", "Generator", "Muon"]

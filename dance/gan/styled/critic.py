@@ -1,0 +1,176 @@
+"""`Critic`: a step of the discriminator and the generator's loss, in few operators.
+
+With the small batches of a site, the fixed cost of each operator matters more than the arithmetic. So real
+images and samples share their passes, the heads are matrix products, and all spectral norms come at once.
+
+Oracle: the losses of `Discriminator`. Test: tests/gan/test_critic.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from dance.gan.styled.discriminator import SLOPE, Discriminator
+from dance.gan.styled.features import Features
+
+_WEIGHT = "parametrizations.weight.original"
+_LEFT = "parametrizations.weight.0._u"
+_RIGHT = "parametrizations.weight.0._v"
+
+
+class Critic:
+    """Trains a `Discriminator` as its two losses do, in less time.
+
+    Args:
+        discriminator: The network, in float32 and on its final device. Its hooks do not run.
+        optimizer: That of the discriminator.
+
+    Raises:
+        ValueError: ``discriminator`` is wrapped, or has another dtype.
+
+    Example::
+
+        g_optimizer.zero_grad()
+        critic.step(real, fake, sites).backward()
+        g_optimizer.step()
+    """
+
+    def __init__(self, discriminator: Discriminator, optimizer: Optimizer) -> None:
+        if not isinstance(discriminator, Discriminator) or discriminator.common.dtype != torch.float32:
+            raise ValueError(
+                f"Critic: expected a Discriminator in float32, got a {type(discriminator).__name__} in "
+                f"{next(discriminator.parameters()).dtype}; unwrap it, or call its two losses instead"
+            )
+        self._discriminator = discriminator
+        self._optimizer = optimizer
+        self._features = Features()
+        self._heads = [
+            [layer for layer in head.modules() if isinstance(layer, nn.Conv2d)]
+            for head in discriminator.heads
+        ]
+        convs = [conv for head in self._heads for conv in head]
+        self._weights = [conv.get_parameter(_WEIGHT) for conv in convs]
+        self._biases = [conv.get_parameter("bias") for conv in convs]
+        self._lefts = [conv.get_buffer(_LEFT) for conv in convs]
+        self._rights = [conv.get_buffer(_RIGHT) for conv in convs]
+
+    @torch.compiler.disable
+    def step(self, real: Tensor, fake: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:
+        """Steps the discriminator on its hinge loss, and returns the generator's loss under the new weights.
+
+        That loss reuses the spectral norms from before the step. It has no second derivative.
+
+        Args:
+            real, fake: Batches of equal shape (n, channels, size, size), in [-1, 1]. They are converted to
+                float32, also under autocast. Only ``fake`` gets gradients.
+            sites, labels: Those of both batches, (n,).
+
+        Raises:
+            ValueError: The batches differ in shape.
+        """
+        if real.shape != fake.shape:
+            raise ValueError(
+                f"Critic: got real images {tuple(real.shape)} and samples {tuple(fake.shape)}; draw a sample "
+                "of the same size for each image"
+            )
+        with torch.autocast(fake.device.type, enabled=False):
+            maps, fake_maps = self._features.extract_pair(real.detach().float(), fake.float())
+            norms = self._iterate_norms()
+            self._train(maps, norms, sites, labels)
+            with torch.no_grad():
+                weights = torch._foreach_div(self._weights, norms)
+                last = self._discriminator.compose_last_layers(sites, labels)
+            logits, shares = self._judge(fake_maps, weights, [bias.data for bias in self._biases], last)
+            return -logits.mean(0) @ shares
+
+    def _train(
+        self, maps: Sequence[Tensor], norms: Sequence[Tensor], sites: Tensor, labels: Tensor | None
+    ) -> None:
+        weights = _Normalize.apply(norms, self._lefts, self._rights, *self._weights)  # type: ignore[no-untyped-call]
+        last = self._discriminator.compose_last_layers(sites, labels)
+        logits, shares = self._judge(maps, weights, self._biases, last.repeat(1, 2, 1))
+        real_logits, fake_logits = logits.chunk(2)
+        loss = (F.relu(1 - real_logits) + F.relu(1 + fake_logits)).mean(0) @ shares
+        self._optimizer.zero_grad()
+        loss.backward()  # type: ignore[no-untyped-call]
+        self._optimizer.step()
+
+    @torch.no_grad()
+    def _iterate_norms(self) -> Sequence[Tensor]:
+        """Takes one power iteration, as torch's `spectral_norm` does, and returns the norms."""
+        matrices = [weight.flatten(1) for weight in self._weights]
+        for matrix, left, right in zip(matrices, self._lefts, self._rights, strict=True):
+            torch.mv(matrix, right, out=left)
+        torch._foreach_div_(self._lefts, torch._foreach_norm(self._lefts))
+        for matrix, left, right in zip(matrices, self._lefts, self._rights, strict=True):
+            torch.mv(matrix.T, left, out=right)
+        norms = torch._foreach_norm(self._rights)
+        torch._foreach_div_(self._rights, norms)
+        return norms
+
+    def _judge(
+        self, maps: Sequence[Tensor], weights: Sequence[Tensor], biases: Sequence[Tensor], last: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Returns the logits of all heads, (n, positions), and the share of each position in its head."""
+        layers = zip(weights, biases, strict=True)
+        logits = []
+        for convs, inputs, last_weight in zip(self._heads, maps, last[..., None], strict=True):
+            hidden = inputs.permute(0, 2, 3, 1)
+            for conv in convs:
+                hidden = _apply_layer(conv, hidden, *next(layers))
+            logits.append(torch.bmm(hidden.flatten(1, 2), last_weight))
+        return torch.cat(logits, 1).squeeze(2), _list_shares(tuple(x.shape[1] for x in logits), last.device)
+
+
+class _Normalize(torch.autograd.Function):
+    """Divides weights by their spectral norms, each of which is ``left @ weight @ right``."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, norms: list[Tensor], lefts: list[Tensor], rights: list[Tensor], *weights: Tensor
+    ) -> tuple[Tensor, ...]:
+        normalized = torch._foreach_div(weights, norms)
+        ctx.factors = (norms, lefts, rights)
+        ctx.save_for_backward(*normalized)
+        return tuple(normalized)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        norms, lefts, rights = ctx.factors
+        scaled = torch._foreach_div([grad.contiguous() for grad in grads], norms)
+        for grad, weight, left, right in zip(scaled, ctx.saved_tensors, lefts, rights, strict=True):
+            overlap = grad.view(-1) @ weight.view(-1)
+            grad.flatten(1).addr_(overlap * left, right, alpha=-1)
+        return None, None, None, *scaled
+
+
+def _apply_layer(conv: nn.Conv2d, maps: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+    """Applies ``conv`` with other weights, and its activation, to maps (n, side, side, channels)."""
+    kernel = conv.kernel_size[0]
+    if kernel == 1:
+        return F.leaky_relu(F.linear(maps, weight.flatten(1), bias), SLOPE)
+    if padding := int(conv.padding[0]):
+        maps = F.pad(maps, (0, 0, *[padding] * 4))
+    count, side, _, channels = maps.shape
+    pixels = _list_patches(count, side, kernel, conv.stride[0], maps.device)
+    patches = maps.reshape(-1, channels).index_select(0, pixels.view(-1)).view(*pixels.shape[:3], -1)
+    return F.leaky_relu(F.linear(patches, weight.permute(0, 2, 3, 1).flatten(1), bias), SLOPE)
+
+
+@cache
+def _list_patches(count: int, side: int, kernel: int, stride: int, device: torch.device) -> Tensor:
+    """Returns the numbers of the pixels under each position of a kernel."""
+    pixels = torch.arange(count * side**2, device=device).view(count, side, side)
+    return pixels.unfold(1, kernel, stride).unfold(2, kernel, stride).contiguous()
+
+
+@cache
+def _list_shares(counts: tuple[int, ...], device: torch.device) -> Tensor:
+    return torch.tensor([1 / count for count in counts for _ in range(count)], device=device)
