@@ -113,5 +113,9 @@ def read_scalars(scalars: Iterable[torch.Tensor]) -> list[float]:
 
 def are_finite(tensors: Iterable[torch.Tensor]) -> bool:
     """Returns whether the float32 sum of each tensor is finite, waiting once for each GPU."""
-    sums = [tensor.detach().sum(dtype=torch.float32) for tensor in tensors]
+    tensors = [tensor.detach() for tensor in tensors]
+    if tensors and all(x.is_cuda and x.dtype == torch.float32 and x.layout is torch.strided for x in tensors):
+        sums = list(torch._foreach_norm(tensors, 1))  # one kernel for all
+    else:
+        sums = [tensor.sum(dtype=torch.float32) for tensor in tensors]
     return all(math.isfinite(total) for total in read_scalars(sums))

@@ -85,6 +85,7 @@ def attach(
     patience_s: float | None = None,
     await_hub: bool = False,
     fill_links: bool = False,
+    independent_samples: bool = False,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -143,6 +144,9 @@ def attach(
             This option lets them also wait for one whose script has raised an error, or was interrupted.
         fill_links: With a pipeline and `AttachedGan.match`, images take as many bits as cross each link in
             the time that the lag hides. Otherwise they use an eighth of a step. Rank 0's value counts.
+        independent_samples: With a pipeline, declares that a sample depends only on its own row of the
+            generator's inputs, and that a pass changes no weight. Rank 0 then runs the batches of all sites
+            as one, which is faster. dance does not check the claim. Rank 0's value counts.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -196,6 +200,7 @@ def attach(
         recompute=bool(recompute),
         patience_s=patience_s,
         fill_links=bool(fill_links),
+        independent_samples=bool(independent_samples),
         await_hub=bool(await_hub),
         has_checkpoints=checkpoints is not None,
     )

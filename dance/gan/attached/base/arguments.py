@@ -52,6 +52,7 @@ class Options:
     recompute: bool = False
     patience_s: float | None = None
     fill_links: bool = False
+    independent_samples: bool = False
     await_hub: bool = False
     has_checkpoints: bool = False
 
@@ -347,8 +348,8 @@ def check_pipeline_options(options: Options) -> None:
     patience_s = options.patience_s
     if patience_s is not None and not (type(patience_s) in (int, float) and 0 < patience_s < math.inf):
         raise ValueError(f"attach: expected patience_s to be a number of seconds above 0, got {patience_s!r}")
-    values = {"recompute": options.recompute, "patience_s": patience_s, "fill_links": options.fill_links}
-    for name, value in values.items():
+    for name in ("recompute", "patience_s", "fill_links", "independent_samples"):
+        value = getattr(options, name)
         if value and options.choice.pipeline is None:
             raise ValueError(
                 f'attach: {name}={value} needs a pipeline; pass method="ac-gan", pipeline="auto"'

@@ -11,6 +11,7 @@ from dance.gan.attached.base.rules import Method
 from dance.gan.attached.base.stats import CodingStats, RankStats
 
 INTERVAL_S = 30.0
+_DIAGNOSTIC = {"is_diagnostic": True}  # an attribute of these lines' records, for the filters of handlers
 
 
 class Report:
@@ -30,7 +31,7 @@ class Report:
         method = self._role.method
         if self._role.progress.step > self._first_step and method != self._logged_method:
             self._logged_method = method
-            LOG.warning("dance.gan: %s", method)
+            LOG.warning("dance.gan: %s", method, extra=_DIAGNOSTIC)
 
     def log_if_due(self) -> None:
         """Logs speed, traffic, codecs and the slowest site, once per interval while the run advances."""
@@ -47,7 +48,7 @@ class Report:
         slowest_site = self._find_slowest_site(stats["nodes"])
         if slowest_site is not None:
             parts.append(f"slowest site: {slowest_site}")
-        LOG.warning("dance.gan: %s", ", ".join(parts))
+        LOG.warning("dance.gan: %s", ", ".join(parts), extra=_DIAGNOSTIC)
         self._last_line_s = now_s
         self._last_line_step = step
         self._last_line_waits = dict(self._role.site_waits)
@@ -79,6 +80,7 @@ class Report:
             _format_bytes(stats["raw_bytes"]),
             _format_shares(step_shares, steps),
             "".join(f"; {phrase}" for phrase in self._role.describe_choices() + _describe_images(stats)),
+            extra=_DIAGNOSTIC,
         )
 
 

@@ -210,14 +210,16 @@ def _backpropagate(seeds: list[_Seed], hooks: DeferredHooks, *, may_continue: bo
         for index in sorted({seed.pass_index for seed in seeds}):
             tensors = []
             grads = []
+            factors = []
             retains = may_continue
             for pass_index, (_, place, tensor_index, grad), factor in seeds:
                 if pass_index == index:
                     tensors.append(outputs[place.graph][place.position][tensor_index])
-                    grads.append(grad.to(tensors[-1].device) * factor)
+                    grads.append(grad.to(tensors[-1].device))
+                    factors.append(factor)
                     retains = retains or last_passes[place.graph] > index
             with hooks.collect(index):
-                torch.autograd.backward(tensors, grads, retain_graph=retains)
+                torch.autograd.backward(tensors, torch._foreach_mul(grads, factors), retain_graph=retains)
 
 
 def _select_finite(feedbacks: list[Feedback]) -> list[Feedback]:

@@ -1,7 +1,8 @@
 """The forward passes of the generator at the G-Node, with as many sites in one pass as possible.
 
-With BatchNorm, compatible calls are concatenated, so that the statistics cover all sites. Otherwise many
-calls of one shape run under `torch.vmap`, which gives each the result of a pass of its own.
+With BatchNorm, compatible calls are concatenated, so that the statistics cover all sites. So are they if the
+script has declared its samples independent. Otherwise many calls of one shape run under `torch.vmap`, which
+gives each the result of a pass of its own.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ class PassSettings:
     has_versions: bool = False  # whether the caller gives the passes a version of the weights
     retains: bool = True  # whether graphs outlast a backward pass, since more feedback may follow
     recomputes: bool = False
+    independent_samples: bool = False
     batch_norm: BatchNormSetting | None = None  # None where that argument concerns only the discriminators
     progress: Progress = field(default_factory=Progress)  # a pass may read it as `gan.step`
 
@@ -62,7 +64,7 @@ class ForwardPasses:
 
     def __init__(self, generator: nn.Module, failures: Failures, settings: PassSettings) -> None:
         self.parts = GeneratorParts(generator, has_versions=settings.has_versions)
-        self.joining = Joining(self.parts.modules, settings.batch_norm)
+        self.joining = Joining(self.parts.modules, settings.batch_norm, settings.independent_samples)
         self._generator = generator
         self._failures = failures
         self._settings = settings
@@ -200,7 +202,9 @@ class ForwardPasses:
         row_types = [(tensor.shape[1:], tensor.dtype, tensor.device) for tensor in inputs.tensors]
         key: list[object] = [repr(inputs.structure), row_types, modes]  # as text, 1 differs from 1.0
         if not self._has_batch_norm:  # late feedback would need a second backward pass over all rows
-            key += [inputs.tensors[0].shape, is_slow]
+            key.append(is_slow)
+        if not self.joining.concatenates:
+            key.append(inputs.tensors[0].shape)
         return key
 
     def _run_group(self, group: Mapping[int, CallTree]) -> dict[int, CallTree]:
@@ -210,7 +214,7 @@ class ForwardPasses:
             return self.run_separately(calls)
         # A generator that cannot take joint calls must draw the random numbers of separate passes.
         random_state = None if self.joining.has_succeeded else get_random_state(self._device)
-        run_jointly = self._run_concatenated if self._has_batch_norm else self._run_mapped
+        run_jointly = self._run_concatenated if self.joining.concatenates else self._run_mapped
         try:
             outputs = self._record(list(group.values()), run_jointly)
         except Exception as error:
@@ -233,7 +237,7 @@ class ForwardPasses:
     def _may_join(self, calls: list[Call]) -> bool:
         if not self.joining.is_on:
             return False
-        if self._has_batch_norm:
+        if self.joining.concatenates:
             return len(calls) > 1
         if self._settings.recomputes:
             return False
@@ -249,6 +253,8 @@ class ForwardPasses:
         joint_inputs = replace(group[0], tensors=[torch.cat(column) for column in columns])
         with self._enter_pass(joint_inputs.call.modes):
             output = self._call_generator(joint_inputs)
+            if not self._has_batch_norm:
+                _refuse_overflow(output)
             chunks = []
             for index, tensor in enumerate(output.tensors):
                 if tensor.numel() != 1:
@@ -290,8 +296,7 @@ class ForwardPasses:
         stacked_inputs = [torch.stack(column) for column in columns]
         with self._enter_pass(group[0].call.modes), forbid_side_effects(self._modules):
             stacked_outputs = torch.vmap(call_generator, randomness="different")(*stacked_inputs)
-            if not _are_finite([replace(group[0], tensors=stacked_outputs)]):
-                raise FloatingPointError("one site's overflow would spoil the gradients of all")
+            _refuse_overflow(replace(group[0], tensors=stacked_outputs))
             chunks = [tensor.unbind() for tensor in stacked_outputs]
         return _distribute(group, structures[0], chunks)
 
@@ -376,6 +381,11 @@ def _distribute(group: list[CallTree], structure: object, chunks: list[tuple[Ten
         _check_size(output)
         outputs.append(output)
     return outputs
+
+
+def _refuse_overflow(joint_output: CallTree) -> None:
+    if not _are_finite([joint_output]):
+        raise FloatingPointError("one site's overflow would spoil the gradients of all")
 
 
 def _check_size(output: CallTree) -> None:

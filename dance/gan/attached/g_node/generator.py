@@ -56,7 +56,7 @@ class ServedGenerator:
         self._parameters = list(generator.parameters())
         self._outputs: dict[int, dict[int, CallTree]] = defaultdict(dict)  # by site and call
         settings = settings or PassSettings(has_versions=self._keeps_graphs)
-        self._versions = WeightVersions()
+        self._versions = WeightVersions(keeps_writes=not settings.independent_samples)
         self.forward_passes = ForwardPasses(generator, failures, settings)
         # A slow site may miss the last steps of one epoch, and the first ones of the next.
         self._backward = BackwardPasses(self._parameters, self.forward_passes, failures, 2 * extra_steps + 1)

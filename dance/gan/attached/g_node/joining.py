@@ -25,11 +25,18 @@ class JoiningState(TypedDict):
 
 
 class Joining:
-    def __init__(self, modules: Sequence[nn.Module], setting: BatchNormSetting | None) -> None:
+    def __init__(
+        self,
+        modules: Sequence[nn.Module],
+        setting: BatchNormSetting | None,
+        independent_samples: bool = False,
+    ) -> None:
         self._norms = [module for module in modules if is_batch_norm(module)]
         self._setting = setting
         self._notices = Notices()
         self.has_batch_norm = bool(self._norms)
+        self._is_declared = independent_samples and not self.has_batch_norm
+        self.concatenates = self.has_batch_norm or independent_samples
         self.is_on = True
         self.has_succeeded = False
         self.is_pinned = False
@@ -76,6 +83,14 @@ class Joining:
         if isinstance(error, (MemoryError, torch.OutOfMemoryError)):  # which may pass
             self._say("memory", f"sees the sites apart while memory is short. {_DANGER}; use smaller batches")
             return
+        if self._is_declared:
+            if isinstance(error, FloatingPointError):  # of one site's inputs
+                return
+            self._notices.log_once(
+                "apart",
+                "despite independent_samples=True each site gets a pass of its own, because a joint pass has "
+                f"failed with {error!r:.200}; let the generator take any batch size, and put it first",
+            )
         self.stop(
             f"because a joint pass has failed with {error!r:.200}. {_DANGER}; let it take any batch "
             "size, and return the batch first"
@@ -101,7 +116,7 @@ class Joining:
         self.is_on = state is None or state["joins_calls"]
         self.has_succeeded = state is not None and state["has_joined_calls"]
         self.is_pinned = state is not None and state.get("is_pinned", False)
-        if not self.is_on and self.has_batch_norm and self._setting == "all-sites":
+        if self._is_declared or (self.has_batch_norm and self._setting == "all-sites"):
             self.is_on = True
         elif not self.is_on:
             self.stop("as in the checkpoint")

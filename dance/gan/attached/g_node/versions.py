@@ -52,7 +52,8 @@ class Snapshot:
 
 
 class WeightVersions:
-    def __init__(self) -> None:
+    def __init__(self, *, keeps_writes: bool = True) -> None:
+        self._keeps_writes = keeps_writes
         self._latest: list[Tensor] = []  # which the steps between two updates can share
 
     def forget(self) -> None:
@@ -62,13 +63,15 @@ class WeightVersions:
     def use(self, parameters: Sequence[Tensor], velocity: Sequence[Tensor], steps: int) -> Iterator[None]:
         """Gives all passes of a block one copy of the weights, moved by ``steps`` times their ``velocity``.
 
-        The true weights then take over what those passes have written.
+        With ``keeps_writes`` the true weights then take over what those passes have written.
         """
         weights = [parameter.data for parameter in parameters]
         self._update_latest(weights, velocity, steps)
         try:
             _point_to(parameters, self._latest)
             yield
+            if not self._keeps_writes:
+                return
             written = [parameter.data for parameter in parameters]
             if steps:
                 changes = torch._foreach_add(weights, list(velocity), alpha=steps)
@@ -101,6 +104,11 @@ def _clone_blocks(weights: Sequence[Tensor]) -> list[Tensor]:
             storage = block[0].untyped_storage()
             memory = block[0].as_strided([storage.nbytes() // block[0].element_size()], [1], 0).clone()
             views |= {x: memory.as_strided(x.shape, x.stride(), x.storage_offset()) for x in block}
+    plain = [weight for block in blocks.values() for weight in block if weight not in views]
+    if plain:  # one kernel of a GPU copies them all
+        copies = [torch.empty_like(weight) for weight in plain]
+        torch._foreach_copy_(copies, plain)
+        views.update(zip(plain, copies, strict=True))
     return [views[weight] if weight in views else weight.clone() for weight in weights]
 
 

@@ -276,10 +276,12 @@ class PipelinedGNode(Role):
         return end_step
 
     def _deliver_samples(self, calls: Mapping[int, Call | None], position: int) -> None:
+        parts_slow_sites = self._options.independent_samples and not self._options.is_lock_step
         results = self.generator.generate(
             {site: call for site, call in calls.items() if call is not None},
             steps_ahead=position,
             other_sites=self._flights.lanes.keys() - calls,
+            slow_sites=[site for site in calls if parts_slow_sites and self._tuner.is_slow(site)],
         )
         overflow = self.generator.take_overflow()
         deliveries = {}

@@ -76,6 +76,7 @@ class LookAheadGenerator:
                 has_versions=True,
                 retains=options.extra_steps > 0 and not options.recompute,  # a joint pass awaits late sites
                 recomputes=options.recompute,
+                independent_samples=options.independent_samples,
                 batch_norm=options.choice.batch_norm,
                 progress=progress,
             ),
@@ -103,7 +104,11 @@ class LookAheadGenerator:
         return [parameter.data for parameter in self._served.list_trained_parameters()]
 
     def generate(
-        self, calls: Mapping[int, Call], steps_ahead: int, other_sites: Iterable[int]
+        self,
+        calls: Mapping[int, Call],
+        steps_ahead: int,
+        other_sites: Iterable[int],
+        slow_sites: Collection[int] = (),
     ) -> dict[int, CallResult | None]:
         """Runs the calls of one step, before whose feedback that of ``steps_ahead`` others will come."""
         keeps_rhythm = self._age < self._period
@@ -111,7 +116,7 @@ class LookAheadGenerator:
         self._velocity += map(torch.zeros_like, self._list_weights()[len(self._velocity) :])  # of a new group
         padding = self._pad(calls, other_sites)
         with self.memory.measure_flight(steps_ahead):
-            results = self._served.forward({**calls, **padding}, (), self._velocity, updates_ahead)
+            results = self._served.forward({**calls, **padding}, slow_sites, self._velocity, updates_ahead)
         for site in padding:
             self._served.free_graph(site, _PADDING)
         self._last_calls.update({site: call for site, call in calls.items() if results[site] is not None})
