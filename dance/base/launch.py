@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import os
 import runpy
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dance.base.rendezvous import serve_store
 from dance.errors import DanceError, NonFiniteError
+
+if TYPE_CHECKING:
+    from torch.distributed import TCPStore
 
 # Exit codes. As in `subprocess`, a negative one is the signal that has killed the process.
 EXIT_INTERRUPTED = 130  # Ctrl-C has stopped it
@@ -40,6 +45,23 @@ import dance
 del sys.path[0]
 from dance.base.launch import run_child
 run_child(*sys.argv[2:])"""
+
+
+class Process(Protocol):
+    """What `supervise` uses of a `subprocess.Popen`."""
+
+    @property
+    def returncode(self) -> int | None: ...
+
+    def poll(self) -> int | None: ...
+
+    def wait(self) -> int | None: ...
+
+    def send_signal(self, number: int, /) -> None: ...
+
+    def terminate(self) -> None: ...
+
+    def kill(self) -> None: ...
 
 
 def make_child_command(module: str, arguments: Sequence[str]) -> list[str]:
@@ -68,8 +90,7 @@ def launch(
     up to `restarts` times, unless the launcher was told to stop.
     Raises NonFiniteError if training diverged in one of them, DanceError if one failed.
     """
-    with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
-        store = serve_store(server)
+    store = _serve_local_store()
     shared_environment = {
         **os.environ,
         **make_torchrun_env(store.port, num_processes, num_processes, threads),
@@ -86,6 +107,30 @@ def launch(
     oom_kills_at_start = read_oom_kills()
     exit_codes, received_signals = supervise(start, num_processes, poll, restarts)
     return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
+
+
+def launch_forks(
+    module: str, arguments: Sequence[str], *, num_processes: int, restarts: int, memory_advice: str
+) -> bool:
+    """Like `launch`, for processes without a GPU, which share one start: see `dance.base.forking`."""
+    store = _serve_local_store()
+    environment = os.environ | make_torchrun_env(store.port, num_processes, num_processes)
+    environment.update(RANK="0", LOCAL_RANK="0")
+    oom_kills_at_start = read_oom_kills()
+    with tempfile.TemporaryDirectory() as folder:
+        report = Path(folder, "exit_codes.json")
+        command = make_child_command("dance.base.forking", [str(report), str(restarts), module, *arguments])
+        exit_codes, received_signals = supervise(
+            lambda _: subprocess.Popen(command, env=environment, start_new_session=True), 1, lambda: None, 0
+        )
+        if report.exists():
+            exit_codes = dict(enumerate(json.loads(report.read_text())))
+    return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
+
+
+def _serve_local_store() -> TCPStore:
+    with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
+        return serve_store(server)
 
 
 def _check_exit_codes(
@@ -184,10 +229,10 @@ def loopback_interface() -> str:
 
 
 def supervise(
-    start: Callable[[int], subprocess.Popen[bytes]], count: int, poll: Callable[[], None], restarts: int
+    start: Callable[[int], Process], count: int, poll: Callable[[], None], restarts: int
 ) -> tuple[dict[int, int], list[int]]:
     """Starts `count` processes as `launch` describes; returns their exit codes and the signals received."""
-    processes: list[subprocess.Popen[bytes]] = []
+    processes: list[Process] = []
     restarts_left = [restarts] * count
 
     def poll_and_restart() -> None:
@@ -261,7 +306,7 @@ def _handle_stop_signals(handler: Callable[[int, object], None]) -> Iterator[Non
 
 
 def _wait_and_forward_signals(
-    processes: Sequence[subprocess.Popen[bytes]], received_signals: Sequence[int], poll: Callable[[], None]
+    processes: Sequence[Process], received_signals: Sequence[int], poll: Callable[[], None]
 ) -> None:
     """Waits for all processes, or until some time after one has failed; passes signals on."""
     num_forwarded = 0
@@ -281,7 +326,7 @@ def _wait_and_forward_signals(
     poll()
 
 
-def _terminate_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
+def _terminate_all(processes: Sequence[Process]) -> None:
     """Ends all processes that still run."""
     for process in processes:
         process.terminate()  # does nothing to one that has ended

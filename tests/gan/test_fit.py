@@ -29,6 +29,7 @@ from dance.errors import DanceError
 from dance.gan import FitConfig, Scores, SiteScores, evaluate, fit, load_generator
 from dance.gan.fitting.preparing import prepare_machine
 from dance.gan.fitting.report import Report
+from dance.gan.fitting.status import describe_sites, format_status
 from dance.gan.styled.runs import read_info
 
 pytestmark = pytest.mark.processes
@@ -101,6 +102,34 @@ def test_the_page_has_all_sites_as_text_and_only_the_generated_picture(run):
     stored = json.loads((run / "scores.json").read_text())
     assert list(stored["scores"]["60"]) == [MARKUP, "scans"]
     assert all(counts["bytes_sent"] > 0 for counts in stored["traffic"].values())
+
+
+def test_the_log_has_the_diagnostics_with_the_sites_names(run):
+    log = (run / "fit.log").read_text()
+    assert 'node 0 (hub): dance.gan: method "ac-gan"' in log
+    assert "in total 60 steps" in log
+    assert f"100 % at sites 1, 2 ({MARKUP}, scans)" in log
+
+
+@pytest.mark.parametrize(
+    ("step", "left_s", "count", "ranks", "line"),
+    [
+        (10, 12.2, 2, (0, 1, 2), "step 10 of 90, 13 s left; training: a, b"),
+        (
+            10,
+            250,
+            3,
+            (0, 2, 3),
+            "step 10 of 90, 4 min left; training: b; behind: c (40% of the steps); away: a",
+        ),
+        (10, 7190, 1, (0,), "step 10 of 90, 2 h 0 min left; away: a"),
+        (90, 0, 2, (0, 1, 2), "step 90 of 90; training: a, b"),
+        (90, 0, 9, range(10), "step 90 of 90; training: a, b, d, e and 4 more; behind: c (40% of the steps)"),
+    ],
+)
+def test_the_line_of_progress(step, left_s, count, ranks, line):
+    sites = describe_sites("abcdefghi"[:count], ranks, {1: 1.0, 3: 0.4})
+    assert format_status(step, 90, left_s, sites) == line
 
 
 def test_the_report_keeps_the_best_step_and_warns(run, tmp_path, capsys):
@@ -196,6 +225,8 @@ def test_ctrl_c_saves_and_the_same_command_resumes(discs):
         assert resumed.returncode == 0, resumed.stdout + resumed.stderr
         assert min(map(int, re.findall(r"resumed from step (\d+)", resumed.stderr))) >= step - 1
         assert load_generator("runs/fit").round == step + 15
+        assert "--steps 4000" in resumed.stdout.splitlines()[-1]
+        assert "in total" not in resumed.stdout + resumed.stderr
         samples.append(load_generator("runs/fit").sample(2))
     assert torch.equal(*samples)
 

@@ -7,4 +7,5 @@ Rank 0 is the hub, and rank n + 1 has the folder of site n. **Begin with `traini
     rank                 one process: it meets the others, and trains
     training             the loop
     progress, report     what the hub prints and writes
+    status, logs         the line of progress, and the log
 """

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from dance.base.files import lock_folder
-from dance.base.launch import launch
+from dance.base.launch import launch, launch_forks
+from dance.gan.common.devices import choose_device
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.preparing import (
     MAX_RESTARTS,
@@ -70,8 +71,10 @@ def _run_locally(config: FitConfig) -> bool:
             f"the run in {config.out} has the sites {', '.join(run_names)}; give those, or another --out"
         )
     work = Work(config, run_names, dict(zip(names, prepare_machine(config), strict=True)), config.evaluate)
+    # A fork cannot use CUDA if an import has asked for a GPU.
+    start = launch_forks if choose_device(config.device, 0).type == "cpu" else launch
     with lock_folder(Path(config.out), uuid.uuid4().hex), tempfile.TemporaryDirectory() as folder:
-        return launch(
+        return start(
             RANK_MODULE,
             [work.write(Path(folder))],
             num_processes=len(names) + 1,

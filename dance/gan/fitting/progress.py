@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import time
-from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -20,6 +19,7 @@ from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.preparing import say
 from dance.gan.fitting.report import PAGE, PICTURE, Report, Traffic, format_scores
 from dance.gan.fitting.site import Site
+from dance.gan.fitting.status import describe_sites, format_status
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, load_fitted, wrap_generator
 
@@ -27,6 +27,8 @@ _BEST = "best"
 _EVALUATION_STEPS = 400
 _EVALUATION_SAMPLES = 150
 _COLUMNS = 12
+_SILENCE_S = 60.0
+_FULL_STEPS = 4000  # shorter runs give a first look
 
 
 class Progress:
@@ -51,6 +53,7 @@ class Progress:
         self._traffic = Traffic(gan, members)
         self._first_step = gan.step
         self._start_s = time.monotonic()
+        self._line_s = self._start_s
         gan.register_for_checkpointing(traffic=self._traffic)
         if site is None and gan.step == 0 and (self._out / WEIGHTS).exists():
             raise ValueError(
@@ -74,7 +77,9 @@ class Progress:
         export(load_fitted(self._out, self._info), self._out)
         self._evaluate()
         result = self._out / (PAGE if self._config.evaluate else PICTURE)
-        say(f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}")
+        text = f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}"
+        steps = max(_FULL_STEPS, 2 * self._gan.step)
+        say(f"{text}; to train on, repeat this command with --steps {steps}")
 
     def _finish_at_site(self) -> None:
         notes = self._members.notes()  # at the hub's present store, which may be a restarted one
@@ -85,35 +90,28 @@ class Progress:
                 "run the same commands again, at the hub and at all sites"
             )
 
+    def end_step(self) -> None:
+        """Prints a line if an epoch takes long."""
+        if time.monotonic() > self._line_s + _SILENCE_S:
+            self._print_line()
+
     def end_epoch(self) -> None:
         step = self._gan.step
         if self._site is None:
             self._save(self._out)
-        if self._site is None or self._config.invitation is not None:
-            self._print_line()
+        self._print_line()
         if step % _EVALUATION_STEPS == 0 and step < self._config.steps:
             self._evaluate()
 
     def _print_line(self) -> None:
+        self._line_s = time.monotonic()
+        if self._site is not None and self._config.invitation is None:
+            return
         step = self._gan.step
-        step_s = (time.monotonic() - self._start_s) / max(step - self._first_step, 1)
-        left = timedelta(seconds=round(step_s * max(self._config.steps - step, 0)))
-        names = ["hub", *(site.name for site in self._info.sites)]
+        step_s = (self._line_s - self._start_s) / max(step - self._first_step, 1)
         stats = self._gan.stats()
-        links = []
-        for peer, link in stats["links"].items():
-            bits = [
-                link["coding"][kind]["bits_per_value"]
-                for kind in ("image", "feedback")
-                if kind in link["coding"]
-            ]
-            if bits:
-                text = " + ".join(f"{value:.1f}" for value in bits) if peer in stats["nodes"] else "away"
-                links.append(f"{names[peer]} {text}")
-        say(
-            f"step {step} of {self._config.steps}, {left} left; "
-            f"bits per value of samples + feedback: {', '.join(links)}"
-        )
+        sites = describe_sites([site.name for site in self._info.sites], stats["nodes"], stats["step_shares"])
+        say(format_status(step, self._config.steps, step_s * (self._config.steps - step), sites))
 
     def _save(self, folder: Path) -> None:
         """Writes the moving average, and a picture with a row of its samples for each site."""

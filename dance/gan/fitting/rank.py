@@ -8,18 +8,22 @@ import pickle
 import secrets
 import sys
 import time
+from contextlib import suppress
 from dataclasses import asdict
+from importlib import import_module
 from pathlib import Path
 
 import torch
 
 from dance.base.files import write_file
 from dance.base.launch import EXIT_INTERRUPTED, EXIT_PEERS_LOST, interrupt_on_stop_signals
-from dance.base.threads import count_usable_cores
+from dance.base.threads import count_usable_cores, use_torch_threads
 from dance.data.held_out import Split, hold_out
 from dance.distributed.members import Members
 from dance.errors import DanceError, PeerError
 from dance.gan.common.devices import choose_device
+from dance.gan.common.pretrained import resnet18
+from dance.gan.fitting.logs import route_messages
 from dance.gan.fitting.preparing import Work, find_earlier_run, say
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.training import train
@@ -29,7 +33,23 @@ _WAIT_S = 600.0
 _POLL_S = 0.2
 
 
+def preload(path: str) -> None:
+    """Does once for all ranks of a machine what each would do at its start."""
+    import_module("torch._dynamo")  # the first optimizer would
+    with use_torch_threads(1):
+        resnet18()
+    if _read_work(path).config.evaluate:
+        with suppress(Exception):  # the first evaluation names the cause
+            import_module("transformers.models.dinov2.modeling_dinov2")
+
+
+def _read_work(path: str) -> Work:
+    work: Work = pickle.loads(Path(path).read_bytes())
+    return work
+
+
 def run_rank(work: Work) -> None:
+    route_messages(Path(work.config.out), int(os.environ["RANK"]), work.site_names)
     num_ranks = int(os.environ["LOCAL_WORLD_SIZE"])
     if work.divides_cores and num_ranks > 1:
         torch.set_num_threads(max(1, count_usable_cores() // num_ranks))
@@ -105,7 +125,7 @@ def _read_note(members: Members, rank: int) -> str:
 def main() -> int:
     try:
         with interrupt_on_stop_signals():
-            run_rank(pickle.loads(Path(sys.argv[1]).read_bytes()))
+            run_rank(_read_work(sys.argv[1]))
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except (DanceError, ValueError) as error:

@@ -19,6 +19,7 @@ from dance.gan.attached import AttachedGan
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.page import assign_css_classes, load_template
 from dance.gan.fitting.preparing import say
+from dance.gan.fitting.status import MIN_STEP_SHARE
 from dance.gan.styled.runs import RunInfo, SiteInfo
 
 PAGE = "report.html"
@@ -26,7 +27,6 @@ PICTURE = "samples.png"
 _HISTORY = "scores.json"
 _MAX_COPIES = 0.05
 _MAX_KID_RATIO = 2.0  # of a site to the median of the others
-_MIN_STEP_SHARE = 0.8
 
 
 class Traffic:
@@ -125,7 +125,7 @@ class Report:
             row = scores.sites.get(rank)
             other_kids = [other.kid for site, other in scores.sites.items() if site != rank]
             share = step_shares.get(rank, 1.0)
-            if share < _MIN_STEP_SHARE:
+            if share < MIN_STEP_SHARE:
                 texts.append(
                     f"{name} is left behind: it has trained in {share:.0%} of the steps; check its link"
                 )

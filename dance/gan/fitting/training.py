@@ -13,7 +13,7 @@ from dance.gan.attached import attach
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.progress import Progress
 from dance.gan.fitting.site import Site
-from dance.gan.styled import Discriminator, Features, Generator, Muon
+from dance.gan.styled import Critic, Discriminator, Generator, Muon
 from dance.gan.styled.runs import RunInfo
 
 _RATE = 2e-3
@@ -34,9 +34,9 @@ def train(
     discriminator = Discriminator(info.channels, info.image_size, len(info.sites), len(info.class_names)).to(
         device
     )
-    features = Features()
     g_optimizer = Muon(generator.parameters(), _RATE, _BETAS)
     d_optimizer = torch.optim.Adam(discriminator.parameters(), _RATE, _BETAS, fused=True)
+    critic = Critic(discriminator, d_optimizer)
     gan = attach(
         generator,
         discriminator,
@@ -44,8 +44,9 @@ def train(
         d_optimizer,
         method="ac-gan",
         pipeline="auto",
-        extra_steps=_EXTRA_STEPS,
+        extra_steps=_EXTRA_STEPS if config.invitation else 0,
         fill_links=True,
+        independent_samples=True,
         members=members,
         checkpoints=Path(config.out, "checkpoints", f"{info.number:08x}"),
         await_hub=config.invitation is not None,
@@ -56,18 +57,16 @@ def train(
         g_optimizer.register_step_post_hook(lambda *_: _update_average(average, generator, gan.step))
 
     with closing(gan), Progress(gan, config, info, average, site, members) as progress:
+        g_optimizer.register_step_post_hook(lambda *_: progress.end_step())  # it runs at the hub
         while gan.step < config.steps:
             loader = site.make_loader(_count_epoch_steps(gan.step, config.steps)) if site else None
             for (real, labels), fake in gan.samples(loader, inputs=site.make_inputs if site else list):
                 _, sites, _ = gan.inputs
-                real_maps = features(gan.match(real, rounding="nearest"))
-                fake_maps = features(fake)
-                d_optimizer.zero_grad()
-                discriminator.compute_loss(real_maps, fake_maps, sites, labels).backward()  # type: ignore[no-untyped-call]
-                d_optimizer.step()
+                loss = critic.step(gan.match(real, rounding="nearest"), fake, sites, labels)
                 g_optimizer.zero_grad()
-                discriminator.compute_generator_loss(fake_maps, sites, labels).backward()  # type: ignore[no-untyped-call]
+                loss.backward()  # type: ignore[no-untyped-call]
                 g_optimizer.step()
+                progress.end_step()
             progress.end_epoch()
 
 
@@ -79,5 +78,4 @@ def _count_epoch_steps(step: int, total_steps: int) -> int:
 @torch.no_grad()
 def _update_average(average: Generator, generator: Generator, step: int) -> None:
     weight = max(_AVERAGE_WEIGHT, 9 / (10 + step))  # so that the first pictures forget the initial weights
-    for mean, parameter in zip(average.parameters(), generator.parameters(), strict=True):
-        mean.lerp_(parameter, weight)
+    torch._foreach_lerp_(list(average.parameters()), list(generator.parameters()), weight)

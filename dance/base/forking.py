@@ -1,0 +1,90 @@
+"""Starts the processes of `launch` as forks of one that has imported their libraries.
+
+That process is a new interpreter, because the launcher may have threads or a GPU's context, which do not
+survive a fork. It supervises the forks as the launcher would, and reports their exit codes in a file.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from pathlib import Path
+
+from dance.base.launch import Process, make_child_command, run_child, supervise
+
+
+class _Fork:
+    """A child process, with the methods of `subprocess.Popen` that `supervise` uses."""
+
+    def __init__(self, pid: int) -> None:
+        self.returncode: int | None = None
+        self._pid = pid
+
+    def poll(self) -> int | None:
+        return self._reap(os.WNOHANG)
+
+    def wait(self) -> int | None:
+        return self._reap(0)
+
+    def _reap(self, options: int) -> int | None:
+        if self.returncode is None:
+            pid, status = os.waitpid(self._pid, options)
+            if pid:
+                self.returncode = os.waitstatus_to_exitcode(status)
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self._pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+def _make_rank_env(rank: int) -> dict[str, str]:
+    return {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+
+
+def run_forks(report: Path, restarts: int, module: str, arguments: Sequence[str]) -> None:
+    """Calls ``module.preload(*arguments)``, which must start no threads, and then runs that module."""
+    gc.disable()  # imports make many objects, and hardly any garbage
+    import_module(module).preload(*arguments)
+    del sys.modules[module]  # it runs again as __main__
+    gc.freeze()  # a collection would write to each object, and so copy the shared pages
+    gc.enable()
+
+    count = int(os.environ["LOCAL_WORLD_SIZE"])
+    parent_pid = os.getpid()
+    forks: dict[int, Process] = {}
+    for rank in range(count):
+        pid = os.fork()
+        if pid == 0:
+            os.setsid()
+            os.environ.update(_make_rank_env(rank))
+            run_child(str(parent_pid), module, *arguments)
+            return
+        forks[rank] = _Fork(pid)
+
+    def start(rank: int) -> Process:
+        """A rank that has crashed returns as a new interpreter."""
+        if rank in forks:
+            return forks.pop(rank)
+        command = make_child_command(module, arguments)
+        return subprocess.Popen(command, env=os.environ | _make_rank_env(rank), start_new_session=True)
+
+    exit_codes, _ = supervise(start, count, lambda: None, restarts)
+    if report.parent.exists():  # unless the launcher has gone
+        report.write_text(json.dumps(list(exit_codes.values())))
+
+
+if __name__ == "__main__":
+    run_forks(Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3], sys.argv[4:])
