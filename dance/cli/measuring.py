@@ -68,6 +68,7 @@ columns (medians over rounds):
                most elements. min..max is its range over rounds
   B/elem.      bytes per element on the wire, header included
   error        ||decoded - x|| / ||x|| on Gaussian data
+  x read       for an encode on the CPU, speed relative to only reading the input, as x.sum() does
 
 A summary follows the tables, with one line for each codec at the largest size.
 

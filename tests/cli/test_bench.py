@@ -45,6 +45,10 @@ def test_every_codec_and_operation_is_measured() -> None:
         assert entry["min_s"] <= entry["median_s"] <= entry["max_s"]
         bare = [other / own for other, own in zip(result.bare_s, result.rounds_s, strict=True)]
         assert entry["roof_share"] == pytest.approx(sum(bare) / 2)
+        reads = [other / own for other, own in zip(result.reads_s, result.rounds_s, strict=False)]
+        assert entry["read_ratio"] == (
+            pytest.approx(sum(reads) / 2) if entry["operation"] == "encode" else None
+        )
     json.dumps(bench.report(QUICK, run), allow_nan=False)
 
 
@@ -282,6 +286,7 @@ def test_cli_table(capsys: pytest.CaptureFixture[str]) -> None:
         "2 thread(s)",
         "x bare pass",
         "min..max",
+        "x read",
         "int8:block=256",
         "decode_add",
         "mix",

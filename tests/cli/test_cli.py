@@ -207,6 +207,7 @@ def test_bench_json(capsys: pytest.CaptureFixture[str]) -> None:
         "memcpy_ratio_min",
         "memcpy_ratio_max",
         "roof_share",
+        "read_ratio",
         "bytes_moved",
         "bytes_per_element",
         "relative_error",

@@ -76,6 +76,10 @@ class Bed:
         """Returns a call that copies the input."""
         return TimedCall(call=self.machine.copy(self.x, self.target))
 
+    def read(self) -> TimedCall:
+        """Returns a call that only reads the input, as ``x.sum()`` does."""
+        return TimedCall(call=self.machine.bare_pass([self.x], self.target[:0], update=False))
+
     def bare_pass(self, case: Case) -> tuple[TimedCall, int]:
         """Returns a pass over the arrays of the case that computes nothing, and the bytes that it moves."""
         inputs, outputs = self._list_arrays(case)

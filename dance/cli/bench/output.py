@@ -75,6 +75,7 @@ def _print_size(config: BenchConfig, run: Measurements, numel: int) -> None:
         columns += _GPU_COLUMNS
     else:
         device = f"CPU, {dance.info()['cpu_target']}, {config.threads} thread(s)"
+        columns.append("x read")
     caption = f"fastest bare pass: {run.roofs[numel]:.1f} GB/s read and written"
     if run.peak_gb_s:
         caption += f", of the memory's peak of {run.peak_gb_s:.0f}"
@@ -100,6 +101,8 @@ def _print_size(config: BenchConfig, run: Measurements, numel: int) -> None:
         cells = _format_cells(result)
         if run.gpu:
             cells += [f"{result.eager_gb_s:.2f}", ", ".join(marks(result))]
+        elif result.read_ratio is not None:
+            cells.append(f"{result.read_ratio:.2f}")
         table.add_row(*cells)
     print_full_width(table)
 

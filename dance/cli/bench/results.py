@@ -28,6 +28,7 @@ class Measurement:
     rounds_s: list[float] = field(default_factory=list)
     bare_s: list[float] = field(default_factory=list)  # the bare pass, just before each of rounds_s
     copies_s: list[float] = field(default_factory=list)  # memcpy of the input, likewise
+    reads_s: list[float] = field(default_factory=list)  # only reading it, for an encode on the CPU
     # The rest is for GPUs.
     eager_s: list[float] = field(default_factory=list)  # with each call launched by the host
     timing: str | None = None  # of rounds_s: "graph", or "eager" if no CUDA graph can hold the call
@@ -65,6 +66,11 @@ class Measurement:
         """The speed relative to the bare pass."""
         return statistics.median(self.ratios(self.bare_s))
 
+    @property
+    def read_ratio(self) -> float | None:
+        """The speed relative to a pass that only reads the input."""
+        return statistics.median(self.ratios(self.reads_s)) if self.reads_s else None
+
     def entry(self) -> dict[str, Any]:
         """Returns the measurement as a JSON object."""
         ratios = self.memcpy_ratios
@@ -79,6 +85,7 @@ class Measurement:
             "memcpy_ratio_min": ratios[0],
             "memcpy_ratio_max": ratios[-1],
             "roof_share": self.roof_share,
+            "read_ratio": self.read_ratio,
             "bytes_moved": self.bytes_moved,
             "bytes_per_element": self.bytes_per_element,
             "relative_error": self.relative_error,

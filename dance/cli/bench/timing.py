@@ -48,6 +48,7 @@ class _Row:
     memcpy: TimedCall
     bare: TimedCall
     work: TimedCall
+    read: TimedCall | None  # for an encode on the CPU
 
 
 def measure(
@@ -206,7 +207,8 @@ def _prepare_dance_row(beds: Sequence[Bed], case: Case) -> _Row:
         if case.operation == "encode":
             (packet,) = bed.packets(case.codec, 1)
             result.relative_error = bed.relative_error(bed.machine.host(dance.decode(packet)))
-    return _Row(result, memcpy, bare_pass, work)
+    has_read = case.operation == "encode" and isinstance(bed.machine, CpuMachine)
+    return _Row(result, memcpy, bare_pass, work, bed.read() if has_read else None)
 
 
 def _time_rows(machine: Machine, rows: Sequence[_Row], rounds: int) -> None:
@@ -218,6 +220,8 @@ def _time_rows(machine: Machine, rows: Sequence[_Row], rounds: int) -> None:
         min_calls = _MIN_CACHED_CALLS if is_cached else 1
         schedule.append((result.copies_s, _Timer(machine, row.memcpy, min_calls).measure))
         schedule.append((result.bare_s, _Timer(machine, row.bare, min_calls).measure))
+        if row.read is not None:
+            schedule.append((result.reads_s, _Timer(machine, row.read, min_calls).measure))
         timer = _Timer(machine, row.work, min_calls)
         schedule.append((result.rounds_s, timer.measure))
         if isinstance(machine, CudaMachine):
