@@ -1,18 +1,20 @@
-"""`dance fit` beside `dance train` on the cells of three laboratories. It needs a quiet machine.
+"""`dance fit` beside an earlier release and `dance train`, on the cells of three laboratories.
 
     python -m benchmarks.generators.sites fit
+    python -m benchmarks.generators.sites fit --python OTHER_VENV/bin/python
     python -m benchmarks.generators.sites train --steps 820    # as many rounds as take the same time
 
 Two fifths of each site's images are kept from the programs, and score 100 samples of that site's last
-generator. Both programs train on all eight mirrorings and turns. The bytes are those of the loopback device.
+generator. Both programs train on all eight mirrorings and turns. The CPU time is that of the whole command,
+with its start and its own scores. The bytes are those of the loopback device.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -44,7 +46,7 @@ class Outcome:
     program: str
     seed: int
     steps: int
-    seconds: float
+    cpu_s: float
     megabytes: float  # per site
     kids: list[float]
     coverages: list[float]
@@ -66,20 +68,22 @@ def split_cells() -> tuple[list[Tensor], list[Tensor]]:
     return train, held_out
 
 
-def _write_images(images: Tensor, folder: Path) -> None:
+def write_images(images: Tensor, folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
-    for index, pixels in enumerate((127.5 * (images + 1)).round().byte().permute(0, 2, 3, 1).numpy()):
+    for index, pixels in enumerate(
+        (127.5 * (images + 1)).round().byte().permute(0, 2, 3, 1).squeeze(3).numpy()
+    ):
         Image.fromarray(pixels).save(folder / f"{index:04d}.png")
 
 
 def _prepare_command(program: str, train: Sequence[Tensor], steps: int, folder: Path) -> list[str]:
     if program == "fit":
         for site, images in zip(SITES, train, strict=True):
-            _write_images(images, folder / site)
+            write_images(images, folder / site)
         return ["fit", *(str(folder / site) for site in SITES), "--turn", f"--steps={steps}"]
     for node, images in enumerate(train, 1):
         turned = torch.cat([images.rot90(count, (2, 3)) for count in range(4)])
-        _write_images(turned, folder / "turned" / f"node-{node}")
+        write_images(turned, folder / "turned" / f"node-{node}")
     flags = f"--partition=folders --d-nodes={len(SITES)} --image-size={_SIDE} --mirror --rounds={steps}"
     return ["train", f"--data={folder / 'turned'}", *flags.split()]
 
@@ -112,6 +116,17 @@ def _count_loopback_bytes() -> int:
     return int(Path("/sys/class/net/lo/statistics/tx_bytes").read_text())
 
 
+def count_children_cpu_s() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
+
+
+def ask_version(python: str) -> str:
+    """With -I, the package in the current folder cannot hide that of the interpreter."""
+    command = [python, "-I", "-c", "import dance; print(dance.__version__)"]
+    return subprocess.check_output(command, text=True).strip()
+
+
 def _store(outcome: Outcome) -> None:
     stored = [Outcome(**row) for row in json.loads(_FILE.read_text())] if _FILE.exists() else []
     by_run = {(each.program, each.seed): each for each in (*stored, outcome)}
@@ -122,7 +137,16 @@ def _store(outcome: Outcome) -> None:
         runs = [each for each in outcomes if each.program == program]
         rows += [_format_row(str(run.seed), [run]) for run in runs]
         rows.append(_format_row("mean", runs))
-    columns = ["program", "seed", "steps", "seconds", "MB per site", "KID", "worst site's KID", "coverage"]
+    columns = [
+        "program",
+        "seed",
+        "steps",
+        "CPU seconds",
+        "MB per site",
+        "KID",
+        "worst site's KID",
+        "coverage",
+    ]
     method = str(__doc__).split("\n\n")[-1].strip()
     origin = f"`python -m benchmarks.generators.sites PROGRAM --steps STEPS` on {outcome.machine}."
     write_page(_FILE, "dance fit and dance train on cells", origin, method, table(columns, rows, left=2))
@@ -133,7 +157,7 @@ def _format_row(seed: str, runs: Sequence[Outcome]) -> list[str]:
         runs[0].program,
         seed,
         f"{fmean(run.steps for run in runs):.0f}",
-        f"{fmean(run.seconds for run in runs):.0f}",
+        f"{fmean(run.cpu_s for run in runs):.0f}",
         f"{fmean(run.megabytes for run in runs):.1f}",
         f"{fmean(fmean(run.kids) for run in runs):.2f}",
         f"{fmean(max(run.kids) for run in runs):.2f}",
@@ -147,23 +171,23 @@ def main(
     steps: int = dance.gan.FitConfig.steps,
     seeds: tuple[int, ...] = (0, 1, 2),
     out: Path = Path("runs/cells"),
+    python: str = sys.executable,
 ) -> None:
     train, held_out = split_cells()
-    command = [sys.executable, "-m", "dance", *_prepare_command(program, train, steps, out)]
-    machine = (
-        f"{count_usable_cores()} CPU cores, with torch {torch.__version__} and dance {dance.__version__}"
-    )
+    name = f"{program} {ask_version(python)}"
+    command = [python, "-I", "-m", "dance", *_prepare_command(program, train, steps, out)]
+    machine = f"{count_usable_cores()} CPU core(s) for each run, with torch {torch.__version__}"
     for seed in seeds:
-        run = out / f"{program}-{seed}"
+        run = out / f"{name}-{steps}-{seed}"
         if run.exists():
             sys.exit(f"{run} exists, and would resume; remove it")
         start_nbytes = _count_loopback_bytes()
-        start_s = time.monotonic()
+        start_s = count_children_cpu_s()
         subprocess.run([*command, f"--seed={seed}", f"--out={run}"], check=True)
-        seconds = time.monotonic() - start_s
+        cpu_s = count_children_cpu_s() - start_s
         megabytes = (_count_loopback_bytes() - start_nbytes) / 1e6 / len(SITES)
         kids, coverages = score(_draw_samples(program, run, train), held_out)
-        _store(Outcome(program, seed, steps, seconds, megabytes, kids, coverages, machine))
+        _store(Outcome(name, seed, steps, cpu_s, megabytes, kids, coverages, machine))
 
 
 if __name__ == "__main__":

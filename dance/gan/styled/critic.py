@@ -8,6 +8,7 @@ Oracle: the losses of `Discriminator`. Test: tests/gan/test_critic.py.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
@@ -122,10 +123,11 @@ class Critic:
         layers = zip(weights, biases, strict=True)
         logits = []
         for convs, inputs, last_weight in zip(self._heads, maps, last[..., None], strict=True):
-            hidden = inputs.permute(0, 2, 3, 1)
+            count = len(inputs)
+            hidden = inputs.permute(0, 2, 3, 1).flatten(0, 2)
             for conv in convs:
-                hidden = _apply_layer(conv, hidden, *next(layers))
-            logits.append(torch.bmm(hidden.flatten(1, 2), last_weight))
+                hidden = _apply_layer(conv, count, hidden, *next(layers))
+            logits.append(torch.bmm(hidden.view(count, -1, hidden.shape[1]), last_weight))
         return torch.cat(logits, 1).squeeze(2), _list_shares(tuple(x.shape[1] for x in logits), last.device)
 
 
@@ -151,24 +153,24 @@ class _Normalize(torch.autograd.Function):
         return None, None, None, *scaled
 
 
-def _apply_layer(conv: nn.Conv2d, maps: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
-    """Applies ``conv`` with other weights, and its activation, to maps (n, side, side, channels)."""
+def _apply_layer(conv: nn.Conv2d, count: int, pixels: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+    """Applies ``conv`` with other weights, and its activation. ``pixels`` are the rows of ``count`` maps."""
     kernel = conv.kernel_size[0]
-    if kernel == 1:
-        return F.leaky_relu(F.linear(maps, weight.flatten(1), bias), SLOPE)
-    if padding := int(conv.padding[0]):
-        maps = F.pad(maps, (0, 0, *[padding] * 4))
-    count, side, _, channels = maps.shape
-    pixels = _list_patches(count, side, kernel, conv.stride[0], maps.device)
-    patches = maps.reshape(-1, channels).index_select(0, pixels.view(-1)).view(*pixels.shape[:3], -1)
-    return F.leaky_relu(F.linear(patches, weight.permute(0, 2, 3, 1).flatten(1), bias), SLOPE)
+    if kernel > 1:
+        side = math.isqrt(len(pixels) // count)
+        if padding := int(conv.padding[0]):
+            pixels = F.pad(pixels.view(count, side, side, -1), (0, 0, *[padding] * 4)).flatten(0, 2)
+        rows = _list_patches(count, side + 2 * padding, kernel, conv.stride[0], pixels.device)
+        pixels = pixels.index_select(0, rows).view(len(rows) // kernel**2, -1)
+        weight = weight.permute(0, 2, 3, 1)
+    return F.leaky_relu_(F.linear(pixels, weight.flatten(1), bias), SLOPE)
 
 
 @cache
 def _list_patches(count: int, side: int, kernel: int, stride: int, device: torch.device) -> Tensor:
-    """Returns the numbers of the pixels under each position of a kernel."""
-    pixels = torch.arange(count * side**2, device=device).view(count, side, side)
-    return pixels.unfold(1, kernel, stride).unfold(2, kernel, stride).contiguous()
+    """Returns the rows of the pixels under each position of a kernel."""
+    rows = torch.arange(count * side**2, device=device).view(count, side, side)
+    return rows.unfold(1, kernel, stride).unfold(2, kernel, stride).flatten()
 
 
 @cache

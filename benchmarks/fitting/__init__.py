@@ -1,0 +1,1 @@
+"""What `dance fit` costs, and what its settings do to its samples."""
