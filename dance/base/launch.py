@@ -21,7 +21,7 @@ from dance.base.rendezvous import serve_store
 from dance.errors import DanceError, NonFiniteError
 
 if TYPE_CHECKING:
-    from torch.distributed import TCPStore
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 # Exit codes. As in `subprocess`, a negative one is the signal that has killed the process.
 EXIT_INTERRUPTED = 130  # Ctrl-C has stopped it

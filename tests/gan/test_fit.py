@@ -30,7 +30,7 @@ from dance.gan import FitConfig, Scores, SiteScores, evaluate, fit, load_generat
 from dance.gan.fitting.preparing import prepare_machine
 from dance.gan.fitting.report import Report
 from dance.gan.fitting.status import describe_sites, format_status
-from dance.gan.styled.runs import read_info
+from dance.gan.styled.runs import RunInfo, read_info
 
 pytestmark = pytest.mark.processes
 MARKUP = "<b>red & 1"
@@ -102,6 +102,12 @@ def test_the_page_has_all_sites_as_text_and_only_the_generated_picture(run):
     stored = json.loads((run / "scores.json").read_text())
     assert list(stored["scores"]["60"]) == [MARKUP, "scans"]
     assert all(counts["bytes_sent"] > 0 for counts in stored["traffic"].values())
+
+
+def test_a_run_of_0_11_keeps_its_short_average(run):
+    description = json.loads((run / "fit.json").read_text())
+    assert description.pop("average_steps") == 500
+    assert RunInfo.parse(json.dumps(description)).average_steps == 50
 
 
 def test_the_log_has_the_diagnostics_with_the_sites_names(run):

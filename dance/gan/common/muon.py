@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
@@ -70,7 +71,7 @@ class Muon(Optimizer):
             if parameter.grad is None:
                 continue
             shape = parameter.shape
-            is_large = len(shape) == 4 and min(shape[0], shape[1:].numel()) >= _MIN_SIDE
+            is_large = len(shape) == 4 and min(shape[0], math.prod(shape[1:])) >= _MIN_SIDE
             state = self.state[parameter]
             if not state:
                 state["exp_avg"] = torch.zeros_like(parameter)

@@ -102,6 +102,7 @@ class Progress:
         self._print_line()
         if step % _EVALUATION_STEPS == 0 and step < self._config.steps:
             self._evaluate()
+            self._line_s = time.monotonic()
 
     def _print_line(self) -> None:
         self._line_s = time.monotonic()

@@ -31,6 +31,7 @@ from dance.gan.styled.runs import DESCRIPTION, RunInfo, SiteInfo
 
 _WAIT_S = 600.0
 _POLL_S = 0.2
+_AVERAGE_STEPS = 500
 
 
 def preload(path: str) -> None:
@@ -98,6 +99,7 @@ def _describe_run(work: Work, members: Members) -> RunInfo:
             pad=config.pad,
             sites=sites,
             folders=folders,
+            average_steps=_AVERAGE_STEPS,
         )
         write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
     members.notes().set("fit/0", info.to_json())

@@ -18,7 +18,6 @@ from dance.gan.styled.runs import RunInfo
 
 _RATE = 2e-3
 _BETAS = (0.0, 0.99)
-_AVERAGE_WEIGHT = 0.02
 _FIRST_EPOCH_STEPS = 10  # only a hub that has saved can return
 _EPOCH_STEPS = 100
 _EXTRA_STEPS = 8
@@ -54,7 +53,7 @@ def train(
     torch.manual_seed(1000 * config.seed + gan.rank)
     if gan.is_main:
         gan.register_for_checkpointing(average=average)
-        g_optimizer.register_step_post_hook(lambda *_: _update_average(average, generator, gan.step))
+        g_optimizer.register_step_post_hook(lambda *_: _update_average(average, generator, gan.step, info))
 
     with closing(gan), Progress(gan, config, info, average, site, members) as progress:
         g_optimizer.register_step_post_hook(lambda *_: progress.end_step())  # it runs at the hub
@@ -64,7 +63,7 @@ def train(
                 _, sites, _ = gan.inputs
                 loss = critic.step(gan.match(real, rounding="nearest"), fake, sites, labels)
                 g_optimizer.zero_grad()
-                loss.backward()  # type: ignore[no-untyped-call]
+                loss.backward()
                 g_optimizer.step()
                 progress.end_step()
             progress.end_epoch()
@@ -76,6 +75,6 @@ def _count_epoch_steps(step: int, total_steps: int) -> int:
 
 
 @torch.no_grad()
-def _update_average(average: Generator, generator: Generator, step: int) -> None:
-    weight = max(_AVERAGE_WEIGHT, 9 / (10 + step))  # so that the first pictures forget the initial weights
+def _update_average(average: Generator, generator: Generator, step: int, info: RunInfo) -> None:
+    weight = max(1 / info.average_steps, 9 / (10 + step))  # it covers the last ninth of the run at most
     torch._foreach_lerp_(list(average.parameters()), list(generator.parameters()), weight)

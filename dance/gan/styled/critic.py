@@ -57,12 +57,12 @@ class Critic:
             for head in discriminator.heads
         ]
         convs = [conv for head in self._heads for conv in head]
-        self._weights = [conv.get_parameter(_WEIGHT) for conv in convs]
+        self._weights: list[Tensor] = [conv.get_parameter(_WEIGHT) for conv in convs]
         self._biases = [conv.get_parameter("bias") for conv in convs]
         self._lefts = [conv.get_buffer(_LEFT) for conv in convs]
         self._rights = [conv.get_buffer(_RIGHT) for conv in convs]
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def step(self, real: Tensor, fake: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:
         """Steps the discriminator on its hinge loss, and returns the generator's loss under the new weights.
 
@@ -104,7 +104,7 @@ class Critic:
         self._optimizer.step()
 
     @torch.no_grad()
-    def _iterate_norms(self) -> Sequence[Tensor]:
+    def _iterate_norms(self) -> list[Tensor]:
         """Takes one power iteration, as torch's `spectral_norm` does, and returns the norms."""
         matrices = [weight.flatten(1) for weight in self._weights]
         for matrix, left, right in zip(matrices, self._lefts, self._rights, strict=True):
@@ -114,7 +114,7 @@ class Critic:
             torch.mv(matrix.T, left, out=right)
         norms = torch._foreach_norm(self._rights)
         torch._foreach_div_(self._rights, norms)
-        return norms
+        return list(norms)
 
     def _judge(
         self, maps: Sequence[Tensor], weights: Sequence[Tensor], biases: Sequence[Tensor], last: Tensor

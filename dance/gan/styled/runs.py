@@ -38,6 +38,7 @@ class RunInfo:
     pad: bool
     sites: list[SiteInfo]
     folders: list[str]  # of the sites, if all are on the hub's machine
+    average_steps: int = 50  # the longest memory of the moving average; the default is that of version 0.11
 
     @property
     def channels(self) -> int:

@@ -35,7 +35,7 @@ def _can_pack(weight: Tensor) -> bool:
     has_operators = torch.backends.mkldnn.enabled and all(
         hasattr(_ONEDNN, name) for name in _PACKED_OPERATORS
     )
-    return weight.is_cpu and has_vectors and has_operators
+    return weight.is_cpu and has_vectors and bool(has_operators)
 
 
 class _Layer:
