@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 
+from dance.base.threads import count_usable_cores
 from dance.distributed.members import Members
 from dance.gan.attached import attach
 from dance.gan.fitting.config import FitConfig
@@ -36,19 +37,21 @@ def train(
     g_optimizer = Muon(generator.parameters(), _RATE, _BETAS)
     d_optimizer = torch.optim.Adam(discriminator.parameters(), _RATE, _BETAS, fused=True)
     critic = Critic(discriminator, d_optimizer)
+    is_local = config.invitation is None
+    fills_cores = is_local and device.type == "cpu" and len(info.sites) >= count_usable_cores()
     gan = attach(
         generator,
         discriminator,
         g_optimizer,
         d_optimizer,
         method="ac-gan",
-        pipeline="auto",
-        extra_steps=_EXTRA_STEPS if config.invitation else 0,
+        pipeline=0 if fills_cores else "auto",  # a lag costs quality, and pays only if a processor would idle
+        extra_steps=0 if is_local else _EXTRA_STEPS,
         fill_links=True,
         independent_samples=True,
         members=members,
         checkpoints=Path(config.out, "checkpoints", f"{info.number:08x}"),
-        await_hub=config.invitation is not None,
+        await_hub=not is_local,
     )
     torch.manual_seed(1000 * config.seed + gan.rank)
     if gan.is_main:

@@ -32,10 +32,8 @@ _PACKED_OPERATORS = (
 
 def _can_pack(weight: Tensor) -> bool:
     has_vectors = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
-    has_operators = torch.backends.mkldnn.enabled and all(
-        hasattr(_ONEDNN, name) for name in _PACKED_OPERATORS
-    )
-    return weight.is_cpu and has_vectors and bool(has_operators)
+    has_operators = all(hasattr(_ONEDNN, name) for name in _PACKED_OPERATORS)
+    return weight.is_cpu and has_vectors and has_operators and bool(torch.backends.mkldnn.enabled)
 
 
 class _Layer:
@@ -123,7 +121,7 @@ class _Pass(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, trunk: Trunk, squares: Tensor) -> tuple[Tensor, ...]:
         fakes = slice(len(squares) // 2, None)
-        stem = trunk.stem.run(squares, rectifies=True)
+        stem = trunk.stem.run(squares, rectifies=True)  # which commutes with the pooling
         maps, places = _ATEN.max_pool2d_with_indices(stem, *_POOLING)
         saved = [stem[fakes], places[fakes], maps[fakes]]
         outputs = []
@@ -145,9 +143,8 @@ class _Pass(torch.autograd.Function):
         trunk: Trunk = ctx.trunk
         stem, places, pooled, *saved = ctx.saved_tensors
         grad = torch.zeros_like(saved[-1])
-        for blocks, gain, maps_grad in reversed(
-            [*zip(trunk.stages, trunk.gains, output_grads[1::2], strict=True)]
-        ):
+        stages = list(zip(trunk.stages, trunk.gains, output_grads[1::2], strict=True))
+        for blocks, gain, maps_grad in reversed(stages):
             grad.addcmul_(maps_grad, gain)
             for block in reversed(blocks):
                 output = saved.pop()
