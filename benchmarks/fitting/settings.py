@@ -3,8 +3,9 @@
     python -m benchmarks.fitting.settings
     python -m benchmarks.fitting.settings --data brains --no-turn    # has SITE/train and SITE/test
 
-Each way changes one setting. Other batch sizes take as many steps as cost about the same CPU time, and all
-other ways have equal updates and images. Held-out images score 300 samples of each site by DINOv2.
+Each way changes one setting of `dance fit` with an automatic lag. Other batch sizes take as many steps as
+cost about the same CPU time, and all other ways have equal updates and images. Held-out images score 300
+samples of each site by DINOv2.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ _SINGLE = "one process"
 
 @dataclass(frozen=True)
 class Way:
-    options: dict[str, int] = field(default_factory=dict)  # of `gan.attach`
+    options: dict[str, int | str] = field(default_factory=dict)  # of `gan.attach`
     batch_size: int = 4
     step_factor: float = 1.0
 
 
 WAYS = {
     _SINGLE: Way(),
-    "default": Way(),
+    "dance fit": Way(),
     "batch 2": Way(batch_size=2, step_factor=1.5),
     "batch 8": Way(batch_size=8, step_factor=0.6),
     "gossip 2": Way({"every": 2}),
@@ -75,7 +76,7 @@ def _train_single(train: Sequence[Tensor], steps: int, seed: int, turn: bool) ->
 
 
 def _train_product(train: Sequence[Tensor], way: Way, steps: int, seed: int, turn: bool) -> list[Tensor]:
-    os.environ[OPTIONS_VARIABLE] = json.dumps(way.options)
+    os.environ[OPTIONS_VARIABLE] = json.dumps({"pipeline": "auto"} | way.options)
     with (
         tempfile.TemporaryDirectory() as root,
         mock.patch.object(launching, "RANK_MODULE", "benchmarks.fitting.varied_rank"),

@@ -38,7 +38,7 @@ class SingleProcess:
         self._g_optimizer.zero_grad()
         loss.backward()
         self._g_optimizer.step()
-        weight = max(0.02, 9 / (10 + self._step))
+        weight = max(1 / 500, 9 / (10 + self._step))
         with torch.no_grad():
             torch._foreach_lerp_(list(self.average.parameters()), list(self.generator.parameters()), weight)
         self._step += 1

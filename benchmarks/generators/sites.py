@@ -46,7 +46,7 @@ class Outcome:
     program: str
     seed: int
     steps: int
-    cpu_s: float
+    cpu_s: float | None  # None if it was not measured
     megabytes: float  # per site
     kids: list[float]
     coverages: list[float]
@@ -153,11 +153,12 @@ def _store(outcome: Outcome) -> None:
 
 
 def _format_row(seed: str, runs: Sequence[Outcome]) -> list[str]:
+    times_s = [run.cpu_s for run in runs if run.cpu_s is not None]
     return [
         runs[0].program,
         seed,
         f"{fmean(run.steps for run in runs):.0f}",
-        f"{fmean(run.cpu_s for run in runs):.0f}",
+        f"{fmean(times_s):.0f}" if times_s else "-",
         f"{fmean(run.megabytes for run in runs):.1f}",
         f"{fmean(fmean(run.kids) for run in runs):.2f}",
         f"{fmean(max(run.kids) for run in runs):.2f}",

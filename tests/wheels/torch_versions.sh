@@ -42,7 +42,7 @@ for version in ${VERSIONS:-2.6 newest}; do
         distributed/test_members.py::test_a_member_that_is_closed_while_it_moves_to_a_new_store_has_left base/test_launch.py \
         sites/test_commands.py::test_a_synchronous_run_survives_a_site_that_then_catches_up \
         synchronous/test_world.py batch_norm/test_all_sites_norm.py gan/test_attach_synchronous.py gan/test_plain_ac_gan.py \
-        gan/test_pipeline_generators.py)"  # the first two have cases with FSDP2
+        gan/test_pipeline_generators.py gan/test_critic.py gan/test_independent_samples.py)"  # the first two have cases with FSDP2
     elif [[ $name == fsdp* && $version == 2.[678] ]]; then
       echo "  skipped $name: FSDP2 takes other collectives from torch 2.9 on" && continue
     else
