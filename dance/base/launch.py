@@ -15,13 +15,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from dance.base.rendezvous import serve_store
 from dance.errors import DanceError, NonFiniteError
-
-if TYPE_CHECKING:
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 # Exit codes. As in `subprocess`, a negative one is the signal that has killed the process.
 EXIT_INTERRUPTED = 130  # Ctrl-C has stopped it
@@ -90,7 +87,8 @@ def launch(
     up to `restarts` times, unless the launcher was told to stop.
     Raises NonFiniteError if training diverged in one of them, DanceError if one failed.
     """
-    store = _serve_local_store()
+    with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
+        store = serve_store(server)
     shared_environment = {
         **os.environ,
         **make_torchrun_env(store.port, num_processes, num_processes, threads),
@@ -113,7 +111,8 @@ def launch_forks(
     module: str, arguments: Sequence[str], *, num_processes: int, restarts: int, memory_advice: str
 ) -> bool:
     """Like `launch`, for processes without a GPU, which share one start: see `dance.base.forking`."""
-    store = _serve_local_store()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        store = serve_store(server)
     environment = os.environ | make_torchrun_env(store.port, num_processes, num_processes)
     environment.update(RANK="0", LOCAL_RANK="0")
     oom_kills_at_start = read_oom_kills()
@@ -126,11 +125,6 @@ def launch_forks(
         if report.exists():
             exit_codes = dict(enumerate(json.loads(report.read_text())))
     return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start, memory_advice)
-
-
-def _serve_local_store() -> TCPStore:
-    with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
-        return serve_store(server)
 
 
 def _check_exit_codes(
