@@ -265,7 +265,7 @@ def test_the_tables_end_with_a_summary_that_fits_a_screen(capsys: pytest.Capture
     int8_rows = [line.split() for line in tables.rpartition(" int8:block=256 ")[2].splitlines()[1:8]]
     cells = {name: cells for name, *cells in int8_rows}
     speeds = [cells[name][0] for name in ("encode", "encode_feedback", "decode", "reduce")]
-    assert rows["int8"] == [*cells["encode"][-2:], *speeds]
+    assert rows["int8"] == [*cells["encode"][3:5], *speeds]
 
 
 def test_the_summary_keeps_codecs_of_one_name_apart(capsys: pytest.CaptureFixture[str]) -> None:

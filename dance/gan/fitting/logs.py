@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dance.base.write_text import escape_invisible
+from dance.gan.attached.diagnostics.report import is_diagnostic
 
 LOG_FILE = "fit.log"
 # Matches "node 2", "sites 1, 2" and "nodes [1, 2]", unless an invitation has added the names already.
@@ -36,7 +37,7 @@ def route_messages(out: Path, rank: int, site_names: Sequence[str]) -> None:
     logger = logging.getLogger("dance")
     terminal = logging.StreamHandler()
     terminal.setFormatter(_NamingFormatter("%(message)s", names))
-    terminal.addFilter(lambda record: not hasattr(record, "is_diagnostic"))
+    terminal.addFilter(lambda record: not is_diagnostic(record))
     logger.addHandler(terminal)
     logging.raiseExceptions = False
     with suppress(OSError):

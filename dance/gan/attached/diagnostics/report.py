@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Mapping
@@ -11,7 +12,11 @@ from dance.gan.attached.base.rules import Method
 from dance.gan.attached.base.stats import CodingStats, RankStats
 
 INTERVAL_S = 30.0
-_DIAGNOSTIC = {"is_diagnostic": True}  # an attribute of these lines' records, for the filters of handlers
+
+
+def is_diagnostic(record: logging.LogRecord) -> bool:
+    """Returns whether a `Report` has logged ``record``."""
+    return record.pathname == is_diagnostic.__code__.co_filename
 
 
 class Report:
@@ -31,7 +36,7 @@ class Report:
         method = self._role.method
         if self._role.progress.step > self._first_step and method != self._logged_method:
             self._logged_method = method
-            LOG.warning("dance.gan: %s", method, extra=_DIAGNOSTIC)
+            LOG.warning("dance.gan: %s", method)
 
     def log_if_due(self) -> None:
         """Logs speed, traffic, codecs and the slowest site, once per interval while the run advances."""
@@ -48,7 +53,7 @@ class Report:
         slowest_site = self._find_slowest_site(stats["nodes"])
         if slowest_site is not None:
             parts.append(f"slowest site: {slowest_site}")
-        LOG.warning("dance.gan: %s", ", ".join(parts), extra=_DIAGNOSTIC)
+        LOG.warning("dance.gan: %s", ", ".join(parts))
         self._last_line_s = now_s
         self._last_line_step = step
         self._last_line_waits = dict(self._role.site_waits)
@@ -80,7 +85,6 @@ class Report:
             _format_bytes(stats["raw_bytes"]),
             _format_shares(step_shares, steps),
             "".join(f"; {phrase}" for phrase in self._role.describe_choices() + _describe_images(stats)),
-            extra=_DIAGNOSTIC,
         )
 
 
