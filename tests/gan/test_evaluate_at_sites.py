@@ -280,7 +280,7 @@ def with_faults(options, port, node, say, hear):
             hear()
         return labelled_noise(batch)
 
-    while 2 not in sites:
+    while not {1, 2} <= set(sites):  # site 1 may miss the evaluation during which site 2 returns
         train(data)
         sites = list(gan.evaluate(data, inputs, features=FLAT, count=20).sites)
         if node < 2 and gan.epoch == 2:

@@ -266,7 +266,7 @@ def test_the_check_for_gpus_passes_on_a_simulated_one(tmp_path):
 
 
 class InvitedFit(behind_nat.Run):
-    steps = 400
+    steps = 800  # a killed site may take the time of 300 to return
 
     def start(self, node):
         arguments = [[*FLAGS, "--steps", str(self.steps)], ["red"], ["blue"]][node]
@@ -291,7 +291,7 @@ def test_a_killed_site_and_a_killed_hub_return_over_a_lossy_link(discs, tmp_path
             run.wait(lambda: "step 10 of" in run.log(2))
             run.kill(2)
             run.start(2)
-            run.wait(lambda: "resumed" in run.log(2) and "00 of 400" in run.log(2))
+            run.wait(lambda: "resumed" in run.log(2) and "00 of 800" in run.log(2))
             run.kill(0)
             saved_step = load_generator("at-0").round
             run.start(0)
@@ -300,7 +300,7 @@ def test_a_killed_site_and_a_killed_hub_return_over_a_lossy_link(discs, tmp_path
             for node in list(run.processes):
                 run.kill(node)
     assert int(re.search(r"resumed from step (\d+)", run.log(0))[1]) >= saved_step
-    assert list(json.loads(Path("at-0/scores.json").read_text())["scores"]["400"]) == ["site-1", "site-2"]
+    assert list(json.loads(Path("at-0/scores.json").read_text())["scores"]["800"]) == ["site-1", "site-2"]
     for site, channel in (("site-1", 0), ("site-2", 2)):
         assert load_generator("at-0", site=site).sample(20).mean((0, 2, 3)).argmax() == channel
     assert not any("Traceback" in run.log(node) for node in range(3))
