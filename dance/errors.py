@@ -74,6 +74,8 @@ PACKAGES = {
     "asyncssh": ("asyncssh", "sites"),
     "filelock": ("filelock", "gan"),
     "huggingface_hub": ("huggingface-hub", "gan"),
+    "pydicom": ("pydicom", "fit"),
+    "nibabel": ("nibabel", "fit"),
     "transformers": ("transformers", "transformers"),
     "accelerate": ("accelerate", "accelerate"),
     "lightning": ("lightning", "lightning"),

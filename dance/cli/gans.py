@@ -32,6 +32,7 @@ Ctrl-C saves the run, and the same command resumes it. With invitations the hub 
 `dance train` is the better choice for the least traffic, for private or offline runs, and for baselines.
 
 examples:
+  dance fit scans --labels --dry-run                    # see how a folder is read
   dance fit barcelona raabin bccd --out run             # all sites on this machine
   dance fit --invitation hub.invitation --out run       # or at a hub,
   dance fit photos --invitation clinic-a.invitation     # and at each site
@@ -164,7 +165,7 @@ class SampleConfig:
 
 def sample(arguments: list[str]) -> int:
     description = """Generate images from the newest checkpoint of a run, also while it trains. They have the
-size, channels and value range of the training images.
+size and the channels of the training images, and their values where the format can hold them.
 
 examples:
   dance sample runs/first -n 1000 --out digits
@@ -179,6 +180,8 @@ examples:
 
     from dance.gan.builtin.output.sampling import check_free, write_sample
     from dance.gan.builtin.output.trained import load_generator
+    from dance.gan.fitting.card import describe_values, write_card
+    from dance.gan.styled.runs import read_info
 
     out = Path(config.out or Path(config.run) / "generated")
     check_free(out)
@@ -194,6 +197,13 @@ examples:
             classes=classes,
             progress=lambda count: progress.update(task, completed=count),
         )
+    run = Path(config.run).expanduser()
+    info = read_info(run)
+    if info is not None and result.count:
+        if out.is_dir():
+            write_card(out, run, info, generator, config.site)
+        if values := describe_values(info, generator, config.site, out):
+            print(values)
     if result.stopped:
         content = f"stopped by Ctrl-C: {result.count:,} of {config.number:,} images"
     elif result.count:

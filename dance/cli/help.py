@@ -15,6 +15,7 @@ from dataclasses import fields
 from typing import Any
 
 from dance.cli.flags import Flag, add_flag, iterate_flags
+from dance.data.layout import Layout
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.defaults import default_text
 from dance.gan.builtin.config.flag_groups import EXPERIMENTAL, HEADINGS, MOST_USED
@@ -23,6 +24,7 @@ _OPTIONS_HEADING = "options"
 _MOST_USED_HEADING = "most used"
 _EXPERIMENTS_HEADING = "experiments"
 _MIN_WIDTH = 40
+_LAST_FLAGS = {field.name for field in fields(Layout)}  # `dance fit` inherits them, and seldom needs them
 # Flags that the help names, but never explains.
 UNEXPLAINED = {
     "earlier": "Flags of earlier versions, which still work; prefer --codecs and --d-optimizer",
@@ -150,7 +152,7 @@ def group_by_heading(config_class: type[Any]) -> dict[str, list[Flag]]:
     headings = (_OPTIONS_HEADING, _MOST_USED_HEADING, *HEADINGS.values(), _EXPERIMENTS_HEADING, *UNEXPLAINED)
     sections: dict[str, list[Flag]] = {heading: [] for heading in headings}
     section_heading = _OPTIONS_HEADING
-    for flag in iterate_flags(config_class):
+    for flag in sorted(iterate_flags(config_class), key=lambda flag: flag.path in _LAST_FLAGS):
         if flag.owner is config_class and config_class is not RunConfig:
             heading = _choose_command_heading(flag)
         else:

@@ -10,10 +10,12 @@ Terms:
 """
 
 from dance.data.dataset import from_dataset
-from dance.data.folder_index import FolderDataset, FolderIndex, index_folder
+from dance.data.folder_dataset import FolderDataset
+from dance.data.folder_index import FolderIndex, index_folder
 from dance.data.folder_layout import node_folder
 from dance.data.idx import read_idx
 from dance.data.images import ImageData
+from dance.data.layout import Layout
 from dance.data.load import load, load_folder
 from dance.data.partitions import partition
 from dance.data.picture import Fit
@@ -26,6 +28,7 @@ __all__ = [
     "FolderDataset",
     "FolderIndex",
     "ImageData",
+    "Layout",
     "Source",
     "available",
     "cache_dir",

@@ -1,37 +1,38 @@
-"""Image folders of any size: one pass checks all files, and a Dataset reads them again on demand."""
+"""A site's folder of any size: one pass checks all files, and `FolderDataset` reads them again on demand."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
-from dance.data.folder_layout import ImageFiles, list_site_files
-from dance.data.folder_tree import scan_folder
-from dance.data.images import format_count
-from dance.data.label_table import apply_label_tables
-from dance.data.label_text import clean_label
-from dance.data.pages import DecodedPage, Page, PageFailure, allow_large_images, list_pages, read_page
-from dance.data.picture import Fit, FittedImage
-from dance.data.reading import map_in_threads, track_progress
-from dance.data.value_range import BYTES, PixelStats, infer_range, normalize
-from dance.errors import DanceError, needed_by
+from dance.data.case_files import find_channels
+from dance.data.class_names import sort_classes
+from dance.data.folder_layout import leave_out_masks
+from dance.data.folder_tree import Folder, describe_left_out, iterate_scans, scan_folder, select_files
+from dance.data.layout import Layout
+from dance.data.mask_files import MaskFinder
+from dance.data.mask_pixels import number_codes, read_masks
+from dance.data.notes import Notes
+from dance.data.pages import Page, allow_large_images
+from dance.data.picture_survey import PictureSurvey
+from dance.data.reading import track_progress
+from dance.data.scans.formats import ignore_flaws
+from dance.data.scans.slices import CT, CT_WINDOW, Scan, Slice
+from dance.data.scans.survey import find_patients, list_slices, survey_scans
+from dance.data.site_layout import SiteFiles, arrange_files
+from dance.errors import DanceError, UnavailableError, needed_by
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
-_CHECK_SIDE = 16
-_CACHE_NBYTES = 1 << 25
-_MAX_NAMED_FAILURES = 3
+HOUNSFIELD = "HU"
+_MANY_PICTURES = 10  # fewer among scans are a viewer's icons
 
 
 class IndexedImage(NamedTuple):
-    page: Page
+    page: Page | Slice
     class_name: str  # empty without labels
 
 
@@ -42,8 +43,13 @@ class FolderIndex:
     Attributes:
         train, test: The images of the two splits; ``test`` is empty without such a folder.
         channels: 3 if any image has colours, and otherwise 1.
-        value_range: The (black, white) values of images of more than 8 bits.
+        value_range: The (black, white) values of images of more than 8 bits, and the window of CT.
         left_out: Descriptions of the files that were skipped.
+        warnings: Descriptions of what was read, but may not be meant so.
+        unit: "HU" for DICOM and NIfTI files of CT, and otherwise empty.
+        patients: The patient of each file, where tags or the `Layout` tell.
+        masks: The path of the mask of each file that has one.
+        mask_classes: The class of each value in the masks, but for the background's 0.
     """
 
     train: Sequence[IndexedImage]
@@ -51,180 +57,185 @@ class FolderIndex:
     channels: int
     value_range: tuple[float, float] | None
     left_out: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    unit: str = ""
+    patients: Mapping[str, str] = field(default_factory=dict)
+    masks: Mapping[str, str] = field(default_factory=dict)
+    mask_classes: Mapping[int, int] = field(default_factory=dict)
 
     @property
     def class_names(self) -> list[str]:
         """The classes that have training images, in order."""
-        return sorted({image.class_name for image in self.train} - {""})
+        return sort_classes({image.class_name for image in self.train} - {""})
 
 
 @needed_by("dance.data.index_folder")
 def index_folder(
-    path: str | Path, *, labels: bool = False, value_range: tuple[float, float] | None = None
+    path: str | Path,
+    *,
+    labels: bool = False,
+    value_range: tuple[float, float] | None = None,
+    layout: Layout | None = None,
 ) -> FolderIndex:
-    """Decodes each image below a folder once, keeps no pixels, and leaves out damaged files.
+    """Checks each picture, DICOM or NIfTI file below a folder, keeps no pixels, and leaves out damaged files.
 
     Args:
         path: The folder. A subfolder `test` or `val` is the test split.
         labels: Take classes from subfolders or from a table. Otherwise any layout is accepted.
-        value_range: The (black, white) values of images of more than 8 bits; None infers them.
+        value_range: The (black, white) values of images of more than 8 bits; None infers them. For CT they
+            are Hounsfield units, by default -1000 and 1000.
+        layout: Where classes, patients and masks are, if the names leave that open.
 
     Returns:
         The lists of images, for `FolderDataset`.
 
     Raises:
-        DanceError: The folder has no readable image, lacks the labels, or has an ambiguous range.
+        DanceError: The folder has no readable image, lacks the labels, or is ambiguous.
 
     Example::
 
         index = dance.data.index_folder("photos")
     """
-    files = _list_files(Path(path).expanduser().absolute(), labels)
-    survey = _Survey(value_range)
-    with allow_large_images():
-        splits = [survey.keep_readable(_list_images(files, split)) for split in range(len(files.splits))]
-    if not splits[0]:
-        raise DanceError(f"{path}: no image can be read; {survey.failures[0]}")
-    left_out = [*files.left_out, *survey.failures[:_MAX_NAMED_FAILURES]]
-    if len(survey.failures) > _MAX_NAMED_FAILURES:
-        left_out.append(format_count(len(survey.failures) - _MAX_NAMED_FAILURES, "more damaged image"))
-    return FolderIndex(
-        train=splits[0],
-        test=splits[1] if len(splits) > 1 else [],
-        channels=survey.channels,
-        value_range=survey.find_range(str(path)),
-        left_out=tuple(left_out),
-    )
+    return FolderSurvey(path, value_range, layout or Layout()).make_index(labels)
 
 
-def add_labels(index: FolderIndex, path: str | Path) -> FolderIndex:
-    """Returns what `index_folder` would with ``labels``, without decoding the images again."""
-    files = _list_files(Path(path).expanduser().absolute(), has_labels=True)
-    pages = {image.page for image in (*index.train, *index.test)}
-    splits = [_list_images(files, split) for split in range(len(files.splits))]
-    train, *tests = ([image for image in images if image.page in pages] for images in splits)
-    return replace(index, train=train, test=tests[0] if tests else [])
+class FolderSurvey:
+    """Tells a folder's images from its masks and other files. It makes indexes with and without labels."""
 
+    def __init__(self, path: str | Path, value_range: tuple[float, float] | None, layout: Layout) -> None:
+        layout.check()
+        root = Path(path).expanduser().absolute()
+        if not root.is_dir():
+            problem = "is a file" if root.exists() else "does not exist"
+            raise DanceError(f"{root} {problem}; give a folder of images")
+        self.root = root
+        self._layout = layout
+        self._value_range = value_range
+        self._notes = Notes(os.fspath(root))
+        self.pictures = PictureSurvey(value_range, self._notes)
+        self._checked_pictures: set[str] = set()
+        self._scans: dict[str, Scan] = {}
+        self._codes: dict[str, frozenset[int]] = {}  # of the masks that fit, by image
+        with allow_large_images(), ignore_flaws():
+            self._list_files(scan_folder(os.fspath(root)))
 
-def _list_files(root: Path, has_labels: bool) -> ImageFiles:
-    if not root.is_dir():
-        problem = "is a file" if root.exists() else "does not exist"
-        raise DanceError(f"{root} {problem}; give a folder of images")
-    files = list_site_files(scan_folder(os.fspath(root)), has_labels=has_labels)
-    if not has_labels:
-        return files
-    files = apply_label_tables(root, files, None)
-    if files.labels[0] is None:
-        raise DanceError(
-            f"{root}: the images have no classes; put each into a subfolder of its class, add a table with "
-            "the columns `file` and `label`, or train without --labels"
+    @property
+    def damaged(self) -> Sequence[str]:
+        return self._notes.damaged
+
+    def make_index(self, has_labels: bool) -> FolderIndex:
+        notes = Notes(self._notes.root)  # of this arrangement alone
+        patients = find_patients(self._scans, notes)
+        files = arrange_files(self._tree, self._layout, has_labels, patients, notes)
+        with allow_large_images(), ignore_flaws():
+            train, test = self._list_images(files.train), self._list_images(files.test)
+            if not train:
+                raise DanceError(f"{notes.root}: no image can be read; {self._notes.damaged[0]}")
+            masks = self._check_masks({image.page.path for image in (*train, *test)})
+            is_ct = any(scan.modality == CT for scan in self._scans.values())
+            value_range = (self._value_range or CT_WINDOW) if is_ct else self.pictures.find_range()
+        _check_patients_are_apart(files, notes)
+        return FolderIndex(
+            train=train,
+            test=test,
+            channels=3 if any(scan.has_colour for scan in self._scans.values()) else self.pictures.channels,
+            value_range=None if self._scans and not is_ct else value_range,
+            left_out=(*files.left_out, *notes.list_left_out(), *self._notes.list_left_out()),
+            warnings=tuple(dict.fromkeys([*self._notes.warnings, *notes.warnings])),
+            unit=HOUNSFIELD if is_ct else "",
+            patients=files.patients,
+            masks=masks,
+            mask_classes=number_codes([self._codes[path] for path in masks]),
         )
-    return files
+
+    def _list_files(self, tree: Folder) -> None:
+        scans = set(iterate_scans(tree))
+        paths = sorted([*tree.iterate_images(), *scans])
+        companions = _find_companions(tree, paths)
+        finder = MaskFinder(self._notes, self._layout.mask_files, scans)
+        masks = finder.find(paths, companions)
+        others = sorted(set(paths).difference(masks, companions))
+        images = self._choose_channel(self._choose_kind(others, scans))
+        if not scans.isdisjoint(images):
+            modality, channel = self._layout.modality, self._layout.channel
+            self._scans = survey_scans(images, self._notes, modality=modality, channel=channel)
+            images = list(self._scans)
+        self._tree = select_files(tree, {*images, *companions.difference(masks)})
+        if not images:
+            self._refuse_empty_folder()
+        self._masks = finder.pair(images, masks)
+
+    def _choose_kind(self, paths: Sequence[str], scans: Collection[str]) -> list[str]:
+        """Returns the pictures or the scans. Pictures beside scans are usually conversions of these."""
+        own_scans = [path for path in paths if path in scans]
+        pictures = [path for path in paths if path not in scans]
+        has_many_pictures = len(pictures) >= min(_MANY_PICTURES, len(own_scans))
+        if not own_scans or (has_many_pictures and self._layout.modality is None):
+            for path in own_scans:
+                self._notes.skip(path, "of DICOM or NIfTI beside pictures; --modality reads them instead")
+            return pictures
+        for path in pictures:
+            self._notes.skip(path, "with a picture beside the scans")
+        return own_scans
+
+    def _choose_channel(self, paths: Sequence[str]) -> list[str]:
+        chosen = self._layout.channel or 0
+        others = {path: channel for path, channel in find_channels(paths).items() if channel != chosen}
+        for path in others:
+            self._notes.skip(path, f"with another channel than {chosen}, which --channel chooses")
+        return [path for path in paths if path not in others]
+
+    def _refuse_empty_folder(self) -> None:
+        contents = [*self._notes.list_left_out(), *describe_left_out(self._tree.count_left_out())]
+        text = f"{self._notes.root}: no images in this folder; it should hold pictures, DICOM or NIfTI files"
+        if contents:
+            text += f"; it holds {'; '.join(contents)}"
+        if {".npz", ".npy"} & self._tree.count_left_out().keys():
+            text += "; only dance train reads arrays"
+        raise DanceError(text)
+
+    def _list_images(self, classes: Mapping[str, str]) -> list[IndexedImage]:
+        if self._scans:
+            return [
+                IndexedImage(page, name)
+                for path, name in classes.items()
+                for page in list_slices(self._scans[path])
+            ]
+        self.pictures.read([path for path in classes if path not in self._checked_pictures])
+        self._checked_pictures.update(classes)
+        return [
+            IndexedImage(page, name)
+            for path, name in classes.items()
+            for page in self.pictures.pages.get(path, ())
+        ]
+
+    def _check_masks(self, images: Collection[str]) -> dict[str, str]:
+        """Returns the masks that can be read, and fit their images."""
+        new_images = [image for image in self._masks if image in images and image not in self._codes]
+        for image in track_progress(new_images, len(new_images), "checking masks", logs=True):
+            self._check_mask(image)
+        return {image: mask for image, mask in self._masks.items() if image in images}
+
+    def _check_mask(self, image: str) -> None:
+        try:
+            planes = read_masks(self._masks[image], image, is_scan=image in self._scans)
+            self._codes[image] = frozenset(int(code) for _, codes in planes for code in np.unique(codes))
+        except UnavailableError:
+            raise
+        except Exception as error:  # the readers may raise any exception for a damaged file
+            self._notes.damaged.append(f"{self._masks.pop(image)}: not a mask of its image ({error})")
 
 
-def _list_images(files: ImageFiles, split: int) -> list[IndexedImage]:
-    labels = files.labels[split]
-    images = []
-    for row, file in enumerate(files.splits[split]):
-        name = ""
-        if labels is not None:
-            name = files.class_names[labels[row]] if files.class_names else str(labels[row])
-        # Sites compare these names, and their systems may encode accents and spaces differently.
-        name = " ".join(clean_label(name).split())
-        images += [IndexedImage(page, name) for page in list_pages(file)]
-    return images
+def _find_companions(tree: Folder, paths: Sequence[str]) -> set[str]:
+    """Returns the files that only accompany images by their names, as `thumbnails` beside `images` does."""
+    images = select_files(tree, set(paths))
+    leave_out_masks(images)
+    return set(paths).difference(images.iterate_images())
 
 
-def _read_any_depth(page: Page, fit: Fit) -> DecodedPage | PageFailure:
-    """Colours of 16 bits are read by their upper byte, whatever range the grey images have."""
-    result = read_page(page, fit)
-    if isinstance(result, PageFailure) and fit.value_range is not None:
-        return read_page(page, replace(fit, value_range=None))
-    return result
-
-
-class _Survey:
-    """Collects what must be known of all images before any can be converted."""
-
-    def __init__(self, value_range: tuple[float, float] | None) -> None:
-        self.channels = 1
-        self.failures: list[str] = []
-        self._fit = Fit(size=_CHECK_SIDE, value_range=value_range)
-        self._has_deep_images = False
-        self._byte_stats = PixelStats()
-        self._deep_stats = PixelStats()
-
-    def keep_readable(self, images: Sequence[IndexedImage]) -> list[IndexedImage]:
-        readable = []
-        results = map_in_threads(partial(_read_any_depth, fit=self._fit), (image.page for image in images))
-        for image, result in track_progress(
-            zip(images, results, strict=True), len(images), "checking images"
-        ):
-            if isinstance(result, PageFailure):
-                self.failures.append(result.message)
-            else:
-                self._add(result.image)
-                readable.append(image)
-        return readable
-
-    def _add(self, image: FittedImage) -> None:
-        if (image.pixels != image.pixels[..., :1]).any():  # grey scans are often saved as RGB
-            self.channels = 3
-        is_deep = image.pixels.dtype != np.uint8
-        self._has_deep_images |= is_deep
-        if image.stats is not None:
-            stats = self._deep_stats if is_deep else self._byte_stats
-            stats.merge(image.stats)
-
-    def find_range(self, origin: str) -> tuple[float, float] | None:
-        infer_range(self._byte_stats, origin)  # raises if the 8-bit images are nearly black
-        if not self._has_deep_images:
-            return self._fit.range_of_bytes
-        return self._fit.value_range or infer_range(self._deep_stats, origin)
-
-
-class FolderDataset:
-    """A map-style Dataset of pairs: an image (channels, size, size) in [-1, 1], and the number of its class.
-
-    It keeps up to 32 MiB of converted images, and decodes the others each time.
-
-    Args:
-        images: A split of a `FolderIndex`, or a part of one.
-        fit: The size and the channels to convert to, and the index's ``value_range``.
-        class_names: The classes in the order of their numbers. Images of other classes, or of none, get 0.
-
-    Example::
-
-        fit = dance.data.Fit(size=256, channels=index.channels, value_range=index.value_range)
-        loader = DataLoader(dance.data.FolderDataset(index.train, fit, index.class_names), 16, shuffle=True)
-    """
-
-    def __init__(self, images: Sequence[IndexedImage], fit: Fit, class_names: Sequence[str] = ()) -> None:
-        self._images = images
-        self._fit = fit
-        self._labels = {name: label for label, name in enumerate(class_names)}
-        self._cache: dict[Page, FittedImage] = {}
-
-    def __len__(self) -> int:
-        return len(self._images)
-
-    def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        import torch
-
-        page, class_name = self._images[index]
-        image = self._cache.get(page) or self._read(page)
-        pixels = normalize(image.pixels, BYTES) if image.pixels.dtype == np.uint8 else image.pixels.copy()
-        tensor = torch.from_numpy(-pixels if image.is_inverted else pixels).permute(2, 0, 1)
-        return tensor.expand(self._fit.channels or -1, -1, -1), self._labels.get(class_name, 0)
-
-    def _read(self, page: Page) -> FittedImage:
-        with allow_large_images():
-            result = _read_any_depth(page, self._fit)
-        if isinstance(result, PageFailure):
-            raise DanceError(f"{result.message}, and start again")
-        image = result.image
-        if image.pixels.dtype != np.uint8 and image.stats is not None:
-            raise ValueError(f"{page.path} has more than 8 bits; pass Fit(value_range=index.value_range)")
-        if len(self._cache) * image.pixels.nbytes < _CACHE_NBYTES:
-            self._cache[page] = image
-        return image
+def _check_patients_are_apart(files: SiteFiles, notes: Notes) -> None:
+    trained = {files.patients.get(path) for path in files.train} - {None}
+    shared = [path for path in files.test if files.patients.get(path) in trained]
+    if shared:
+        text = "the patient also has training images, so the scores will be too good; move them to one side"
+        notes.warnings.append(f"{notes.name_files(shared)}: {text}")

@@ -20,12 +20,12 @@ from pathlib import Path
 from dance.data.folder_tree import Folder, describe_left_out
 from dance.errors import DanceError
 
-_TRAIN_NAMES = ("train", "training", "trn")
-_TEST_NAMES = ("test", "testing", "val", "valid", "validation", "eval", "evaluation")  # best first
+TRAIN_NAMES = ("train", "training", "trn")
+TEST_NAMES = ("test", "testing", "val", "valid", "validation", "eval", "evaluation")  # best first
 # A folder with such a word in its name is not a class if it is the only sub-folder.
 _GENERIC_WORDS = {
     *("images", "image", "imgs", "img", "pictures", "pics", "photos", "photo", "jpegimages", "jpeg", "jpg"),
-    *("png", "data", "dataset", "files", "all", "samples", *_TRAIN_NAMES, *_TEST_NAMES),
+    *("png", "data", "dataset", "files", "all", "samples", *TRAIN_NAMES, *TEST_NAMES),
 }
 # Name suffixes of masks, annotations and thumbnails that accompany an image or an image folder.
 _MASK_SUFFIX = re.compile(
@@ -42,6 +42,7 @@ _IMAGE_FOLDER_NAME = re.compile(
 _COPY_NAME = re.compile(r"\(\d+\)$|\bcopy\b", re.IGNORECASE)
 # Number of files that are compared to detect a duplicate folder.
 _NUM_COMPARED_FILES = 8
+_MIN_TEST_IMAGES = 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,14 +63,15 @@ class ImageFiles:
 
 def list_image_files(root: Folder) -> ImageFiles:
     """Returns the images of a scanned folder. Raises DanceError naming the folder at fault."""
-    _leave_out_masks(root)
+    leave_out_masks(root)
     splits, unused_counts = _find_splits(root)
     return _label_files(splits, describe_left_out(root.count_left_out() + unused_counts))
 
 
 def list_site_files(root: Folder, *, has_labels: bool) -> ImageFiles:
     """Like `list_image_files`, but `test` needs no `train`, and unlabelled images may lie anywhere."""
-    _leave_out_masks(root)
+    leave_out_masks(root)
+    _leave_out_poor_test_folders(root, has_labels)
     splits, unused_counts = _find_splits(root)
     if len(splits) == 1:
         num_images = splits[0].num_images
@@ -83,11 +85,24 @@ def list_site_files(root: Folder, *, has_labels: bool) -> ImageFiles:
     return ImageFiles(splits=paths, labels=[None] * len(splits), class_names=(), left_out=left_out)
 
 
+def _leave_out_poor_test_folders(root: Folder, has_labels: bool) -> None:
+    """Prefers a large `val` with classes to a `test` that is tiny or has none."""
+    folder = _skip_wrappers(root)
+    tests = {name: child for name, child in folder.folders.items() if name.lower() in TEST_NAMES}
+    ranks = {
+        name: (child.num_images >= _MIN_TEST_IMAGES, has_labels and not _unwrap_split(child).files)
+        for name, child in tests.items()
+    }
+    for name, rank in ranks.items():
+        if rank < max(ranks.values()) and max(ranks.values())[0]:
+            folder.left_out[f"in {name}"] += folder.folders.pop(name).num_images
+
+
 def _detach_test_folder(folder: Folder) -> list[Folder]:
     """Returns the folder without its test folder, and that one; or just the folder."""
-    candidates = [child for name, child in folder.folders.items() if name.lower() in _TEST_NAMES]
-    test = _find_by_name([child for child in candidates if child.num_images], _TEST_NAMES)
-    others = {name: child for name, child in folder.folders.items() if name.lower() not in _TEST_NAMES}
+    candidates = [child for name, child in folder.folders.items() if name.lower() in TEST_NAMES]
+    test = _find_by_name([child for child in candidates if child.num_images], TEST_NAMES)
+    others = {name: child for name, child in folder.folders.items() if name.lower() not in TEST_NAMES}
     train = Folder(folder.path, folder.files, others)
     if test is None or not train.num_images:
         return [folder]
@@ -119,7 +134,7 @@ def _list_labels(split: Folder, label_by_class: dict[str, int]) -> list[int] | N
 def find_test_folder(path: Path) -> Path | None:
     """Returns PATH/test or a usual synonym, such as PATH/val; None if there is none."""
     subfolders = [Folder(str(entry)) for entry in sorted(path.iterdir()) if entry.is_dir()]
-    folder = _find_by_name(subfolders, _TEST_NAMES)
+    folder = _find_by_name(subfolders, TEST_NAMES)
     return None if folder is None else Path(folder.path)
 
 
@@ -153,8 +168,8 @@ def _find_splits(root: Folder) -> tuple[list[Folder], Counter[str]]:
     unused_counts: Counter[str] = Counter()
     while True:  # descends through wrappers
         subfolders = [folder for folder in root.folders.values() if folder.may_be_a_class]
-        train = _find_by_name(subfolders, _TRAIN_NAMES)
-        test = _find_by_name([folder for folder in subfolders if folder is not train], _TEST_NAMES)
+        train = _find_by_name(subfolders, TRAIN_NAMES)
+        test = _find_by_name([folder for folder in subfolders if folder is not train], TEST_NAMES)
         if train is not None and test is not None:
             for folder in subfolders:
                 if folder not in (train, test):
@@ -250,10 +265,10 @@ def _check_split(split: Folder) -> None:
         raise DanceError(message)
 
 
-def _leave_out_masks(folder: Folder) -> None:
+def leave_out_masks(folder: Folder) -> None:
     """Removes masks and annotations from this folder and those below it, and counts them as left out."""
     for child in folder.folders.values():
-        _leave_out_masks(child)
+        leave_out_masks(child)
     _leave_out_mask_folders(folder)
     _leave_out_mask_files(folder)
 

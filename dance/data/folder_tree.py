@@ -6,8 +6,9 @@ Links are followed. Hidden and system folders are left out.
 from __future__ import annotations
 
 import os
+import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -33,10 +34,12 @@ _UNDECODABLE_FORMATS = {"BUFR", "GRIB", "HDF5", "MPEG", "WMF", "EPS"}
 # Recognised by their first bytes, whatever the file is called.
 _SNIFFED_FORMATS = ("JPEG", "PNG", "GIF", "WEBP", "TIFF", "BMP", "AVIF", "JPEG2000")
 _CAMERA_RAW_SUFFIXES = ".3fr .arw .cr2 .cr3 .dng .erf .nef .nrw .orf .pef .raf .raw .rw2 .srw"
+_SCAN_SUFFIXES = (".dcm", ".dicom", ".ima", ".nii", ".nii.gz")
 # Image formats that need a plugin or a conversion.
 _REMEDIES = {
     ".heic .heif .hif": "pip install pillow-heif",
-    ".dcm .dicom .ima .nii .nii.gz .mha .nrrd": "save them as PNG or TIFF",
+    " ".join(_SCAN_SUFFIXES): "save them as PNG or TIFF, or use dance fit",
+    ".mha .nrrd": "save them as PNG or TIFF",
     _CAMERA_RAW_SUFFIXES: "export them as JPEG or TIFF",
     ".svg .svgz .eps .ps .ai .pdf .wmf .emf": "render them as PNG",
     ".mp4 .mov .avi .mkv .webm .m4v .mpg .mpeg .3gp .wmv": "save their frames as PNG",
@@ -55,6 +58,8 @@ _BROKEN_LINKS = "broken links"
 _MAX_TYPES_IN_MESSAGE = 5
 _DICOM_PREAMBLE_NBYTES = 128
 _DICOM_MAGIC = b"DICM"
+# Without a preamble, a file begins with an early tag of group 2 or 8, and a type or a short length.
+_BARE_DICOM = re.compile(rb"[\x02\x08]\x00[\x00-\x20]\x00([A-Z]{2}|[\x00-\xff]\x00\x00\x00)")
 
 
 @dataclass
@@ -65,12 +70,14 @@ class Folder:
         files: The sorted names of its images.
         folders: Its sub-folders, sorted by name.
         left_out: The numbers of its files that are not read, by extension or description.
+        scans: The types of its DICOM and NIfTI files, by name. They also count as left out.
     """
 
     path: str
     files: list[str] = field(default_factory=list)
     folders: dict[str, Folder] = field(default_factory=dict)
     left_out: Counter[str] = field(default_factory=Counter)
+    scans: dict[str, str] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -108,6 +115,29 @@ class Folder:
         for folder in self.folders.values():
             total.update(folder.count_left_out())
         return total
+
+
+def iterate_scans(folder: Folder) -> Iterator[str]:
+    """Yields the paths of the DICOM and NIfTI files here and below."""
+    yield from (os.path.join(folder.path, name) for name in folder.scans)
+    for child in folder.folders.values():
+        yield from iterate_scans(child)
+
+
+def select_files(folder: Folder, paths: Collection[str]) -> Folder:
+    """Returns a copy whose images are these pictures and scans, without the folders that this empties."""
+    names = sorted(
+        name for name in (*folder.files, *folder.scans) if os.path.join(folder.path, name) in paths
+    )
+    result = Folder(folder.path, names, left_out=folder.left_out - Counter(folder.scans.values()))
+    for name, child in folder.folders.items():
+        new_child = select_files(child, paths)
+        had_images = any(child.iterate_images()) or any(iterate_scans(child))
+        if any(new_child.iterate_images()) or not had_images:
+            result.folders[name] = new_child
+        else:
+            result.left_out += new_child.count_left_out()
+    return result
 
 
 def scan_folder(path: str) -> Folder:
@@ -174,6 +204,8 @@ class _Scanner:
                     folder.files.append(entry.name)
                 else:
                     folder.left_out[file_type] += 1
+                if file_type in _SCAN_SUFFIXES:
+                    folder.scans[entry.name] = file_type
             elif entry.is_symlink():
                 folder.left_out[_BROKEN_LINKS] += 1
         return folder
@@ -203,7 +235,7 @@ def _detect_non_image_type(entry: os.DirEntry[str], image_suffixes: set[str]) ->
     try:
         with open(entry.path, "rb") as file:
             header = file.read(_DICOM_PREAMBLE_NBYTES + len(_DICOM_MAGIC))
-        if header[_DICOM_PREAMBLE_NBYTES:] == _DICOM_MAGIC:
+        if header[_DICOM_PREAMBLE_NBYTES:] == _DICOM_MAGIC or _BARE_DICOM.match(header):
             return ".dcm"
         if is_heic(header):
             return ".heic"

@@ -1,27 +1,26 @@
-"""Holds images of a folder out of training, by patient where its subfolders tell.
+"""Holds images of a folder out of training, by patient where tags, options or its subfolders tell.
 
-The choice follows from the paths below the folder, so it stays when a run resumes, or the folder moves.
+The choice follows from the patients or the paths below the folder, so it stays when a run resumes, or the
+folder moves.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-import re
-from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from dance.data.folder_index import FolderIndex, IndexedImage
+from dance.data.patients import may_be_patients
+from dance.data.reading import thin_out
+from dance.data.scans.formats import is_volume
 
 _MIN_IMAGES = 10
 _MAX_IMAGES = 200
 _SHARE = 0.1
 _MIN_FOLDER_IMAGES = 50
-_MIN_PATIENTS = 3
-_MAX_PATIENT_IMAGES = 500
-_MAX_CLASSES = 10  # more subfolders than this count as patients, whatever their names
-_NUMBERED_NAME = re.compile(r"\d.|.\d")  # a single digit usually names a class
 
 
 @dataclass(frozen=True)
@@ -40,52 +39,47 @@ def hold_out(index: FolderIndex) -> Split:
     if len(test) >= _MIN_IMAGES:
         return Split(index.train, thin_out(test, _MAX_IMAGES), f"{len(test):,} in the test folder")
     wanted = min(max(_MIN_IMAGES, round(_SHARE * len(index.train))), _MAX_IMAGES)
-    groups, unit = _group_images(index.train)
-    train = set(index.train)
+    groups, unit = group_by_patient(index.train, index.patients)
+    counts = Counter(image.class_name for image in index.train)
     held_out: list[IndexedImage] = []
     for name in sorted(groups, key=lambda name: hashlib.sha256(os.fsencode(name)).digest()):
-        rest = train.difference(groups[name])
-        if 2 * len(rest) > len(index.train) and {image.class_name for image in rest} == classes:
-            train = rest
+        own_counts = Counter(image.class_name for image in groups[name])
+        keeps_half = 2 * (len(held_out) + len(groups[name])) < len(index.train)
+        if keeps_half and all(counts[class_name] > count for class_name, count in own_counts.items()):
+            counts.subtract(own_counts)
             held_out += groups[name]
         if len(held_out) >= wanted:
             break
     if len(index.train) < _MIN_FOLDER_IMAGES or len(held_out) < _MIN_IMAGES:
         return Split(index.train, [], "too few to hold any out")
-    return Split(sorted(train), thin_out(held_out, _MAX_IMAGES), f"{len(held_out):,} held out by {unit}")
+    train = sorted(set(index.train).difference(held_out))
+    return Split(train, thin_out(held_out, _MAX_IMAGES), f"{len(held_out):,} held out by {unit}")
 
 
-def thin_out(images: Sequence[IndexedImage], count: int) -> list[IndexedImage]:
-    """Returns up to ``count`` images at even intervals."""
-    count = min(count, len(images))
-    return [images[row * len(images) // count] for row in range(count)]
-
-
-def may_be_patients(folder_names: Collection[str], num_images: int) -> bool:
-    """A few large folders are rather years or batches."""
-    num_numbered = sum(bool(_NUMBERED_NAME.search(name)) for name in folder_names)
-    are_small = num_images <= _MAX_PATIENT_IMAGES * len(folder_names)
-    return len(folder_names) > _MAX_CLASSES or (num_numbered >= _MIN_PATIENTS and are_small)
-
-
-def _group_images(images: Sequence[IndexedImage]) -> tuple[dict[str, list[IndexedImage]], str]:
-    """Returns the images by patient or by file, and which of the two."""
-    root = os.path.commonpath([os.path.dirname(image.page.path) for image in images])
-    names = [os.path.relpath(image.page.path, root) for image in images]
-    folders = [
-        [folder for folder in name.split(os.sep)[:-1] if folder != image.class_name]
-        for name, image in zip(names, images, strict=True)
-    ]
-    unit = "file"
-    for depth in range(max(map(len, folders))):
-        patients = {path[depth] for path in folders if len(path) > depth}
-        if may_be_patients(patients, len(images)):
-            names = [
-                path[depth] if len(path) > depth else name for path, name in zip(folders, names, strict=True)
-            ]
-            unit = f"patient, in folders such as {min(patients)}"
-            break
+def group_by_patient(
+    images: Sequence[IndexedImage], patients: Mapping[str, str]
+) -> tuple[dict[str, list[IndexedImage]], str]:
+    """Returns the images by patient, by volume or by file, and which of these."""
+    classes = {image.page.path: image.class_name for image in images}
+    root = os.path.commonpath([os.path.dirname(path) for path in classes])
+    names = {path: os.path.relpath(path, root) for path in classes}
+    has_volumes = any(map(is_volume, classes))
+    unit = "volume" if has_volumes else "file"
+    if patients:
+        names = {path: patients.get(path, name) for path, name in names.items()}
+        unit = "patient"
+    else:
+        folders = {
+            path: [folder for folder in name.split(os.sep)[:-1] if folder != classes[path]]
+            for path, name in names.items()
+        }
+        for depth in range(max(map(len, folders.values()))):
+            candidates = {path: parts[depth] for path, parts in folders.items() if len(parts) > depth}
+            if may_be_patients(set(candidates.values()), len(classes) if has_volumes else len(images)):
+                names |= candidates
+                unit = f"patient, in folders such as {min(candidates.values())}"
+                break
     groups = defaultdict(list)
-    for name, image in zip(names, images, strict=True):
-        groups[name].append(image)
+    for image in images:
+        groups[names[image.page.path]].append(image)
     return groups, unit

@@ -26,7 +26,7 @@ MIN_ROWS_TO_JUDGE = 20
 # Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
 _MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
 _INTEGER_AS_FLOAT = re.compile(r"^(-?\d+)[.,]0+$")  # 3.0 or 3,0
-_FRACTION = re.compile(r"-?\d*[.,]\d+")
+FRACTION = re.compile(r"-?\d*[.,]\d+")
 _LIST = re.compile(r"\||^[\[(].*,.*[\])]$")  # a|b, [a, b] or (a, b)
 _UNDECODED_BYTE = re.compile("[\udc80-\udcff]")  # as errors="surrogateescape" leaves it
 _ZEROS = ("0", "0.0", "0,0", "false")
@@ -48,7 +48,7 @@ def read_labels(
         return _read_one_hot_labels(table, rule)
     label_by_file = {}
     for file, rows in table.rows_by_path.items():
-        labels = _list_distinct_labels(rows, column)
+        labels = list_distinct_labels(rows, column)
         if len(labels) > 1:
             raise DanceError(
                 f"{path}: {os.path.basename(file)} has two labels, {labels[0]!r} and {labels[1]!r}; keep one "
@@ -57,7 +57,7 @@ def read_labels(
         if labels:
             label_by_file[file] = labels[0]
     distinct_labels = dict.fromkeys(label_by_file.values())
-    _check_classes(path, distinct_labels)
+    check_classes(path, distinct_labels)
     return label_by_file
 
 
@@ -74,19 +74,19 @@ def _normalize_header(table: Table) -> list[str]:
     return [keep_letters(heading).removesuffix("id") for heading in table.header]
 
 
-def _list_distinct_labels(rows: Sequence[Row], column: int) -> list[str]:
+def list_distinct_labels(rows: Sequence[Row], column: int) -> list[str]:
     """Returns the labels in the rows of one image, without missing values, and with 3.0 written as 3."""
     cells = [clean_label(row[column]) for row in rows if len(row) > column]
     labels = [_INTEGER_AS_FLOAT.sub(r"\1", cell) for cell in cells]
     return [label for label in dict.fromkeys(labels) if not is_missing(label)]
 
 
-def _check_classes(path: str, labels: Collection[str]) -> None:
+def check_classes(path: str, labels: Collection[str]) -> None:
     """Raises an error if a label is wrongly encoded, a measurement, or a combination of several labels."""
     for label in labels:
         if _UNDECODED_BYTE.search(label):
             read_text(path, MAX_TABLE_NBYTES)  # Strict decoding raises an error with the line and the remedy.
-        if _FRACTION.fullmatch(label):
+        if FRACTION.fullmatch(label):
             raise UnclearTableError(f"the label {label} is a measurement, not a class")
         parts = [part.strip() for part in re.split("[,;+]", label)]
         joins_other_labels = len(parts) > 1 and all(part in labels for part in parts)
@@ -102,13 +102,13 @@ def _find_column_by_heading(table: Table) -> int | None:
     for pattern in (*LABEL_HEADINGS, *suffix_patterns):
         columns = [column for column, heading in heading_by_column.items() if re.fullmatch(pattern, heading)]
         if columns:
-            _check_row_lengths(table)
+            check_row_lengths(table)
             _check_equivalent(table, columns)
             return columns[0]
     return None
 
 
-def _check_row_lengths(table: Table) -> None:
+def check_row_lengths(table: Table) -> None:
     for row in table.first_rows:
         extra_cells = row[len(table.header) :]
         if any(extra_cells):
@@ -149,7 +149,7 @@ def _find_only_column(path: str, table: Table, rule: SplitRule, notes: list[str]
         return None
     column = columns.pop()
     heading = _get_heading(table, column)
-    if not split_columns and is_split_file(path, heading, _list_distinct_labels(rows, column), rule):
+    if not split_columns and is_split_file(path, heading, list_distinct_labels(rows, column), rule):
         raise UnclearTableError(_LISTS_SPLITS)
     cells = [row[column] for row in rows if len(row) > column]
     if len(cells) >= MIN_ROWS_TO_JUDGE and len(set(cells)) > len(cells) / 2:  # mostly unique
@@ -178,7 +178,7 @@ def _is_split_column(table: Table, column: int, rule: SplitRule) -> bool:
     headings = []
     if column < len(table.header):
         headings = [name for index, name in enumerate(table.header) if index != table.path_column]
-    values = _list_distinct_labels(table.first_rows, column)
+    values = list_distinct_labels(table.first_rows, column)
     return lists_splits(_get_heading(table, column), headings, values, rule)
 
 

@@ -153,7 +153,7 @@ class _LabelReader:
         self._folder_by_file = folder_by_file
         folder_names = set(folder_by_file.values()) - {""}
         self._has_class_folders = any(not _SHARD_NAME.fullmatch(name) for name in folder_names)
-        self._table_files = self._open_tables(_find_table_paths(root, folder_by_file))
+        self._table_files = self._open_tables(find_table_paths(root, folder_by_file))
         self._opening_notes = tuple(self.left_out)
 
     def read(self, rule: SplitRule) -> dict[str, str]:
@@ -188,7 +188,7 @@ class _LabelReader:
         for path in paths:
             index = global_index
             if names_repeat:  # With train/1.png and test/1.png, "1.png" in train.csv means the former.
-                index = PathIndex(_select_files_for_table(path, files), global_index)
+                index = PathIndex(select_files_for_table(path, files), global_index)
             table = self._open_table(path, index)
             if table is not None:
                 table_files.append(_TableFile(path, table))
@@ -303,7 +303,7 @@ def _overrides_folders(
     return True
 
 
-def _find_table_paths(root: Path, image_files: Collection[str]) -> list[str]:
+def find_table_paths(root: Path, image_files: Collection[str]) -> list[str]:
     """Returns the sorted paths of the files that may be tables of labels."""
     folders = {root, *(root / name for name in _TABLE_FOLDERS)}
     for image_folder in {os.path.dirname(file) for file in image_files}:
@@ -331,7 +331,7 @@ def _may_be_table(name: str) -> bool:
     return name.endswith(_TABLE_SUFFIXES)
 
 
-def _select_files_for_table(table_path: str, files: Collection[str]) -> list[str]:
+def select_files_for_table(table_path: str, files: Collection[str]) -> list[str]:
     """Returns the files of the sub-folders that a table's path names, as train.csv and train/a.csv do."""
     root = os.path.dirname(os.path.commonprefix(list(files)))  # noqa: RUF071 - keeps a leading ./
     relative_path = _CAMEL_CASE_BOUNDARY.sub(" ", os.path.relpath(table_path, root)).lower()

@@ -98,7 +98,7 @@ def fit_image(image: Any, fit: Fit) -> FittedImage:
         return fit_array(_move_channels_last(image), fit)
     from PIL import ImageOps
 
-    if _has_16_bit_colour(image) and fit.value_range not in (None, (0, 65535)):
+    if has_16_bit_colour(image) and fit.value_range not in (None, (0, 65535)):
         raise ValueError("16 bits per colour, of which 8 are read; save it with 8, or as an array of NumPy")
     upright_image = image
     if image.getexif().get(_EXIF_ORIENTATION_TAG, _UPRIGHT) != _UPRIGHT:
@@ -113,7 +113,7 @@ def fit_image(image: Any, fit: Fit) -> FittedImage:
     return result
 
 
-def _has_16_bit_colour(image: Image.Image) -> bool:
+def has_16_bit_colour(image: Image.Image) -> bool:
     """Returns whether an image that is not loaded yet has 16 bits per colour. Pillow reads the upper 8."""
     if image.mode.startswith(_DEEP_MODE_PREFIXES):
         return False
@@ -243,11 +243,17 @@ def _resize(image: Image.Image, size: int, *, pad: bool) -> NDArray[Any]:
     from PIL import Image, ImageOps
 
     if pad and image.width != image.height:
-        image = ImageOps.contain(image, (size, size), Image.Resampling.LANCZOS)
+        image = image.resize(contain(image.size, size), Image.Resampling.LANCZOS)
         return _pad_to_square(np.asarray(image), size)
     if image.size != (size, size):
         image = ImageOps.fit(image, (size, size), Image.Resampling.LANCZOS)
     return np.asarray(image)
+
+
+def contain(size: tuple[int, int], side: int) -> tuple[int, int]:
+    """Returns the width and height with which an image fits into a square. Even a strip keeps a pixel."""
+    width, height = (max(1, round(length / max(size) * side)) for length in size)
+    return width, height
 
 
 def _pad_to_square(pixels: NDArray[Any], size: int) -> NDArray[Any]:

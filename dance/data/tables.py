@@ -20,7 +20,7 @@ from dance.data.table_files import LABEL_HEADINGS, NUM_SAMPLE_ROWS, Row, is_labe
 ROW_NUMBER_HEADINGS = ("", "index", "unnamed", "x", "row", "nr", "no")
 _PATH_HEADING = re.compile(r".*(file|filename|path|image|img|imageid|imgid)|name|id")
 _IMAGE_NAME = re.compile(r".*\.(jpe?g|png|tiff?|bmp|gif|webp|dcm)", re.IGNORECASE)
-_EXTENSION = re.compile(r"\.[a-z][a-z0-9]{1,4}$")
+_EXTENSION = re.compile(r"(\.nii)?\.[a-z][a-z0-9]{1,4}$")
 _PADDED_INTEGER = re.compile(r"0*(\d+)(?:[.,]0+)?")  # 007, 7.0 or 7,0
 _NUMBER = re.compile(r"[\d.,]+")
 # Under the wrong delimiter, a whole line such as "cat,train/1.png" ends like a path.

@@ -9,8 +9,8 @@ import pytest
 import torch
 from PIL import Image
 
-from dance.data import Fit, FolderDataset, index_folder, load
-from dance.data.folder_index import add_labels
+from dance.data import Fit, FolderDataset, Layout, index_folder, load
+from dance.data.folder_index import FolderSurvey
 from dance.data.held_out import hold_out
 from dance.errors import DanceError
 
@@ -41,7 +41,9 @@ def test_a_mixed_folder_with_damaged_files_gives_the_pixels_of_a_clean_one(tmp_p
     torch.testing.assert_close(torch.stack(images), expected.images)
     assert list(labels) == expected.labels.tolist()
     assert [Path(text.partition(":")[0]).name for text in index.left_out] == ["cut.png", "empty.jpg"]
-    assert add_labels(index_folder(tmp_path, value_range=value_range), tmp_path) == index
+    survey = FolderSurvey(tmp_path, value_range, Layout())
+    assert not survey.make_index(has_labels=False).class_names
+    assert survey.make_index(has_labels=True) == index
 
 
 @pytest.mark.parametrize("train", [["1.png"], ["train/1.png"], ["1.png", "more/2.png"], ["blood test/1.png"]])
@@ -56,7 +58,8 @@ def test_a_test_folder_is_never_trained_on(tmp_path, train):
     [
         (Path.rmdir, "does not exist"),
         (lambda root: None, "no images"),
-        (lambda root: (root / "scan.dcm").touch(), "save them as PNG"),
+        (lambda root: (root / "scan.dcm").touch(), "not a readable scan"),
+        (lambda root: (root / "scans.npz").touch(), "only dance train reads arrays"),
         (lambda root: (root / "1.png").touch(), "no image can be read"),
         (lambda root: write(root, ["1.png"], top=4096), "--image-range 0 4095"),
     ],

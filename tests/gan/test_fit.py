@@ -14,8 +14,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import simulated_gpu
-import tiny_dino
-import tiny_resnet
 import torch
 from PIL import Image
 from processes import HANGS_S, run_ranks, wait_for
@@ -27,25 +25,13 @@ from benchmarks.testbed.profiles import Profile
 from dance.cli import main
 from dance.errors import DanceError
 from dance.gan import FitConfig, Scores, SiteScores, evaluate, fit, load_generator
-from dance.gan.fitting.preparing import prepare_machine
 from dance.gan.fitting.report import Report
 from dance.gan.fitting.status import describe_sites, format_status
 from dance.gan.styled.runs import RunInfo, read_info
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("networks")]
 MARKUP = "<b>red & 1"
 FLAGS = ["--image-size", "32", "--batch-size", "2"]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def networks(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("networks")
-    tiny_resnet.write(folder, width=64)
-    tiny_dino.write(folder)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DANCE_PRETRAINED", str(folder))
-        patch.setenv("HF_HUB_OFFLINE", "1")
-        yield folder
 
 
 @pytest.fixture
@@ -55,7 +41,7 @@ def discs(tmp_path, monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory):
+def run(tmp_path_factory, networks):
     """A site in colour with a damaged file, and a small one with dark scans of 16 bits and unequal sizes."""
     root = tmp_path_factory.mktemp("fit")
     (write_discs(root / MARKUP / "disc", COLOURS["red"]) / "damaged.png").write_bytes(b"\x89PNG")
@@ -205,15 +191,8 @@ def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
     for patient in ("P01", "P02", "P03"):
         write_discs(Path("ward", patient), COLOURS["red"], 1)
     ward = _FitJob(FitConfig(folders=("ward",), invitation="a"), "a")
-    with pytest.raises(ValueError, match="not patients"):
+    with pytest.raises(DanceError, match="look like patients"):
         ward.check(Plan(settings={"fit": settings | {"labels": True}}))
-
-
-def test_the_range_for_one_folder_does_not_clip_another(discs):
-    for folder, top in zip(discs, (4000, 60000), strict=True):
-        Image.fromarray(np.array([[0, top]], np.uint16)).save(f"{folder}/deep.png")
-    indexes = prepare_machine(FitConfig(folders=tuple(discs), image_range=(0, 4095)))
-    assert [index.value_range for index in indexes] == [(0, 4095), (0, 65535)]
 
 
 @pytest.mark.slow

@@ -47,12 +47,15 @@ class TrainedGenerator(nn.Module):
         image_shape: (channels, height, width).
         class_names: The classes of a conditional run; else empty.
         value_range: The values in its data that -1 and 1 stand for, such as (0, 4095); None: 0 and 255.
+        unit: "HU" if these are Hounsfield units of DICOM or NIfTI files; else empty.
         round: The rounds that it has trained.
 
     Example::
 
         images = generator(torch.randn(16, generator.noise_size))
     """
+
+    unit = ""  # also for a generator that version 0.11 has pickled
 
     def __init__(
         self,
@@ -62,6 +65,7 @@ class TrainedGenerator(nn.Module):
         class_names: Sequence[str] = (),
         value_range: tuple[float, float] | None = None,
         round: int = 0,
+        unit: str = "",
     ) -> None:
         super().__init__()
         self.module = module
@@ -70,6 +74,7 @@ class TrainedGenerator(nn.Module):
         self.class_names = tuple(class_names)
         self.value_range = value_range
         self.round = round
+        self.unit = unit
 
     def forward(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
         """Maps noise to images.
@@ -147,7 +152,14 @@ class TrainedGenerator(nn.Module):
             "class_names": list(self.class_names),
             "value_range": None if self.value_range is None else list(self.value_range),
             "round": self.round,
+            **({"unit": self.unit} if self.unit else {}),
         }
+
+
+def fits_16_bits(value_range: tuple[float, float]) -> bool:
+    """Returns whether drawn images of this range are stored as uint16."""
+    low, high = value_range
+    return float(low).is_integer() and float(high).is_integer() and low >= 0 and 255 < high < 2**16
 
 
 def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> None:

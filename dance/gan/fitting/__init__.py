@@ -2,10 +2,12 @@
 
 Rank 0 is the hub, and rank n + 1 has the folder of site n. **Begin with `training`.**
 
-    config               the flags
-    launching, invited   check the folders, and start the ranks on one machine or under an invitation
-    rank                 one process: it meets the others, and trains
-    training             the loop
-    progress, report     what the hub prints and writes
-    status, logs         the line of progress, and the log
+    config                    the flags
+    launching                 `fit`; `local` and `invited` start the ranks, after the checks of `preparing`
+    folders, preview          the reading of this machine's folders, and the page that shows it
+    records                   what a site remembers for a resume
+    rank, meeting             one process, and how it meets the others
+    training, site            the loop, and a site's batches
+    progress, report          what the hub prints and writes
+    status, logs, terminal    the line of progress, the log, and other lines
 """

@@ -5,13 +5,20 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-HUB_SETTINGS = ("steps", "image_size", "pad", "batch_size", "labels", "mirror", "turn", "seed", "evaluate")
+from dance.data.layout import Layout
+from dance.data.scans.slices import CT_WINDOW
+
+PRIVATE = "private"  # the subfolder of a run with what must stay at the site
+HUB_SETTINGS = (
+    *("steps", "image_size", "pad", "ct_window", "batch_size", "labels", "mirror", "turn", "seed"),
+    "evaluate",
+)
 _LIMITS = {"steps": (1, 10**9), "image_size": (32, 256), "batch_size": (1, 256), "seed": (0, 2**32 - 1)}
 
 
 @dataclass(frozen=True, kw_only=True)
-class FitConfig:
-    """The settings of `fit`, which are also the flags of `dance fit`."""
+class FitConfig(Layout):
+    """The settings of `fit`, which are also the flags of `dance fit`. It includes those of `Layout`."""
 
     folders: tuple[str, ...]
     """A folder of images for each site; with an invitation, that of this site. A hub needs none."""
@@ -19,6 +26,8 @@ class FitConfig:
     """Folder of the run; at a site, of its checkpoints. A run that is there resumes."""
     invitation: str | None = None
     """File from `dance invite`, for a hub or a site on its own machine."""
+    dry_run: bool = False
+    """Only read the folders, and write a page that shows what would be trained on."""
     steps: int = 1200
     """Training steps in all; raise it to continue a finished run."""
     image_size: int = 64
@@ -27,6 +36,8 @@ class FitConfig:
     """Pad images to a square instead."""
     image_range: tuple[float, float] | None = None
     """Values of black and white in this machine's images of more than 8 bits; None: inferred."""
+    ct_window: tuple[float, float] = CT_WINDOW
+    """Hounsfield units of black and white in DICOM and NIfTI files of CT, at all sites."""
     labels: bool = False
     """Learn the classes that subfolders or a table give. Sites match them by name."""
     mirror: bool = False
@@ -40,9 +51,11 @@ class FitConfig:
     device: str = "auto"
     """This machine's device: auto, cpu, cuda or cuda:N."""
     evaluate: bool = True
-    """Hold images out, and score the generator by DINOv2. A site can turn that off for itself."""
+    """Compute scores by DINOv2, on held-out images. A site can turn that off for itself."""
     share_scores: bool = True
     """Tell the others the scores of this machine's sites."""
+    new_images: bool = False
+    """Resume a run although most images of a site are others."""
 
     def check(self) -> None:
         """Raises ValueError for an invalid setting."""
@@ -50,9 +63,17 @@ class FitConfig:
             value = getattr(self, name)
             if type(value) is not int or not least <= value <= most:
                 raise ValueError(f"{name_flag(name)}: expected {least} to {most:,}, got {value!r}")
-        black, white = self.image_range or (0, 1)
-        if not -math.inf < black < white < math.inf:
-            raise ValueError(f"--image-range: expected finite values, black below white, got {black} {white}")
+        for name in ("image_range", "ct_window"):
+            black, white = getattr(self, name) or (0, 1)
+            if not -math.inf < black < white < math.inf:
+                raise ValueError(
+                    f"{name_flag(name)}: expected finite values, black below white, got {black} {white}"
+                )
+        super().check()
+        if self.names_classes and not self.labels:
+            raise ValueError("--label-column and --label-level need --labels; add it")
+        if self.dry_run and not self.folders:
+            raise ValueError("--dry-run: give the folder to read, as in: dance fit clinic-a --dry-run")
         if self.invitation is None and not self.folders:
             raise ValueError("no images; give a folder for each site, as in: dance fit clinic-a clinic-b")
         if self.invitation is not None and len(self.folders) > 1:

@@ -10,11 +10,13 @@ from pathlib import Path
 
 from dance.base.files import lock_folder, make_folder
 from dance.base.launch import EXIT_INTERRUPTED
-from dance.data.folder_index import add_labels
-from dance.data.held_out import may_be_patients
+from dance.data.patients import may_be_patients
 from dance.errors import DanceError
 from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
+from dance.gan.fitting.folders import read_folders
 from dance.gan.fitting.preparing import MAX_RESTARTS, RANK_MODULE, Work, find_earlier_run, prepare_machine
+from dance.gan.fitting.preview import view_site, write_page
+from dance.gan.fitting.terminal import say
 from dance.sites import invitation, running
 from dance.sites.plan import FIT_SETTINGS, Job, Plan
 
@@ -47,7 +49,10 @@ class _FitJob(Job):
                 raise ValueError(
                     f"the run in {config.out} had other folders here; give those, or another --out"
                 )
-        self._indexes = dict(zip([name], prepare_machine(config), strict=False))
+        self._folders = read_folders(config, [name] * len(config.folders), earlier_run)
+        prepare_machine(config)
+        if self._folders:
+            say(f"the images, as they were read: {self._write_page(config)}")
 
     def num_ranks(self, name: str, invited: int) -> int:
         return 1 + len(self._config.folders) if name == invitation.HUB else 1
@@ -56,21 +61,26 @@ class _FitJob(Job):
         return {FIT_SETTINGS: {name: getattr(self._config, name) for name in HUB_SETTINGS}}
 
     def check(self, plan: Plan) -> None:
-        index = self._indexes.get(self._name)
-        if not self._adopt_settings(plan).labels or index is None or index.class_names:
-            return
-        index = add_labels(index, self._config.folders[0])
-        if may_be_patients(index.class_names, len(index.train)):
-            raise ValueError(
-                f"the hub's run has --labels, so others would learn names such as {index.class_names[0]!r}; "
-                "pass --labels here too if these are classes, and not patients"
-            )
-        self._indexes[self._name] = index
+        config = self._adopt_settings(plan)
+        folders = [folder.adopt(config) for folder in self._folders]
+        for index in (folder.index for folder in folders):
+            if not self._config.labels and may_be_patients(index.class_names, len(index.train)):
+                raise ValueError(
+                    f"the hub's run has --labels, so others would learn names such as "
+                    f"{index.class_names[0]!r}; pass --labels here too if these are classes, and not patients"
+                )
+        self._folders = folders
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         config = self._adopt_settings(plan)
-        work = Work(config, plan.ranks[1:], self._indexes, config.evaluate and self._config.evaluate)
+        if self._folders:
+            self._write_page(config)
+        indexes = {own.name: own.index for own in self._folders}
+        work = Work(config, plan.ranks[1:], indexes, config.evaluate and self._config.evaluate)
         return ["-m", RANK_MODULE, work.write(folder)]
+
+    def _write_page(self, config: FitConfig) -> Path:
+        return write_page(config, [view_site(config, folder) for folder in self._folders])
 
     def _adopt_settings(self, plan: Plan) -> FitConfig:
         """Raises ValueError if the hub's settings are invalid, or contradict a flag of this site."""
@@ -79,6 +89,7 @@ class _FitJob(Job):
             raise ValueError(plan.describe_command())
         if set(settings) != set(HUB_SETTINGS):
             raise ValueError("the hub has sent unknown settings; install the same version at all sites")
+        settings = {name: tuple(x) if isinstance(x, list) else x for name, x in settings.items()}
         for name, value in settings.items():
             own_value = getattr(self._config, name)
             if name != "evaluate" and own_value not in (value, getattr(FitConfig, name)):

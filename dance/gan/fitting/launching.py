@@ -3,25 +3,15 @@
 from __future__ import annotations
 
 import os
-import tempfile
-import uuid
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dance.base.files import lock_folder
-from dance.base.launch import launch, launch_forks
-from dance.gan.common.devices import choose_device
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.preparing import (
-    MAX_RESTARTS,
-    RANK_MODULE,
-    Work,
-    find_earlier_run,
-    prepare_machine,
-    say,
-)
+from dance.gan.fitting.folders import name_sites, read_folders
+from dance.gan.fitting.preview import view_site, write_page
+from dance.gan.fitting.terminal import say
 
 
 def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Path:
@@ -48,10 +38,16 @@ def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Pat
     config = FitConfig(folders=tuple(map(os.path.expanduser, paths)), **settings)
     config = replace(config, out=os.path.expanduser(config.out), device=str(config.device))
     config.check()
+    config = replace(config, ct_window=(float(config.ct_window[0]), float(config.ct_window[1])))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         raise ValueError("dance fit starts its own processes; run it without torchrun or dance join")
+    if config.dry_run:
+        _show_folders(config)
+        return Path(config.out)
     if config.invitation is None:
-        was_interrupted = _run_locally(config)
+        from dance.gan.fitting.local import run_locally  # it loads torch
+
+        was_interrupted = run_locally(config)
     else:
         from dance.gan.fitting.invited import run_invited  # it needs the extra `sites`
 
@@ -62,32 +58,10 @@ def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Pat
     return Path(config.out)
 
 
-def _run_locally(config: FitConfig) -> bool:
-    names = _name_sites(config.folders)
-    earlier_run = find_earlier_run(config)
-    run_names = names if earlier_run is None else [site.name for site in earlier_run.sites]
-    if sorted(run_names) != sorted(names):
-        raise ValueError(
-            f"the run in {config.out} has the sites {', '.join(run_names)}; give those, or another --out"
-        )
-    work = Work(config, run_names, dict(zip(names, prepare_machine(config), strict=True)), config.evaluate)
-    # A fork cannot use CUDA if an import has asked for a GPU.
-    start = launch_forks if choose_device(config.device, 0).type == "cpu" else launch
-    with lock_folder(Path(config.out), uuid.uuid4().hex), tempfile.TemporaryDirectory() as folder:
-        return start(
-            RANK_MODULE,
-            [work.write(Path(folder))],
-            num_processes=len(names) + 1,
-            restarts=MAX_RESTARTS,
-            memory_advice="; use a smaller --batch-size or --image-size, or fewer sites on this machine",
-        )
-
-
-def _name_sites(folders: Sequence[str]) -> list[str]:
-    """Returns the folders' names, with as many of their parents as make them differ."""
-    paths = [Path(os.path.abspath(folder)).parts for folder in folders]
-    for depth in range(1, max(map(len, paths)) + 1):
-        names = ["/".join(parts[-depth:]) for parts in paths]
-        if len(set(names)) == len(names):
-            return names
-    raise ValueError(f"a folder occurs twice among {', '.join(folders)}; give each site once")
+def _show_folders(config: FitConfig) -> None:
+    views = [view_site(config, folder) for folder in read_folders(config, name_sites(config.folders), None)]
+    for view in views:
+        say(view.name)
+        for name, text in view.facts.items():
+            say(f"  {name}: {text}")
+    say(f"nothing was trained or sent; look at {write_page(config, views)}")

@@ -5,18 +5,18 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from dance.base.write_text import escape_invisible
-from dance.data import FolderIndex, index_folder
-from dance.data.value_range import UnclearRangeError
+from dance.data import FolderIndex
+from dance.data.class_names import match_spellings
 from dance.errors import UnavailableError
 from dance.gan.common.devices import check_device
 from dance.gan.common.dinov2 import check_judge, load_dinov2
 from dance.gan.common.pretrained import resnet18
 from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.folders import keep_range
+from dance.gan.fitting.records import compare_with_record, digest_files
 from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
 
 RANK_MODULE = "dance.gan.fitting.rank"
@@ -38,22 +38,10 @@ class Work:
         return str(path)
 
 
-def say(text: str) -> None:
-    with suppress(OSError):  # the terminal may have been closed
-        print(escape_invisible(text) + "\n", end="", flush=True)
-
-
-def prepare_machine(config: FitConfig) -> list[FolderIndex]:
-    """Returns the index of each folder. Raises DanceError if one is wrong, or a network is missing."""
+def prepare_machine(config: FitConfig) -> None:
+    """Raises DanceError if the device or a network is missing."""
     check_device(config.device)
-    for folder in config.folders:
-        if Path(config.out).resolve().is_relative_to(Path(folder).resolve()):
-            raise ValueError(f"--out: {config.out} lies among the images of {folder}; choose another")
-    indexes = _index_folders(config)
-    for folder, index in zip(config.folders, indexes, strict=True):
-        for text in index.left_out:
-            say(f"{folder}: left out: {text}")
-    if indexes:
+    if config.folders:
         resnet18()
     if config.evaluate:
         try:
@@ -62,23 +50,25 @@ def prepare_machine(config: FitConfig) -> list[FolderIndex]:
                 load_dinov2(judge_folder)
         except UnavailableError as error:
             raise UnavailableError(f"{error}; or train without scores, with --no-evaluate") from error
-    return indexes
 
 
-def _index_folders(config: FitConfig) -> list[FolderIndex]:
-    """If only some folders need --image-range, it does not clip the others."""
-    clear_indexes = {}
-    if config.image_range is not None and len(config.folders) > 1:
-        for folder in config.folders:
-            with suppress(UnclearRangeError):
-                clear_indexes[folder] = index_folder(folder, labels=config.labels)
-    if len(clear_indexes) == len(config.folders):
-        clear_indexes = {}
-    return [
-        clear_indexes.get(folder)
-        or index_folder(folder, labels=config.labels, value_range=config.image_range)
-        for folder in config.folders
-    ]
+def resume_site(
+    config: FitConfig, info: RunInfo, name: str, index: FolderIndex
+) -> tuple[FolderIndex, list[str]]:
+    """Returns a site's images as the run takes them, and warnings. Raises ValueError for other images."""
+    site = info.sites[info.find_site(name)]
+    warnings = compare_with_record(config, info, name, digest_files(index))
+    index, range_warnings = keep_range(index, site)
+    spellings = match_spellings(index.class_names, site.class_names)
+    spellings = match_spellings(index.class_names, info.class_names) | spellings
+    new_classes = [class_name for class_name in index.class_names if class_name not in spellings]
+    if new_classes:
+        raise ValueError(f"the run lacks {name}'s classes {new_classes}; remove them, or start another run")
+    train, test = (
+        [image._replace(class_name=spellings.get(image.class_name, image.class_name)) for image in images]
+        for images in (index.train, index.test)
+    )
+    return replace(index, train=train, test=test), warnings + range_warnings
 
 
 def _has_saved(out: Path) -> bool:

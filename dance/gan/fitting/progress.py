@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import copy
 import time
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import torch
+from torch import Tensor
 
 from dance.base.files import write_file
 from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
+from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.pictures import rows_png
 from dance.gan.common.trained import PROGRAM, export, export_parameters
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.preparing import say
 from dance.gan.fitting.report import PAGE, PICTURE, Report, Traffic, format_scores
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.status import describe_sites, format_status
+from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, load_fitted, wrap_generator
 
@@ -135,14 +139,7 @@ class Progress:
             return
         site = self._site
         self._traffic.publish()
-        scores = self._gan.evaluate(
-            site.held_out if site else None,
-            site.make_inputs if site else None,
-            generator=self._average,
-            train=site.copy_sources if site else None,
-            count=_EVALUATION_SAMPLES,
-            share=self._config.share_scores,
-        )
+        scores = self._score()
         if site is None:
             report = Report(self._out, self._info)
             if report.add(scores):
@@ -152,6 +149,32 @@ class Progress:
             self._config.invitation is not None or not self._config.share_scores
         ):
             say(format_scores(self._info.sites[self._gan.rank - 1], scores.own))
+
+    def _score(self) -> Scores:
+        """KID needs the classes in their held-out shares, and the test for copies as they are drawn."""
+        site = self._site
+        evaluate = partial(
+            self._gan.evaluate,
+            site.held_out if site else None,
+            generator=self._average,
+            count=_EVALUATION_SAMPLES,
+            share=self._config.share_scores,
+        )
+        train = site.copy_sources if site else None
+        if not self._info.class_names:
+            return evaluate(site.make_inputs if site else None, train=train)
+        scores = evaluate(site.make_inputs if site else None)
+        copies = evaluate(site.make_even_inputs if site else None, train=train, features=_average_channels)
+        sites = {rank: _add_copies(row, copies.sites.get(rank)) for rank, row in scores.sites.items()}
+        return Scores(scores.step, sites, scores.own and _add_copies(scores.own, copies.own))
+
+
+def _average_channels(images: Tensor) -> Tensor:
+    return images.mean((2, 3))
+
+
+def _add_copies(scores: SiteScores, other: SiteScores | None) -> SiteScores:
+    return replace(scores, copies=other.copies, copies_error=other.copies_error) if other else scores
 
 
 def _is_reachable(notes: Notes) -> bool:

@@ -18,8 +18,8 @@ from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.page import assign_css_classes, load_template
-from dance.gan.fitting.preparing import say
 from dance.gan.fitting.status import MIN_STEP_SHARE
+from dance.gan.fitting.terminal import say
 from dance.gan.styled.runs import RunInfo, SiteInfo
 
 PAGE = "report.html"

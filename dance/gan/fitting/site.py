@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, RandomSampler, default_collate
+from torch.utils.data import DataLoader, RandomSampler, Subset, default_collate
 
-from dance.data import Fit, FolderDataset
-from dance.data.held_out import Split, thin_out
+from dance.data import Fit, FolderDataset, FolderIndex
+from dance.data.folder_index import IndexedImage
+from dance.data.held_out import Split
+from dance.data.reading import thin_out, track_progress
+from dance.errors import DanceError
+from dance.gan.fitting.folders import has_scans
 from dance.gan.fitting.preparing import Work
+from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo
 
@@ -19,14 +25,25 @@ _MAX_COPY_SOURCES = 2000
 
 
 class Site:
-    def __init__(self, work: Work, info: RunInfo, name: str, split: Split, device: torch.device) -> None:
+    def __init__(
+        self, work: Work, info: RunInfo, name: str, index: FolderIndex, split: Split, device: torch.device
+    ) -> None:
         config = work.config
-        value_range = work.indexes[name].value_range
-        fit = Fit(size=config.image_size, channels=info.channels, value_range=value_range, pad=config.pad)
-        held_out = split.held_out or thin_out(split.train, _MAX_STAND_INS)
-        self.held_out = FolderDataset(held_out, fit, info.class_names) if work.gives_scores else None
-        self.copy_sources = FolderDataset(thin_out(split.train, _MAX_COPY_SOURCES), fit)
-        self._images = FolderDataset(split.train, fit, info.class_names)
+        fit = Fit(
+            size=config.image_size, channels=info.channels, value_range=index.value_range, pad=config.pad
+        )
+        images = [*split.train, *split.held_out]
+        dataset = FolderDataset(images, fit, info.class_names)
+        rows = _convert_scans(dataset, images, name) if has_scans(index) else range(len(images))
+        train_rows = [row for row in rows if row < len(split.train)]
+        held_out_rows = rows[len(train_rows) :] or thin_out(train_rows, _MAX_STAND_INS)
+        rows_by_class = defaultdict(list)
+        for row in train_rows:
+            rows_by_class[images[row].class_name].append(row)
+        self.held_out = _select(dataset, held_out_rows) if work.gives_scores else None
+        self.copy_sources = _select(dataset, _share_out(list(rows_by_class.values()), _MAX_COPY_SOURCES))
+        self._images = _select(dataset, train_rows)
+        self._classes = torch.tensor([info.class_names.index(name) if name else 0 for name in rows_by_class])
         self._number = info.find_site(name)
         self._config = config
         self._device = device
@@ -41,7 +58,7 @@ class Site:
     def _build_loader(self, steps: int) -> DataLoader[tuple[Tensor, int]]:
         batch_size = self._config.batch_size
         sampler = RandomSampler(self._images, num_samples=steps * batch_size)
-        return DataLoader(self._images, batch_size, sampler=sampler, collate_fn=self._collate)  # type: ignore[arg-type]
+        return DataLoader(self._images, batch_size, sampler=sampler, collate_fn=self._collate)
 
     def _collate(self, items: Sequence[tuple[Tensor, int]]) -> list[Tensor]:
         batch = default_collate([(self._augment(image), label) for image, label in items])
@@ -57,3 +74,40 @@ class Site:
         _, labels = batch
         noise = torch.randn(len(labels), Generator.noise_size).to(labels.device)
         return noise, torch.full_like(labels, self._number), labels
+
+    def make_even_inputs(self, batch: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
+        """Like `make_inputs`, but all of the site's classes are equally frequent, as in `dance sample`."""
+        images, labels = batch
+        rows = (torch.arange(len(labels)) + torch.randint(len(self._classes), ())) % len(self._classes)
+        return self.make_inputs([images, self._classes[rows]])
+
+
+def _select(dataset: FolderDataset, rows: Sequence[int]) -> Subset[tuple[Tensor, int]]:
+    return Subset(dataset, rows)  # type: ignore[arg-type]  # it needs only a length and items
+
+
+def _convert_scans(dataset: FolderDataset, images: Sequence[IndexedImage], name: str) -> list[int]:
+    """Decodes each file now, so that no step waits for one. Returns the rows that can be read."""
+    first_rows = {image.page.path: row for row, image in enumerate(images)}
+    files = track_progress(first_rows.items(), len(first_rows), "converting scans", logs=True)
+    damaged_paths = {path for path, row in files if not _try_to_read(dataset, row, name)}
+    return [row for row, image in enumerate(images) if image.page.path not in damaged_paths]
+
+
+def _try_to_read(dataset: FolderDataset, row: int, name: str) -> bool:
+    try:
+        dataset[row]
+    except DanceError as error:
+        if isinstance(error.__cause__, OSError) and error.__cause__.errno:  # such as a full disk
+            raise
+        say(f"{name}: left out: {str(error).removesuffix(', and start again')}")
+        return False
+    return True
+
+
+def _share_out(groups: Sequence[Sequence[int]], count: int) -> list[int]:
+    """Returns up to ``count`` rows, among which small groups are whole."""
+    rows: list[int] = []
+    for number, group in enumerate(sorted(groups, key=len)):
+        rows += thin_out(group, (count - len(rows)) // (len(groups) - number))
+    return rows

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from dance.base.read_text import read_text
+from dance.data.layout import Layout
 from dance.data.reading import reading
 from dance.errors import DanceError
 from dance.gan.common.trained import ClassLearner, TrainedGenerator
@@ -29,6 +30,7 @@ class SiteInfo:
     class_names: list[str]
     value_range: list[float] | None
     holds_out: bool
+    unit: str = ""  # of the range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +41,8 @@ class RunInfo:
     sites: list[SiteInfo]
     folders: list[str]  # of the sites, if all are on the hub's machine
     average_steps: int = 50  # the longest memory of the moving average; the default is that of version 0.11
+    classes: list[str] | None = None  # in the order of their numbers; version 0.11 sorted them as text
+    layout: Layout | None = None  # of the folders
 
     @property
     def channels(self) -> int:
@@ -46,7 +50,7 @@ class RunInfo:
 
     @property
     def class_names(self) -> list[str]:
-        return sorted({name for site in self.sites for name in site.class_names})
+        return self.classes or sorted({name for site in self.sites for name in site.class_names})
 
     def build_generator(self) -> Generator:
         return Generator(self.channels, self.image_size, len(self.sites), len(self.class_names))
@@ -65,7 +69,9 @@ class RunInfo:
         values = json.loads(text)
         if values.pop("version") != _VERSION:
             raise DanceError("a later version of dance has made this run; upgrade dance")
-        return RunInfo(**values | {"sites": [SiteInfo(**site) for site in values["sites"]]})
+        sites = [SiteInfo(**site) for site in values["sites"]]
+        layout = Layout(**values["layout"]) if values.get("layout") else None
+        return RunInfo(**values | {"sites": sites, "layout": layout})
 
 
 def read_info(folder: Path) -> RunInfo | None:
@@ -89,6 +95,7 @@ class SiteMixture(ClassLearner):
         is_chosen = torch.tensor([site in sites for site in info.sites])
         self.register_buffer("has_class", torch.tensor(rows or [[True]]) & is_chosen)
         self.noise_size = net.noise_size + sum(self.has_class.shape)
+        self._lacks_classes = not self.has_class.any(1).all()
 
     def find_learned_classes(self) -> set[int]:
         return set(self.has_class.any(1).nonzero().flatten().tolist())
@@ -97,8 +104,19 @@ class SiteMixture(ClassLearner):
         noise, class_votes, site_votes = torch.split(noise, [self.net.noise_size, *self.has_class.shape], 1)
         if labels is None:
             labels = class_votes.masked_fill(~self.has_class.any(1), -torch.inf).argmax(1)
+        elif self._lacks_classes:
+            self._check_labels(labels)
         sites = site_votes.masked_fill(~self.has_class[labels], -torch.inf).argmax(1)
         return torch.clamp(self.net(noise, sites, labels), -1, 1)
+
+    def _check_labels(self, labels: Tensor) -> None:
+        """Without a site to choose, the first one would be drawn."""
+        are_learned = self.has_class.any(1)[labels].all()
+        text = f"this site's generator has not learned one of these classes; {self.missing_class_remedy}"
+        if torch.compiler.is_compiling():  # or exporting
+            torch._assert_async(are_learned, text)
+        elif not are_learned:
+            raise ValueError(text)
 
 
 def wrap_generator(net: Generator, info: RunInfo, step: int, site: str | None = None) -> TrainedGenerator:
@@ -110,7 +128,10 @@ def wrap_generator(net: Generator, info: RunInfo, step: int, site: str | None = 
         value_range = (black, white)
     shape = (info.channels, info.image_size, info.image_size)
     mixture = SiteMixture(net, info, sites)
-    return TrainedGenerator(mixture, shape, class_names=info.class_names, value_range=value_range, round=step)
+    unit = sites[0].unit if value_range and all(each.unit == sites[0].unit for each in sites) else ""
+    return TrainedGenerator(
+        mixture, shape, class_names=info.class_names, value_range=value_range, round=step, unit=unit
+    )
 
 
 def load_fitted(folder: Path, info: RunInfo, site: str | None = None) -> TrainedGenerator:

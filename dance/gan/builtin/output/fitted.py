@@ -12,7 +12,8 @@ from torch import Tensor
 
 from dance.data import Fit, FolderDataset, index_folder
 from dance.data.folder_index import IndexedImage
-from dance.data.held_out import hold_out, thin_out
+from dance.data.held_out import hold_out
+from dance.data.reading import thin_out
 from dance.gan.styled.runs import RunInfo, load_fitted
 
 _MAX_TRAIN_IMAGES = 2500
@@ -57,7 +58,10 @@ def load_site_images(
         site = info.sites[info.find_site(name)]
         bounds = value_range or site.value_range
         index = index_folder(
-            folder, labels=bool(site.class_names), value_range=(bounds[0], bounds[1]) if bounds else None
+            folder,
+            labels=bool(site.class_names),
+            value_range=(bounds[0], bounds[1]) if bounds else None,
+            layout=info.layout,
         )
         fit = Fit(size=info.image_size, channels=info.channels, value_range=index.value_range, pad=info.pad)
         if site.holds_out:

@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -22,13 +23,15 @@ from dance.base.files import explain_write_errors, write_file
 from dance.base.write_text import make_file_name
 from dance.errors import DanceError
 from dance.gan.common.pictures import are_points, column_names, columns_for, png_of, samples_png
-from dance.gan.common.trained import BLOCK, TrainedGenerator, export
+from dance.gan.common.trained import BLOCK, TrainedGenerator, export, fits_16_bits
+from dance.gan.styled.runs import SiteMixture
 
 _PROGRAM = ".pt2"
 # Endings that ask for a file, not for a folder of that name.
 _FILE_SUFFIXES = re.compile(
     r"\.(png|jpe?g|webp|gif|tiff?|np[yz]|zip|pt[2h]?|onnx|safetensors)", re.IGNORECASE
 )
+_FOLDER_NAME = re.compile(rb"[^./\\\x00-\x1f][^/\\\x00-\x1f]{0,200}")  # not hidden, and no path
 _UINT16_MAX = 65_535
 _Blocks = Iterable[tuple[torch.Tensor, torch.Tensor | None]]  # batches of up to `BLOCK` images, with labels
 
@@ -73,14 +76,15 @@ def write_sample(
 def _write_folder(
     generator: TrainedGenerator, blocks: _Blocks, out: Path, digits: int, progress: Callable[[int], None]
 ) -> SampleResult:
-    """Writes a PNG per image, named by its index with `digits` digits, until the end or Ctrl-C."""
-    folders = _class_folders(out, generator.class_names)
+    """Writes a file per image, named by its index with `digits` digits, until the end or Ctrl-C."""
+    folders = _class_folders(out, generator)
     count = 0
     try:
         for images, labels in blocks:
             arrays = to_pixel_values(images, generator.value_range)
             for array, label in zip(arrays, _list_labels(images, labels), strict=True):
-                _write_image(folders[label] / f"{count:0{digits}d}.png", png(array, generator.value_range))
+                suffix, data = encode_image(array, generator)
+                write_image(folders[label] / f"{count:0{digits}d}{suffix}", data)
                 count += 1
             progress(count)
     except KeyboardInterrupt:
@@ -149,7 +153,7 @@ def to_pixel_values(images: torch.Tensor, value_range: tuple[float, float] | Non
     values = values[:, 0] if values.shape[1] == 1 else values.transpose(0, 2, 3, 1)
     if value_range is None:
         return np.rint(values).astype(np.uint8)
-    if float(low).is_integer() and float(high).is_integer() and low >= 0 and 255 < high <= _UINT16_MAX:
+    if fits_16_bits(value_range):
         return np.rint(values).astype(np.uint16)
     return values.astype(np.float32)
 
@@ -170,17 +174,43 @@ def png(image: NDArray[Any], value_range: tuple[float, float] | None) -> bytes:
     return png_of(Image.fromarray(image))
 
 
-def _class_folders(out: Path, class_names: Sequence[str]) -> list[Path]:
-    """Returns the folder of each label; names get a number if they would collide as file names."""
+def encode_image(image: NDArray[Any], generator: TrainedGenerator) -> tuple[str, bytes]:
+    """Returns the suffix and the content of a file. Hounsfield units need a TIFF, as a PNG has no sign."""
+    if not generator.unit or image.ndim == 3:
+        return ".png", png(image, generator.value_range)
+    from PIL import Image
+
+    buffer = io.BytesIO()
+    Image.fromarray(np.rint(image).astype(np.int32)).save(
+        buffer, "TIFF", description=f"unit={generator.unit}"
+    )
+    return ".tif", buffer.getvalue()
+
+
+def _class_folders(out: Path, generator: TrainedGenerator) -> list[Path]:
+    """Returns the folder of each label, named like its class if a folder can be.
+
+    A run of `dance train` has plain names in lower case, unless a trainer would then number them differently.
+    """
+    class_names = generator.class_names
     if not class_names:
         return [out]
     names = [make_file_name(name, fallback="class") for name in class_names]
+    pairs = sorted(zip(class_names, names, strict=True))
+    keeps_order = all(first < second for (_, first), (_, second) in pairwise(pairs))
+    if isinstance(generator.module, SiteMixture) or not keeps_order:
+        names = [
+            own if _FOLDER_NAME.fullmatch(own.encode(errors="replace")) else plain
+            for own, plain in zip(class_names, names, strict=True)
+        ]
     if len(set(names)) < len(names):
         names = [f"{number}-{name}" for number, name in enumerate(names)]
-    return [out / name for name in names]
+    return [
+        out / os.fsdecode(name.encode(errors="surrogateescape")) for name in names
+    ]  # also in an ASCII locale
 
 
-def _write_image(path: Path, data: bytes) -> None:
+def write_image(path: Path, data: bytes) -> None:
     """Writes a whole file or none. Unlike `write_atomic` it does not wait for the disk, as there are many."""
     temporary_path = path.with_suffix(".tmp")
     with explain_write_errors(path):

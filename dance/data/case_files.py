@@ -1,0 +1,32 @@
+"""File names in nnU-Net's layout, which keeps each channel of a case apart: imagesTr/CASE_0000.png."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+
+TEST_FOLDER = "imagesTs"
+_FOLDERS = ("imagesTr", TEST_FOLDER)
+_EXTENSION = re.compile(r"(\.nii)?\.[a-z][a-z0-9]{1,4}$", re.IGNORECASE)
+_CHANNEL = re.compile(r"(.+)_(\d{4})")
+
+
+def remove_extension(name: str) -> str:
+    return _EXTENSION.sub("", name)
+
+
+def find_channels(paths: Iterable[str]) -> dict[str, int]:
+    """Returns the channel of each file in that layout. In a name such as amos_0005, the number is a case."""
+    matches = {
+        path: _CHANNEL.fullmatch(remove_extension(os.path.basename(path)))
+        for path in paths
+        if os.path.basename(os.path.dirname(path)) in _FOLDERS
+    }
+    names = {path: (match[1], int(match[2])) for path, match in matches.items() if match}
+    cases = {case for case, _ in names.values()}
+    first_channels = {case for case, channel in names.values() if channel == 0}
+    are_cases = len(cases) > 1 or any(re.search(r"\d", case) for case in cases) or len(names) == 1
+    if len(names) < len(matches) or cases != first_channels or not are_cases:
+        return {}
+    return {path: channel for path, (_, channel) in names.items()}

@@ -1,0 +1,60 @@
+"""`Layout`: the options that say how a site's folder is arranged, where its names leave that open."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, fields
+
+NO_MASKS = "none"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Layout:
+    """How `index_folder` reads a folder. The fields are also flags of `dance fit`.
+
+    Example:
+        >>> layout = dance.data.Layout(label_column="finding", patient_column="record")
+    """
+
+    label_column: str | None = None
+    """Heading of the table's column that has the classes."""
+    label_level: int | None = None
+    """The subfolders that are the classes: 1 for CLASS/PATIENT/scan, 2 for PATIENT/CLASS/scan."""
+    patient_column: str | None = None
+    """Heading of the table's column that has the patients, who are held out whole."""
+    patient_pattern: str | None = None
+    """Regular expression that finds the patient in a file's path, such as 'P[0-9]+'; or its first group."""
+    mask_files: str | None = None
+    """Pattern of the masks' paths, such as 'outlines/*' or '*_lesion.png'; 'none' if all are images."""
+    modality: str | None = None
+    """Read only DICOM files with this code, such as CT or MR, and take NIfTI files for it."""
+    channel: int | None = None
+    """The volume of a 4D file, or nnU-Net's channel, from 0; None: the first."""
+
+    def check(self) -> None:
+        """Raises ValueError for an invalid option."""
+        for name, least in (("label_level", 1), ("channel", 0)):
+            value = getattr(self, name)
+            if value is not None and (type(value) is not int or value < least):
+                raise ValueError(f"--{name.replace('_', '-')}: expected at least {least}, got {value!r}")
+        if self.label_column is not None and self.label_level is not None:
+            raise ValueError("--label-column and --label-level both give the classes; drop one")
+        if self.patient_column is not None and self.patient_pattern is not None:
+            raise ValueError("--patient-column and --patient-pattern both give the patients; drop one")
+        try:
+            re.compile(self.patient_pattern or "")
+        except re.error as error:
+            raise ValueError(
+                f"--patient-pattern: {self.patient_pattern!r} is no regular expression ({error}); "
+                "give one such as 'P[0-9]+'"
+            ) from None
+
+    @property
+    def names_classes(self) -> bool:
+        """Whether an option says where the classes are."""
+        return self.label_column is not None or self.label_level is not None
+
+
+def copy_layout(settings: Layout) -> Layout:
+    """Returns these fields alone, of settings that have more."""
+    return Layout(**{field.name: getattr(settings, field.name) for field in fields(Layout)})

@@ -1,0 +1,227 @@
+"""Tells the masks of a folder from its images, and pairs them by name.
+
+A file is a mask if its path has a word such as `mask`, and the pixels of such files agree. Neither is enough
+alone: `with_mask` may hold photographs, and `sketches` drawings in black and white.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from dance.data.case_files import find_channels, remove_extension
+from dance.data.layout import NO_MASKS
+from dance.data.mask_pixels import looks_like_mask
+from dance.data.notes import Notes
+from dance.data.reading import thin_out
+from dance.data.scans.formats import is_volume
+from dance.errors import DanceError
+
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+|[^\W\d_]+")
+_MASK_WORD = re.compile(
+    r"\w*masks?|labels?|labelmaps?|lbl|seg(s|m|mentations?|mented|maps?)?|gts?|gtfine|\w*truths?|anno|\w*annot\w*"
+    r"|rois?|manual|contours?|trimaps?|targets?"
+)
+_NEUTRAL_WORD = re.compile(
+    r"\w*images?|imgs?|im|imaging|pictures?|photos?|scans?|volumes?|vol|inputs?|originals?|raw|data|ground"
+    r"|binary|jpe?g|png"
+)
+_MAX_JUDGED_GROUPS = 30
+_JUDGED_FILES = 3
+_TRIED_FILES = 30  # many masks are blank
+_MIN_GROUP_FILES = 3
+_NEARLY_ALL = 0.9
+
+
+class _Name(NamedTuple):
+    """The words of a path that an image and its mask have in common."""
+
+    folders: tuple[str, ...]
+    stem: tuple[str, ...]
+
+
+class MaskFinder:
+    """``pattern`` is that of `Layout`. ``scans`` are those of the paths that pillow cannot read."""
+
+    def __init__(self, notes: Notes, pattern: str | None, scans: Collection[str]) -> None:
+        self._notes = notes
+        self._pattern = pattern
+        self._scans = scans
+        self._pattern_words = set() if pattern in (None, NO_MASKS) else set(_split_words(pattern or ""))
+
+    def find(self, paths: Sequence[str], companions: Collection[str]) -> list[str]:
+        """Returns the masks. ``companions`` are known to be no images, so their pixels are not judged."""
+        if self._pattern == NO_MASKS:
+            return []
+        masks = set(self._match_pattern(paths))
+        groups = defaultdict(list)
+        others = []
+        for path in paths:
+            hint = self._find_hint(path)
+            if hint and path in companions:
+                masks.add(path)
+            elif hint:
+                groups[hint].append(path)
+            elif path not in companions and path not in masks:
+                others.append(path)
+        named_groups = [group for group in groups.values() if self._judge(group)]
+        verdicts = [(group, self._judge(group)) for group in self._group_by_form(others)]
+        has_images = len(named_groups) < len(groups) or not all(is_mask for _, is_mask in verdicts)
+        if has_images:
+            masks.update(path for group in named_groups for path in group)
+            doubtful = [path for group, is_mask in verdicts if is_mask for path in group]
+            self._report_doubtful(doubtful, sorted(set(paths) - masks - set(doubtful)))
+        return sorted(masks)
+
+    def pair(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, str]:
+        """Returns the mask of each image that has exactly one, and notes the others."""
+        chosen = self._match_pattern(masks) or masks
+        masks_by_image = self._match_names(images, chosen)
+        pairs = {image: own[0] for image, own in masks_by_image.items() if len(own) == 1}
+        ambiguous = [image for image, own in masks_by_image.items() if len(own) > 1]
+        if ambiguous:
+            text = "several masks fit, so none is taken; join them, or choose with --mask-files"
+            self._notes.warnings.append(f"{self._notes.name_files(ambiguous)}: {text}")
+        paired_masks = set(pairs.values())
+        for mask in masks:
+            if mask not in paired_masks:
+                self._notes.skip(mask, "with a mask that is paired with no image")
+        return pairs
+
+    def _match_pattern(self, paths: Sequence[str]) -> list[str]:
+        if self._pattern in (None, NO_MASKS) or not paths:
+            return []
+        regex = re.compile(fnmatch.translate(f"*/{self._pattern}"), re.IGNORECASE)
+        matches = [path for path in paths if regex.match(f"/{self._notes.shorten(path)}")]
+        if not matches:
+            example = self._notes.shorten(paths[-1])
+            raise DanceError(
+                f"{self._notes.root}: --mask-files {self._pattern!r} matches no file; its paths are such as "
+                f"{example}, and * stands for any text"
+            )
+        return matches
+
+    def _find_hint(self, path: str) -> str:
+        """Returns what the files of one kind of mask share: a folder's name or a word. Empty for none."""
+        *folders, name = self._notes.shorten(path).split(os.sep)
+        words = [word for word in _split_words(remove_extension(name)) if _MASK_WORD.fullmatch(word)]
+        hints = [folder for folder in folders if any(map(_MASK_WORD.fullmatch, _split_words(folder)))]
+        return re.sub(r"\d+", "", "/".join([*hints, *words]))
+
+    def _group_by_form(self, paths: Sequence[str]) -> list[list[str]]:
+        """Returns the largest groups of paths that differ only in numbers, or else lie in like folders."""
+        forms = [re.sub(r"\d+", "0", self._notes.shorten(path)) for path in paths]
+        counts = Counter(forms)
+        groups = defaultdict(list)
+        for path, form in zip(paths, forms, strict=True):
+            groups[form if counts[form] >= _MIN_GROUP_FILES else os.path.dirname(form)].append(path)
+        return sorted(groups.values(), key=len, reverse=True)[:_MAX_JUDGED_GROUPS]
+
+    def _judge(self, paths: Sequence[str]) -> bool:
+        """Returns whether the first few files that are not blank are all masks."""
+        verdicts = (
+            looks_like_mask(path, is_scan=path in self._scans) for path in thin_out(paths, _TRIED_FILES)
+        )
+        num_masks = 0
+        for verdict in islice((verdict for verdict in verdicts if verdict is not None), _JUDGED_FILES):
+            if not verdict:
+                return False
+            num_masks += 1
+        return num_masks > 0
+
+    def _report_doubtful(self, paths: Sequence[str], images: Sequence[str]) -> None:
+        """These look like masks, but are not named so."""
+        if not paths:
+            return
+        example = self._notes.shorten(paths[0])
+        pattern = re.sub(r"\d+", "*", example)
+        text = f"{self._notes.name_files(paths)} look like masks; if they are, pass --mask-files '{pattern}'"
+        paired_masks = {mask for own in self._match_names(images, paths).values() for mask in own}
+        if 2 * len(paired_masks) > len(paths):
+            raise DanceError(f"{self._notes.root}: {text}, and otherwise --mask-files {NO_MASKS}")
+        self._notes.warnings.append(text)
+
+    def _match_names(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, list[str]]:
+        """Takes the strictest rule that pairs about as many as any, since a folder has one convention."""
+        channels = find_channels(images)
+        image_names = {path: self._reduce_name(path, has_channel=path in channels) for path in images}
+        mask_names = {path: self._reduce_name(path, has_channel=False) for path in masks}
+        results = [_match_by_key(make_key, image_names, mask_names) for make_key in _KEYS]
+        results.insert(1, _match_sequences(image_names, mask_names))
+        least = _NEARLY_ALL * max(map(len, results))
+        return next(result for result in results if len(result) >= least)
+
+    def _reduce_name(self, path: str, *, has_channel: bool) -> _Name:
+        *folders, name = self._notes.shorten(path).split(os.sep)
+        stem = remove_extension(name)
+        if has_channel:
+            stem = stem.rpartition("_")[0]
+        stem = re.sub(r"(\d\D*mask)[-_ ]?\d{1,2}$", r"\1", stem)  # a second mask of one image
+        folder_words = [" ".join(self._keep_words(folder)) for folder in folders]
+        return _Name(tuple(filter(None, folder_words)), self._keep_words(stem))
+
+    def _keep_words(self, text: str) -> tuple[str, ...]:
+        return tuple(
+            word.lstrip("0") or "0"
+            for word in _split_words(text)
+            if not (
+                _MASK_WORD.fullmatch(word) or _NEUTRAL_WORD.fullmatch(word) or word in self._pattern_words
+            )
+        )
+
+
+def _split_words(text: str) -> list[str]:
+    return [word.lower() for word in _WORD.findall(text)]
+
+
+def _list_numbers(words: Sequence[str]) -> tuple[str, ...]:
+    return tuple(filter(str.isdecimal, words))
+
+
+_KEYS: tuple[Callable[[_Name], Hashable], ...] = (
+    lambda name: name,
+    lambda name: (name.folders[-1:], name.stem),
+    lambda name: name.stem,
+    lambda name: (name.folders, _list_numbers(name.stem)),
+    lambda name: _list_numbers((*" ".join(name.folders).split(), *name.stem)),
+    lambda name: (name.folders[:1], _list_numbers(name.stem)[:1]),
+    lambda name: _list_numbers(name.stem)[:1],
+    lambda name: name.folders,
+)
+
+
+def _match_by_key(
+    make_key: Callable[[_Name], Hashable], images: Mapping[str, _Name], masks: Mapping[str, _Name]
+) -> dict[str, list[str]]:
+    """Returns the masks of each image whose key no other image has."""
+    masks_by_key = _group_by(make_key, masks)
+    return {
+        paths[0]: masks_by_key[key]
+        for key, paths in _group_by(make_key, images).items()
+        if len(paths) == 1 and key in masks_by_key
+    }
+
+
+def _match_sequences(images: Mapping[str, _Name], masks: Mapping[str, _Name]) -> dict[str, list[str]]:
+    """The volumes P1_t1 and P1_flair share the mask P1_seg."""
+    masks_by_name = _group_by(lambda name: name, masks)
+    masks_by_name.pop(_Name((), ()), None)
+    masks_by_image = {}
+    for path, name in images.items():
+        for length in range(len(name.stem) + 1 if is_volume(path) else 0):
+            prefix = _Name(name.folders, name.stem[:length])
+            if prefix in masks_by_name:
+                masks_by_image[path] = masks_by_name[prefix]
+    return masks_by_image
+
+
+def _group_by(make_key: Callable[[_Name], Hashable], names: Mapping[str, _Name]) -> dict[Hashable, list[str]]:
+    groups: dict[Hashable, list[str]] = {}
+    for path, name in names.items():
+        groups.setdefault(make_key(name), []).append(path)
+    return groups

@@ -1,0 +1,41 @@
+"""Collects what the reading of a site's folder leaves out or doubts, for the terminal and for its page."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Sequence
+
+from dance.data.images import format_count
+
+_MAX_NAMED_FAILURES = 3
+
+
+class Notes:
+    def __init__(self, root: str) -> None:
+        self.root = root
+        self.warnings: list[str] = []
+        self.damaged: list[str] = []  # each names the file, the problem and the remedy
+        self._paths_by_reason: defaultdict[str, list[str]] = defaultdict(list)
+
+    def skip(self, path: str, reason: str) -> None:
+        """``reason`` continues "3 files", as "with a localizer" does."""
+        self._paths_by_reason[reason].append(path)
+
+    def shorten(self, path: str) -> str:
+        """Returns a path below the folder."""
+        return path.removeprefix(os.path.join(self.root, ""))
+
+    def name_files(self, paths: Sequence[str]) -> str:
+        others = f" and {format_count(len(paths) - 1, 'more file')}" if len(paths) > 1 else ""
+        return self.shorten(paths[0]) + others
+
+    def list_left_out(self) -> list[str]:
+        texts = [
+            f"{format_count(len(paths), 'file')} {reason} (such as {self.shorten(paths[0])})"
+            for reason, paths in self._paths_by_reason.items()
+        ]
+        texts += self.damaged[:_MAX_NAMED_FAILURES]
+        if len(self.damaged) > _MAX_NAMED_FAILURES:
+            texts.append(format_count(len(self.damaged) - _MAX_NAMED_FAILURES, "more damaged image"))
+        return texts

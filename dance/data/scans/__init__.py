@@ -1,0 +1,10 @@
+"""DICOM and NIfTI files, through pydicom and nibabel.
+
+A *scan* is such a file, and a *slice* is one of its images. A *window* is the pair of values that stand for
+black and white.
+
+    slices         what both formats give
+    dicom, nifti   the two readers; `formats` chooses one, and imports its library
+    survey         decides which scans of a folder are read, and with which windows
+    spill          keeps converted slices on the disk, so that a volume is decoded once
+"""

@@ -1,0 +1,219 @@
+"""Reads DICOM files. `describe` needs only the header, so that large folders are listed quickly."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import pydicom
+from numpy.typing import NDArray
+from pydicom import uid
+from pydicom.dataelem import RawDataElement
+from pydicom.dataset import Dataset
+from pydicom.pixels import apply_color_lut, apply_modality_lut, apply_voi, get_decoder, iter_pixels
+
+from dance.data.scans.slices import CT, Plane, Scan, SkippedScanError, View, Window, check_size
+
+_PIXEL_TAGS = (0x7FE00010, 0x7FE00008, 0x7FE00009)  # integers, floats and doubles
+_HEADER_TAGS = [
+    *map(pydicom.tag.Tag, _PIXEL_TAGS),
+    *map(pydicom.tag.Tag, ("SOPClassUID", "Modality", "ImageType", "SeriesDescription")),
+    *map(pydicom.tag.Tag, ("PatientID", "StudyInstanceUID", "SeriesInstanceUID", "InstanceNumber")),
+    *map(pydicom.tag.Tag, ("Rows", "Columns", "NumberOfFrames", "SamplesPerPixel", "BitsAllocated")),
+    *map(pydicom.tag.Tag, ("BitsStored", "PhotometricInterpretation", "BurnedInAnnotation")),
+]
+_DEFERRED_NBYTES = 1024
+_DERIVED_MODALITIES = ("SEG", "RTDOSE", "SR", "PR", "KO", "DOC", "REG")
+_VOLUME_MODALITIES = ("MR", "PT", "NM")  # their values have no common scale
+_CINE_MODALITIES = ("US", "XA", "RF", "ES", "IVUS")
+_MAX_CINE_FRAMES = 16
+_LOCALIZER = re.compile(r"\b(locali[sz]er|topogram|surview|survey)\b|scout\b", re.IGNORECASE)
+_SCREENSHOT = re.compile(r"SCREEN ?SAVE|DOSE|PROTOCOL")
+_SECONDARY_CAPTURE = "1.2.840.10008.5.1.4.1.1.7"
+_LOSSLESS_JPEG = (uid.JPEGLossless, uid.JPEGLosslessSV1, uid.JPEGLSLossless, uid.JPEGLSNearLossless)
+_BURNED_IN = "a generator can learn burned-in text, such as names; look for it, and erase it first"
+_SUPERIOR = 2  # DICOM's axes point to the left, to the back and to the head
+
+
+def describe(path: str, channel: int | None, modality: str | None) -> Scan:
+    header = _open(path, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
+    own_modality = str(header.get("Modality") or "OT").upper()
+    is_capture = str(header.get("SOPClassUID", "")).startswith(_SECONDARY_CAPTURE)
+    _check_is_scan(header, own_modality)
+    if modality not in (None, own_modality):
+        raise SkippedScanError(f"of the modality {own_modality}")
+    num_frames = int(header.get("NumberOfFrames") or 1)
+    num_pixels = header.Rows * header.Columns * int(header.get("SamplesPerPixel") or 1)
+    check_size(path, num_pixels, num_frames)
+    _check_decoder(header)
+    has_colour = not str(header.get("PhotometricInterpretation", "MONO")).startswith("MONO")
+    if own_modality == CT and (has_colour or (is_capture and header.get("BitsStored", 16) <= 8)):
+        raise SkippedScanError("with a screenshot, whose values are no Hounsfield units")
+    numbers: Sequence[int] = range(num_frames)
+    if own_modality in _CINE_MODALITIES and num_frames > _MAX_CINE_FRAMES:
+        numbers = [index * num_frames // _MAX_CINE_FRAMES for index in range(_MAX_CINE_FRAMES)]
+    # Ultrasound often shows names without declaring it.
+    may_show_text = is_capture or own_modality == "US" or header.get("BurnedInAnnotation") == "YES"
+    series = str(header.get("SeriesInstanceUID") or os.path.dirname(path))
+    return Scan(
+        path=path,
+        numbers=numbers,
+        modality=own_modality,
+        num_pixels=num_pixels,
+        patient=str(header.get("PatientID") or "").strip(),
+        study=str(header.get("StudyInstanceUID") or ""),
+        series=series if own_modality in _VOLUME_MODALITIES and not has_colour else "",
+        position=_parse_number(header, "InstanceNumber") or 0.0,
+        has_colour=has_colour,
+        is_decoded=_has_all_pixels(path, header, num_pixels * num_frames),
+        warnings=(_BURNED_IN,) if may_show_text else (),
+    )
+
+
+def _open(path: str, **options: Any) -> Dataset:
+    """Old files have neither a preamble nor a transfer syntax."""
+    dataset = pydicom.dcmread(path, force=True, **options)
+    if not dataset.file_meta.get("TransferSyntaxUID"):
+        is_implicit, is_little_endian = dataset.original_encoding
+        explicit_syntax = uid.ExplicitVRLittleEndian if is_little_endian else uid.ExplicitVRBigEndian
+        dataset.file_meta.TransferSyntaxUID = uid.ImplicitVRLittleEndian if is_implicit else explicit_syntax
+    return dataset
+
+
+def _check_is_scan(header: Dataset, modality: str) -> None:
+    kind = uid.UID(str(header.get("SOPClassUID") or header.file_meta.get("MediaStorageSOPClassUID") or ""))
+    has_pixels = any(tag in header for tag in _PIXEL_TAGS)
+    if not has_pixels and (not kind or "Image Storage" in kind.name):
+        raise ValueError("it has no pixels, or is cut short")
+    if not has_pixels or modality in _DERIVED_MODALITIES:
+        raise SkippedScanError("without a scan, such as an index, a report, a dose or a segmentation")
+    image_type = str(header.get("ImageType", "")).upper()
+    if _LOCALIZER.search(f"{image_type} {header.get('SeriesDescription', '')}".replace("_", " ")):
+        raise SkippedScanError("with a localizer")
+    if _SCREENSHOT.search(image_type) and "SECONDARY" in image_type:
+        raise SkippedScanError("with a screenshot or a dose report")
+    if "MOSAIC" in image_type:
+        raise SkippedScanError("with a mosaic of slices, which dcm2niix converts to NIfTI")
+
+
+def _check_decoder(header: Dataset) -> None:
+    """pydicom's own message would advise a decoder under the GPL."""
+    syntax = header.file_meta.TransferSyntaxUID
+    try:
+        decoder = get_decoder(syntax)
+    except NotImplementedError:
+        raise SkippedScanError(f"in {syntax.name}, which pydicom cannot read") from None
+    is_deep_jpeg = syntax == uid.JPEGExtended12Bit and header.get("BitsStored", 8) > 8
+    if decoder.is_available and (not is_deep_jpeg or "pylibjpeg" in decoder.available_plugins):
+        return
+    remedy = "pip install python-gdcm" if syntax in _LOSSLESS_JPEG else "export them uncompressed"
+    raise SkippedScanError(f"in {syntax.name}, which needs a decoder; {remedy}")
+
+
+def _has_all_pixels(path: str, header: Dataset, num_values: int) -> bool:
+    """Checks an uncompressed file by its length. Returns False if only decoding can tell."""
+    syntax = header.file_meta.TransferSyntaxUID
+    element = next(header.get_item(tag, keep_deferred=True) for tag in _PIXEL_TAGS if tag in header)
+    is_subsampled = str(header.get("PhotometricInterpretation")).endswith("422")
+    if syntax.is_compressed or syntax.is_deflated or is_subsampled or not isinstance(element, RawDataElement):
+        return False
+    if (
+        8 * min(element.length, os.path.getsize(path) - element.value_tell)
+        < num_values * header.BitsAllocated
+    ):
+        raise ValueError("it is cut short")
+    return True
+
+
+def read_planes(path: str, numbers: Sequence[int], channel: int) -> Iterator[Plane]:
+    dataset = _open(path)
+    for number, stored in zip(numbers, iter_pixels(dataset, indices=numbers), strict=True):
+        view = _find_view(dataset, number)
+        if dataset.PhotometricInterpretation == "PALETTE COLOR":
+            colours = apply_color_lut(stored, dataset)[..., :3]
+            # Some tables of 16 bits hold values of 8.
+            yield Plane(_to_bytes(colours, 16 if colours.max() > 255 else 8), view)
+        elif stored.ndim == 3:
+            yield Plane(_to_bytes(stored, dataset.BitsStored), view)
+        else:
+            values, window = _scale_grey(dataset, number, stored)
+            yield Plane(values, view, window)
+
+
+def _to_bytes(colours: NDArray[Any], bits: int) -> NDArray[np.uint8]:
+    return (colours >> max(0, bits - 8)).astype(np.uint8)
+
+
+def _scale_grey(dataset: Dataset, frame: int, stored: NDArray[Any]) -> tuple[NDArray[Any], Window | None]:
+    values = apply_modality_lut(stored, _find_group(dataset, frame, "PixelValueTransformationSequence"))
+    window = None
+    is_ct = dataset.get("Modality") == CT
+    if not is_ct and dataset.get("Modality") not in _VOLUME_MODALITIES:
+        values, window = _apply_own_window(dataset, frame, values)
+    values = values.astype(np.float32)
+    padding = dataset.get("PixelPaddingValue")
+    if isinstance(padding, int):
+        values[stored == np.array(padding).astype(stored.dtype)] = np.nan  # the tag's sign is often lost
+    if dataset.PhotometricInterpretation == "MONOCHROME1" and not is_ct:
+        return -values, window and (-window[1], -window[0])
+    return values, window
+
+
+def _apply_own_window(
+    dataset: Dataset, frame: int, values: NDArray[Any]
+) -> tuple[NDArray[Any], Window | None]:
+    """Returns the values after the file's first lookup table, if it has one, and their window."""
+    group = _find_group(dataset, frame, "FrameVOILUTSequence")
+    if group.get("VOILUTSequence"):
+        bits = group.VOILUTSequence[0].LUTDescriptor[2]
+        return apply_voi(np.rint(values).astype(np.int64), dataset), (0.0, 2.0**bits - 1)
+    centre = _parse_number(group, "WindowCenter")
+    width = _parse_number(group, "WindowWidth")
+    if centre is None or width is None or width <= 1:
+        return values, (0.0, 255.0) if values.dtype == np.uint8 and dataset.BitsStored == 8 else None
+    if group.get("VOILUTFunction") == "SIGMOID":
+        return np.tanh(2 * (values - centre) / width), (-1.0, 1.0)
+    return values, (centre - width / 2, centre + width / 2 - 1)
+
+
+def _find_group(dataset: Dataset, frame: int, name: str) -> Dataset:
+    """Enhanced files have their tags in groups, for each frame or for all; classic ones at the top."""
+    per_frame_groups = dataset.get("PerFrameFunctionalGroupsSequence") or []
+    for groups in (*per_frame_groups[frame : frame + 1], *dataset.get("SharedFunctionalGroupsSequence", [])):
+        if groups.get(name):
+            group: Dataset = groups[name][0]
+            return group
+    return dataset
+
+
+def _parse_numbers(dataset: Dataset, name: str) -> list[float]:
+    """Returns nothing for a tag that is absent, empty or malformed."""
+    try:
+        numbers = np.array(dataset.get(name), float).ravel()
+    except (TypeError, ValueError):
+        return []
+    return list(map(float, numbers)) if np.isfinite(numbers).all() else []
+
+
+def _parse_number(dataset: Dataset, name: str) -> float | None:
+    return next(iter(_parse_numbers(dataset, name)), None)
+
+
+def _find_view(dataset: Dataset, frame: int) -> View:
+    spacing = _parse_numbers(_find_group(dataset, frame, "PixelMeasuresSequence"), "PixelSpacing")
+    aspect = spacing[0] / spacing[1] if len(spacing) == 2 and min(spacing) > 0 else 1.0
+    group = _find_group(dataset, frame, "PlaneOrientationSequence")
+    cosines = _parse_numbers(group, "ImageOrientationPatient")
+    if len(cosines) != 6:
+        return View(aspect=aspect)
+    right, down = np.reshape(cosines, (2, 3))
+    right_axis, down_axis = int(np.abs(right).argmax()), int(np.abs(down).argmax())
+    return View(
+        transposes=right_axis > down_axis,
+        flips_rows=bool(down[down_axis] < 0) != (down_axis == _SUPERIOR),
+        flips_columns=bool(right[right_axis] < 0) != (right_axis == _SUPERIOR),
+        aspect=aspect,
+    )

@@ -1,0 +1,186 @@
+"""Reads NIfTI files, one volume at a time and in its stored type."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import nibabel
+import numpy as np
+from nibabel.arrayproxy import ArrayProxy
+from nibabel.orientations import apply_orientation, io_orientation
+from numpy.typing import NDArray
+
+from dance.base.read_text import read_text
+from dance.data.scans.slices import (
+    CT,
+    Plane,
+    Scan,
+    SkippedScanError,
+    View,
+    check_size,
+    measure_window,
+    sample_values,
+)
+
+_AXIAL = 2
+_THICK_SLICES = 1.5  # slices that are this much thicker than their pixels are taken as they were acquired
+_AIR = (-1100, -850)  # Hounsfield units
+_MIN_AIR_SHARE = 0.01
+_MAX_CT_WHITE = 3100
+_FAT = -100
+
+
+@dataclass(frozen=True)
+class _Geometry:
+    """The way from a file's axes to those of `_Volume`."""
+
+    orientation: NDArray[np.float64]
+    slice_axis: int
+    view: View
+
+
+@dataclass(frozen=True)
+class _Volume:
+    stored: NDArray[Any]  # (slices, rows, columns)
+    slope: float
+    intercept: float
+    view: View
+
+    def scale_slice(self, number: int) -> NDArray[np.float32]:
+        values = self.stored[number].astype(np.float32)
+        if (self.slope, self.intercept) != (1, 0):
+            values *= self.slope
+            values += self.intercept
+        return values
+
+
+def describe(path: str, channel: int | None, modality: str | None) -> Scan:
+    image = _open(path)
+    num_channels = math.prod(image.shape[3:])
+    own_channel = (channel or 0) if num_channels > 1 else 0
+    if own_channel >= num_channels:
+        raise SkippedScanError(f"without the channel {channel}; they count from 0")
+    volume = _load(image, own_channel, _find_geometry(image))
+    numbers = []
+    samples = []
+    for number in range(len(volume.stored)):
+        values = volume.scale_slice(number)
+        if np.fmin.reduce(values, None) < np.fmax.reduce(values, None):
+            numbers.append(number)
+            samples.append(sample_values(values))
+    if not numbers:
+        raise SkippedScanError("with a blank volume")
+    black, white = measure_window(samples)
+    warnings = []
+    if modality is None:
+        modality = CT if _is_declared_ct(path, own_channel) or _has_air(samples, white) else ""
+        if not modality and black < _FAT:
+            warnings.append(
+                "negative values, but no air, so it is scaled like MRI; for CT pass --modality CT"
+            )
+    if channel is None and num_channels > 1:
+        warnings.append("only the first of several volumes is read; --channel chooses another")
+    return Scan(
+        path=path,
+        numbers=numbers,
+        modality=modality,
+        num_pixels=volume.stored[0].size,
+        window=(black, white),
+        channel=own_channel,
+        warnings=tuple(warnings),
+    )
+
+
+def read_planes(path: str, numbers: Sequence[int], channel: int) -> Iterator[Plane]:
+    image = _open(path)
+    volume = _load(image, channel, _find_geometry(image))
+    for number in numbers:
+        yield Plane(volume.scale_slice(number), volume.view)
+
+
+def read_mask_planes(path: str, image_path: str) -> Iterator[Plane]:
+    """Yields all slices of a mask, cut as its image is. Raises ValueError unless they cover the same grid."""
+    image, mask = _open(image_path), _open(path)
+    if math.prod(mask.shape[3:]) > 1:
+        raise ValueError("it has several volumes; join them into one with a number for each class")
+    geometry = _find_geometry(image)
+    # Scripts often save masks without the image's affine.
+    orientation = _find_geometry(mask).orientation if _has_place(mask) else geometry.orientation
+    shapes = [
+        _order_axes(_get_shape(image), geometry.orientation),
+        _order_axes(_get_shape(mask), orientation),
+    ]
+    if shapes[0] != shapes[1]:
+        raise ValueError(f"it has the shape {shapes[1]}, and its image {shapes[0]}; resample it")
+    volume = _load(mask, 0, _Geometry(orientation, geometry.slice_axis, geometry.view))
+    for number in range(len(volume.stored)):
+        yield Plane(volume.scale_slice(number), volume.view)
+
+
+def _open(path: str) -> nibabel.Nifti1Image:
+    image = nibabel.load(path)
+    if not isinstance(image, nibabel.Nifti1Image) or image.get_data_dtype().kind not in "iuf":
+        raise SkippedScanError("with colours, complex numbers or surfaces instead of a grey volume")
+    height, width, depth = _get_shape(image)
+    check_size(path, height * width, depth)
+    return image
+
+
+def _get_shape(image: nibabel.Nifti1Image) -> tuple[int, ...]:
+    return tuple(map(int, (*image.shape, 1, 1)[:3]))
+
+
+def _has_place(image: nibabel.Nifti1Image) -> bool:
+    has_affine = image.header["sform_code"] or image.header["qform_code"]
+    return bool(has_affine) and not np.array_equal(np.abs(image.affine), np.eye(4))
+
+
+def _order_axes(values: Sequence[Any], orientation: NDArray[np.float64]) -> list[Any]:
+    return [values[axis] for axis in np.argsort(orientation[:, 0])]
+
+
+def _find_geometry(image: nibabel.Nifti1Image) -> _Geometry:
+    orientation = io_orientation(np.nan_to_num(image.affine))
+    if np.isnan(orientation).any():  # an affine with a spacing of zero
+        orientation = io_orientation(np.eye(4))
+    shape = _order_axes(_get_shape(image), orientation)
+    spacing = _order_axes([float(zoom) or 1.0 for zoom in (*image.header.get_zooms(), 1, 1)[:3]], orientation)
+    axis = _AXIAL
+    if 1 in shape:
+        axis = shape.index(1)
+    elif max(spacing) > _THICK_SLICES * sorted(spacing)[1]:
+        axis = spacing.index(max(spacing))
+    width, height = (zoom for other, zoom in enumerate(spacing) if other != axis)
+    return _Geometry(orientation, axis, View(aspect=height / width))
+
+
+def _load(image: nibabel.Nifti1Image, channel: int, geometry: _Geometry) -> _Volume:
+    """Reads one volume of the file, unscaled, since nibabel's floats would take four times the memory."""
+    proxy: ArrayProxy = image.dataobj  # type: ignore[assignment]
+    shape = _get_shape(image)
+    offset = proxy.offset + channel * math.prod(shape) * proxy.dtype.itemsize
+    stored = ArrayProxy(image.get_filename(), (shape, proxy.dtype, offset), mmap=False).get_unscaled()
+    # The axes then point right, forward and up. In each plane, radiologists look against both.
+    canonical = np.moveaxis(apply_orientation(stored, geometry.orientation), geometry.slice_axis, 0)
+    upright = canonical[:, ::-1, ::-1].swapaxes(1, 2)
+    return _Volume(upright, float(proxy.slope), float(proxy.inter), geometry.view)
+
+
+def _has_air(samples: Sequence[NDArray[np.float32]], white: float) -> bool:
+    num_air = sum(np.count_nonzero((_AIR[0] < sample) & (sample < _AIR[1])) for sample in samples)
+    return white < _MAX_CT_WHITE and num_air > _MIN_AIR_SHARE * sum(sample.size for sample in samples)
+
+
+def _is_declared_ct(path: str, channel: int) -> bool:
+    """Reads the dataset.json of nnU-Net and of the Decathlon."""
+    with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        about = json.loads(read_text(Path(path).parent.parent / "dataset.json"))
+        names = about.get("channel_names") or about["modality"]
+        return bool(names[str(channel)].upper() == CT)
+    return False

@@ -1,0 +1,125 @@
+"""Decides which scans of a folder are read, with which windows, and of which patients they are."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+import numpy as np
+
+from dance.data.images import format_count
+from dance.data.notes import Notes
+from dance.data.reading import thin_out, track_progress
+from dance.data.scans.formats import find_reader, ignore_flaws
+from dance.data.scans.slices import CT, Scan, SkippedScanError, Slice, measure_window, sample_values
+from dance.errors import DanceError
+
+_MEASURED_SLICES = 7  # of a series
+_MAX_CHECKED_PIXELS = 2**26  # compressed files beyond these are first decoded when training starts
+
+
+def survey_scans(
+    paths: Sequence[str], notes: Notes, *, modality: str | None, channel: int | None
+) -> dict[str, Scan]:
+    """Returns the scans that can be trained on, by path. Raises DanceError if CT is mixed with others."""
+    survey = _Survey(notes)
+    with ignore_flaws():
+        survey.describe(paths, modality and modality.upper(), channel)
+        _check_modalities(survey.scans, notes)
+        survey.check_compressed_files()
+        survey.measure_series()
+    paths_by_warning = defaultdict(list)
+    for scan in survey.scans.values():
+        for warning in scan.warnings:
+            paths_by_warning[warning].append(scan.path)
+    for warning, warned_paths in paths_by_warning.items():
+        notes.warnings.append(f"{notes.name_files(warned_paths)}: {warning}")
+    return survey.scans
+
+
+def list_slices(scan: Scan) -> list[Slice]:
+    is_ct = scan.modality == CT
+    return [Slice(scan.path, n, scan.channel, is_ct, None if is_ct else scan.window) for n in scan.numbers]
+
+
+def find_patients(scans: Mapping[str, Scan], notes: Notes) -> dict[str, str]:
+    """Returns the patient of each DICOM file. Anonymizers may leave all with one PatientID, or with none."""
+    has_one_id = len({scan.patient for scan in scans.values()}) == 1
+    patients = {
+        path: scan.study if has_one_id or not scan.patient else scan.patient for path, scan in scans.items()
+    }
+    if has_one_id and len(set(patients.values())) > 1:
+        notes.warnings.append("PatientID is the same in all files, so each study counts as a patient")
+    elif has_one_id:
+        patients = {path: scan.patient for path, scan in scans.items()}
+    return {path: patient for path, patient in patients.items() if patient}
+
+
+def _check_modalities(scans: Mapping[str, Scan], notes: Notes) -> None:
+    counts = Counter(scan.modality or "other volumes" for scan in scans.values())
+    if len(counts) < 2:
+        return
+    listing = ", ".join(f"{name} ({format_count(count, 'file')})" for name, count in counts.most_common())
+    if CT in counts:
+        raise DanceError(
+            f"{notes.root}: it mixes {listing}, whose values differ in kind; pass --modality CT or another "
+            "code, which chooses among DICOM files, and holds for all NIfTI files"
+        )
+    notes.warnings.append(f"the folder mixes {listing}; --modality chooses one")
+
+
+class _Survey:
+    def __init__(self, notes: Notes) -> None:
+        self.scans: dict[str, Scan] = {}
+        self._notes = notes
+
+    def describe(self, paths: Sequence[str], modality: str | None, channel: int | None) -> None:
+        for path in track_progress(paths, len(paths), "checking scans", logs=True):
+            reader = find_reader(path)
+            with self._trying(path):
+                self.scans[path] = reader.describe(path, channel, modality)
+
+    def check_compressed_files(self) -> None:
+        scans = [scan for scan in self.scans.values() if not scan.is_decoded]
+        num_pixels = sum(scan.num_pixels for scan in scans)
+        chosen = thin_out(scans, 1 + len(scans) * _MAX_CHECKED_PIXELS // max(num_pixels, 1))
+        for scan in track_progress(chosen, len(chosen), "decoding scans", logs=True):
+            with self._trying(scan.path):
+                next(find_reader(scan.path).read_planes(scan.path, scan.numbers[-1:], scan.channel))
+
+    def measure_series(self) -> None:
+        """Gives all files of a series one window, from a few of its slices."""
+        scans_by_series = defaultdict(list)
+        for scan in sorted(self.scans.values(), key=lambda scan: scan.position):
+            if scan.series:
+                scans_by_series[scan.series].append(scan)
+        for scans in track_progress(scans_by_series.values(), len(scans_by_series), "scaling", logs=True):
+            samples = [np.empty(0, np.float32)]
+            for scan in thin_out(scans, _MEASURED_SLICES):
+                numbers = thin_out(scan.numbers, _MEASURED_SLICES)
+                with self._trying(scan.path):
+                    planes = find_reader(scan.path).read_planes(scan.path, numbers, scan.channel)
+                    samples += [sample_values(plane.values) for plane in planes]
+            window = measure_window(samples)
+            self.scans |= {
+                scan.path: replace(scan, window=window) for scan in scans if scan.path in self.scans
+            }
+
+    @contextmanager
+    def _trying(self, path: str) -> Iterator[None]:
+        try:
+            yield
+        except DanceError:
+            raise
+        except SkippedScanError as error:
+            self._notes.skip(path, str(error))
+        except Exception as error:  # the readers may raise any exception for a damaged file
+            self._notes.damaged.append(describe_damage(path, error))
+            self.scans.pop(path, None)
+
+
+def describe_damage(path: str, error: Exception) -> str:
+    reason = " ".join(str(error).split())[:200] or type(error).__name__
+    return f"{path}: not a readable scan ({reason}); repair or remove it"

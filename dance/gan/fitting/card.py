@@ -1,0 +1,42 @@
+"""The card beside drawn images: that they are generated, by which run, in which units, with which scores."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import dance
+from dance.base.files import write_file
+from dance.base.write_text import escape_invisible
+from dance.gan.common.trained import TrainedGenerator, fits_16_bits
+from dance.gan.styled.runs import RunInfo
+
+CARD = "README.txt"
+
+
+def describe_values(info: RunInfo, generator: TrainedGenerator, site: str | None, out: Path) -> str | None:
+    """Returns how the values in the drawn files relate to those of the real images, unless both are bytes."""
+    if generator.value_range is None:
+        if site is None and any(each.value_range for each in info.sites):
+            return "the files have 8 bits, since the sites' ranges differ; --site NAME keeps that site's"
+        return None
+    black, white = generator.value_range
+    units = "Hounsfield units" if generator.unit else "the units of the training images"
+    is_png = out.suffix == ".png" or (out.suffix != ".npz" and not (generator.unit and info.channels == 1))
+    has_16_bits = out.suffix != ".png" and info.channels == 1
+    if not is_png or (has_16_bits and fits_16_bits(generator.value_range)):
+        return f"the values are in {units}, from black at {black:g} to white at {white:g}"
+    return f"the files' 0 to {65535 if has_16_bits else 255} stand for {black:g} to {white:g} in {units}"
+
+
+def write_card(out: Path, run: Path, info: RunInfo, generator: TrainedGenerator, site: str | None) -> None:
+    names = [each.name for each in info.sites if site in (None, each.name)]
+    lines = [
+        "These images are generated. They show no real patient, and are not fit for diagnosis.",
+        "They may still resemble training images; there is no privacy guarantee.",
+        "",
+        f"Generator: run {info.number:08x} ({run.resolve().name}) of dance fit, at step {generator.round:,}.",
+        f"Drawn by dance {dance.__version__}, in the style of: {', '.join(names)}.",
+    ]
+    if values := describe_values(info, generator, site, out):
+        lines.append(f"Values: {values}.")
+    write_file(out / CARD, "".join(f"{escape_invisible(line)}\n" for line in lines).encode())

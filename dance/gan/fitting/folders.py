@@ -1,0 +1,129 @@
+"""Reads the folders of this machine's sites, once for their page and for the training."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dance.data.folder_index import HOUNSFIELD, FolderIndex, FolderSurvey
+from dance.data.layout import copy_layout
+from dance.data.scans.slices import Slice
+from dance.data.value_range import UnclearRangeError
+from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.terminal import say
+
+if TYPE_CHECKING:  # a dry run needs no torch
+    from dance.gan.styled.runs import RunInfo, SiteInfo
+
+
+@dataclass(frozen=True)
+class SiteFolder:
+    name: str
+    survey: FolderSurvey
+    index: FolderIndex
+
+    def adopt(self, config: FitConfig) -> SiteFolder:
+        """Returns the folder under the settings of a hub."""
+        index = self.index
+        if config.labels and not index.class_names:
+            index = self.survey.make_index(has_labels=True)
+        if index.unit == HOUNSFIELD:
+            index = replace(index, value_range=config.ct_window)
+        return replace(self, index=index)
+
+
+def name_sites(folders: Sequence[str]) -> list[str]:
+    """Returns the folders' names, with as many of their parents as make them differ."""
+    paths = [Path(os.path.abspath(folder)).parts for folder in folders]
+    for depth in range(1, max(map(len, paths)) + 1):
+        names = ["/".join(parts[-depth:]) for parts in paths]
+        if len(set(names)) == len(names):
+            return names
+    raise ValueError(f"a folder occurs twice among {', '.join(folders)}; give each site once")
+
+
+def read_folders(config: FitConfig, names: Sequence[str], earlier_run: RunInfo | None) -> list[SiteFolder]:
+    """Raises DanceError or ValueError if a folder cannot be read, or is ambiguous."""
+    for path in config.folders:
+        if Path(config.out).resolve().is_relative_to(Path(path).resolve()):
+            raise ValueError(f"--out: {config.out} lies among the images of {path}; choose another")
+    paths = dict(zip(names, config.folders, strict=True))
+    earlier_sites = {site.name: site for site in earlier_run.sites} if earlier_run else {}
+    clear_folders = _read_clear_folders(config, paths)
+    folders = [
+        clear_folders.get(name) or _read_folder(config, name, path, earlier_sites.get(name))
+        for name, path in paths.items()
+    ]
+    if config.image_range is not None and folders and all(has_scans(folder.index) for folder in folders):
+        raise ValueError(
+            "--image-range: DICOM and NIfTI files do not take it; CT has --ct-window LOW HIGH, and other "
+            "scans are scaled by their own values"
+        )
+    for path, folder in zip(config.folders, folders, strict=True):
+        for text in folder.index.left_out:
+            say(f"{path}: left out: {text}")
+        for text in folder.index.warnings:
+            say(f"{path}: warning: {text}")
+    return [folder.adopt(config) for folder in folders]
+
+
+def has_scans(index: FolderIndex) -> bool:
+    return isinstance(index.train[0].page, Slice)
+
+
+def keep_range(index: FolderIndex, site: SiteInfo) -> tuple[FolderIndex, list[str]]:
+    """A run trains in the range in which it began, since its samples have that. Also returns warnings."""
+    earlier_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
+    if earlier_range == index.value_range:
+        return index, []
+    text = f"the run began with the range {_format_range(earlier_range)}"
+    remedy = f"for {_format_range(index.value_range)}, choose another --out"
+    if earlier_range is None:  # deeper images cannot be read without one
+        return index, [f"{text}, and its samples keep that; {remedy}"]
+    return replace(index, value_range=earlier_range), [f"{text}, and keeps it; {remedy}"]
+
+
+def _format_range(value_range: tuple[float, float] | None) -> str:
+    return "{:g} to {:g}".format(*value_range or (0, 255))
+
+
+def _read_folder(config: FitConfig, name: str, path: str, earlier_site: SiteInfo | None) -> SiteFolder:
+    try:
+        return _survey(config, name, path, config.image_range)
+    except UnclearRangeError:
+        if earlier_site is None or earlier_site.value_range is None:
+            raise
+        black, white = earlier_site.value_range
+        return _survey(config, name, path, (black, white))
+
+
+def _read_clear_folders(config: FitConfig, paths: Mapping[str, str]) -> dict[str, SiteFolder]:
+    """If only some folders need --image-range, it does not clip the others."""
+    if config.image_range is None or len(paths) < 2:
+        return {}
+    folders = {}
+    for name, path in paths.items():
+        with suppress(UnclearRangeError):
+            folder = _survey(config, name, path, None)
+            if not folder.survey.pictures.has_little_contrast():
+                folders[name] = folder
+    if len(folders) == len(paths):
+        return {}
+    for name, folder in folders.items():
+        if folder.index.value_range not in (None, config.image_range):
+            text = (
+                f"--image-range is not applied, as the values fill {_format_range(folder.index.value_range)}"
+            )
+            folders[name] = replace(
+                folder, index=replace(folder.index, warnings=(*folder.index.warnings, text))
+            )
+    return folders
+
+
+def _survey(config: FitConfig, name: str, path: str, value_range: tuple[float, float] | None) -> SiteFolder:
+    survey = FolderSurvey(path, value_range, copy_layout(config))
+    return SiteFolder(name, survey, survey.make_index(config.labels))

@@ -1,0 +1,63 @@
+"""`dance fit` with the hub and all sites on this machine."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import uuid
+from dataclasses import replace
+from pathlib import Path
+
+from dance.base.files import lock_folder
+from dance.base.launch import launch, launch_forks
+from dance.gan.common.devices import choose_device
+from dance.gan.fitting.config import PRIVATE, FitConfig
+from dance.gan.fitting.folders import SiteFolder, name_sites, read_folders
+from dance.gan.fitting.preparing import (
+    MAX_RESTARTS,
+    RANK_MODULE,
+    Work,
+    find_earlier_run,
+    prepare_machine,
+    resume_site,
+)
+from dance.gan.fitting.preview import view_site, write_page
+from dance.gan.fitting.terminal import say
+from dance.gan.styled.runs import RunInfo
+
+
+def run_locally(config: FitConfig) -> bool:
+    """Returns whether the run was interrupted."""
+    names = name_sites(config.folders)
+    earlier_run = find_earlier_run(config)
+    run_names = names if earlier_run is None else [site.name for site in earlier_run.sites]
+    if sorted(run_names) != sorted(names):
+        raise ValueError(
+            f"the run in {config.out} has the sites {', '.join(run_names)}; give those, or another --out"
+        )
+    folders = read_folders(config, names, earlier_run)
+    shown_folders = [_resume(config, earlier_run, folder) if earlier_run else folder for folder in folders]
+    prepare_machine(config)
+    work = Work(config, run_names, {folder.name: folder.index for folder in folders}, config.evaluate)
+    # A fork cannot use CUDA if an import has asked for a GPU.
+    start = launch_forks if choose_device(config.device, 0).type == "cpu" else launch
+    with lock_folder(Path(config.out), uuid.uuid4().hex), tempfile.TemporaryDirectory() as work_folder:
+        page = write_page(config, [view_site(config, folder) for folder in shown_folders])
+        say(f"the images, as they were read: {page}")
+        return start(
+            RANK_MODULE,
+            [work.write(Path(work_folder))],
+            num_processes=len(names) + 1,
+            restarts=MAX_RESTARTS,
+            memory_advice="; use a smaller --batch-size or --image-size, or fewer sites on this machine",
+        )
+
+
+def _resume(config: FitConfig, info: RunInfo, folder: SiteFolder) -> SiteFolder:
+    """Refuses other images before any process starts. A run of version 0.11 knows only their folder."""
+    index, warnings = resume_site(config, info, folder.name, folder.index)
+    if info.folders and not any(Path(config.out, PRIVATE).glob("*.json")):
+        earlier_path = info.folders[info.find_site(folder.name)]
+        if os.path.isdir(earlier_path) and not os.path.samefile(earlier_path, folder.survey.root):
+            say(f"warning: the run began with another folder, {earlier_path}; for a new one, change --out")
+    return replace(folder, index=replace(index, warnings=(*index.warnings, *warnings)))

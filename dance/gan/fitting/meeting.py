@@ -1,0 +1,110 @@
+"""Before the training, the sites describe their images to the hub, which describes the run to them."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from dance.base.files import write_file
+from dance.data.class_names import find_similar_classes, join_spellings, sort_classes
+from dance.data.layout import copy_layout
+from dance.distributed.members import Members
+from dance.errors import PeerError
+from dance.gan.fitting.preparing import Work, find_earlier_run
+from dance.gan.fitting.terminal import say
+from dance.gan.styled.runs import DESCRIPTION, RunInfo, SiteInfo
+
+_WAIT_S = 600.0
+_POLL_S = 0.2
+_AVERAGE_STEPS = 500
+
+
+def describe_run(work: Work, members: Members) -> RunInfo:
+    """At the hub, returns the run that it resumes, or a new one."""
+    config = work.config
+    info = find_earlier_run(config)
+    if info is None:
+        sites = _join_classes(_read_sites(work, members))
+        folders = [] if config.invitation else [os.path.abspath(folder) for folder in config.folders]
+        info = RunInfo(
+            number=secrets.randbits(32),
+            image_size=config.image_size,
+            pad=config.pad,
+            sites=sites,
+            folders=folders,
+            average_steps=_AVERAGE_STEPS,
+            classes=sort_classes({name for site in sites for name in site.class_names}),
+            layout=copy_layout(config) if folders else None,
+        )
+        write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
+    elif config.invitation is None:  # a distant site may be away when a run resumes
+        _read_sites(work, members)
+    members.notes().set("fit/0", info.to_json())
+    _await_conversions(members)
+    return info
+
+
+@contextmanager
+def join_run(site: SiteInfo, members: Members) -> Iterator[RunInfo]:
+    """At a site, gives the run. The others wait while the block converts scans, however long that takes."""
+    notes = members.notes()
+    notes.set(f"fit/busy/{members.node}", "1")
+    notes.set(f"fit/{members.node}", json.dumps(asdict(site)))
+    yield RunInfo.parse(_read_note(members, 0))
+    notes.set(f"fit/busy/{members.node}", "0")
+    _await_conversions(members)
+
+
+def _read_sites(work: Work, members: Members) -> list[SiteInfo]:
+    return [
+        SiteInfo(**json.loads(_read_note(members, rank)) | {"name": name})
+        for rank, name in enumerate(work.site_names, 1)
+    ]
+
+
+def _join_classes(sites: list[SiteInfo]) -> list[SiteInfo]:
+    spellings = join_spellings([site.class_names for site in sites])
+    for site, names in zip(sites, spellings, strict=True):
+        for own_name, name in zip(site.class_names, names, strict=True):
+            if own_name != name:
+                say(f"{site.name}: its class {own_name!r} is the run's {name!r}")
+    for first, second in find_similar_classes(spellings):
+        say(f"warning: {first!r} and {second!r} are two classes; if they are one, rename it and start anew")
+    if any(spellings):
+        say(f"classes: {', '.join(sort_classes({name for names in spellings for name in names}))}")
+    return [replace(site, class_names=names) for site, names in zip(sites, spellings, strict=True)]
+
+
+def _await_conversions(members: Members) -> None:
+    notes = members.notes()
+    try:
+        while not members.training() and any(
+            notes.get(f"fit/busy/{node}") == "1" for node in members.alive()
+        ):
+            time.sleep(_POLL_S)
+    except RuntimeError as error:
+        raise PeerError("the hub was lost before the first step; start this site again") from error
+
+
+def _read_note(members: Members, rank: int) -> str:
+    notes = members.notes()
+    deadline_s = time.monotonic() + _WAIT_S
+    while time.monotonic() < deadline_s:
+        try:
+            text = notes.get(f"fit/{rank}")
+        except RuntimeError as error:
+            raise PeerError("the hub was lost before the first step; start this site again") from error
+        if text:
+            return text
+        if members.node == 0 and members.training():
+            raise PeerError(
+                "the sites are in a run that this folder lacks; give its --out, or restart all sites"
+            )
+        time.sleep(_POLL_S)
+    raise PeerError(f"node {rank} has not come within {_WAIT_S:g} s; start all sites again")

@@ -1,0 +1,198 @@
+"""The page that shows a site its images as they were read. It has real images, and so never travels."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain, islice, zip_longest
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dance.base.files import explain_write_errors, write_file
+from dance.data.folder_dataset import ImageReader, MaskReader
+from dance.data.folder_index import HOUNSFIELD, FolderIndex, IndexedImage
+from dance.data.held_out import Split, group_by_patient, hold_out
+from dance.data.images import format_count
+from dance.data.picture import Fit, import_pillow
+from dance.data.reading import thin_out
+from dance.errors import DanceError
+from dance.gan.common.page import load_template
+from dance.gan.common.pictures import png_of
+from dance.gan.fitting.config import PRIVATE, FitConfig
+from dance.gan.fitting.folders import SiteFolder, has_scans
+
+_PAGE = "images.html"
+_NUM_TILES = 24
+_MAX_VOLUMES = 4  # each must be decoded again
+_MAX_ROWS = 200
+_MASK_COLOURS = np.array([(230, 40, 40), (40, 200, 80), (50, 120, 255), (250, 200, 0), (220, 60, 220)])
+_MASK_OPACITY = 0.35
+
+
+@dataclass(frozen=True)
+class _Tile:
+    image: str  # a PNG file in base64
+    overlay: str | None
+    file: str
+    class_name: str
+
+
+@dataclass(frozen=True)
+class _ClassRow:
+    name: str
+    num_train: int
+    num_held_out: int
+    num_patients: int | None
+
+
+@dataclass(frozen=True)
+class SiteView:
+    """What the page says of one site."""
+
+    name: str
+    facts: dict[str, str]
+    classes: Sequence[_ClassRow]
+    tiles: Sequence[_Tile]
+    warnings: Sequence[str]
+    left_out: Sequence[str]
+    shared: Sequence[str]
+
+
+def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
+    index = folder.index
+    split = hold_out(index)
+    groups, unit = group_by_patient(index.train, index.patients)
+    has_patients = unit != "file"
+    damaged = [text for text in folder.survey.damaged[:_MAX_ROWS] if text not in index.left_out]
+    return SiteView(
+        name=folder.name,
+        facts=_list_facts(index, split, f"{len(groups):,}, by {unit}" if has_patients else None),
+        classes=_count_classes(index, split, list(groups.values()) if has_patients else None)[:_MAX_ROWS],
+        tiles=_draw_tiles(config, folder, _choose_images(split.train)),
+        warnings=index.warnings,
+        left_out=[*index.left_out, *damaged],
+        shared=_list_shared(config, folder),
+    )
+
+
+def write_page(config: FitConfig, views: Sequence[SiteView]) -> Path:
+    path = Path(config.out, PRIVATE, _PAGE)
+    page = load_template(Path(__file__).with_name("preview.html.jinja")).render(
+        title=f"dance fit: the images of {', '.join(view.name for view in views)}",
+        lead=f"As the training gets them: {'padded' if config.pad else 'cropped'} to a square of "
+        f"{config.image_size} pixels. This page shows real images, and stays on this machine. Do not pass on "
+        f"the folder “{PRIVATE}” with a run.",
+        sites=views,
+    )
+    with explain_write_errors(path.parent):
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    write_file(path, page.encode())
+    return path
+
+
+def _list_facts(index: FolderIndex, split: Split, patients: str | None) -> dict[str, str]:
+    images = [*index.train, *index.test]
+    num_files = len({image.page.path for image in images})
+    kind = "grey" if index.channels == 1 else "colour"
+    facts = {
+        "images": f"{len(images):,} in {format_count(num_files, 'file')}, {kind}",
+        "for training": f"{len(split.train):,}",
+        "for scores": split.description,
+        "patients": patients or "unknown; --patient-column or --patient-pattern names them",
+        "classes": f"{len(index.class_names):,}" if index.class_names else "none; --labels reads them",
+        "values": _describe_values(index),
+    }
+    if index.masks:
+        num_masked = sum(image.page.path in index.masks for image in images)
+        num_classes = len(set(index.mask_classes.values()))
+        facts["masks"] = f"for {num_masked:,} images; classes besides the background: {num_classes}"
+    return facts
+
+
+def _describe_values(index: FolderIndex) -> str:
+    if index.value_range is None and has_scans(index):
+        return "without a unit; each volume or image is scaled by its own values"
+    text = "black at {:g} and white at {:g}".format(*index.value_range or (0, 255))
+    return f"{text} Hounsfield units; --ct-window changes that" if index.unit == HOUNSFIELD else text
+
+
+def _count_classes(
+    index: FolderIndex, split: Split, patients: Sequence[Sequence[IndexedImage]] | None
+) -> list[_ClassRow]:
+    train = Counter(image.class_name for image in split.train)
+    held_out = Counter(image.class_name for image in split.held_out)
+    num_patients = Counter(
+        name for images in patients or () for name in {image.class_name for image in images}
+    )
+    return [
+        _ClassRow(name, train[name], held_out[name], None if patients is None else num_patients[name])
+        for name in index.class_names
+    ]
+
+
+def _list_shared(config: FitConfig, folder: SiteFolder) -> list[str]:
+    index = folder.index
+    texts = [
+        f"Its name, “{folder.name}”, whether its images have colours, their range and unit, and its traffic.",
+        "Feedback on each batch of samples, and the weights of its discriminator. Both are computed from its "
+        "images, so a hub that has an image can tell whether this site trains on it.",
+    ]
+    if index.class_names:
+        names = ", ".join(index.class_names[:_MAX_ROWS])
+        texts.append(f"The class of each image in a batch, and the names of its classes: {names}.")
+    if config.evaluate and config.share_scores:
+        texts.append("Its scores, which --no-share-scores keeps here.")
+    return texts
+
+
+def _choose_images(images: Sequence[IndexedImage]) -> list[IndexedImage]:
+    """Returns images of as many classes as fit, from few volumes."""
+    counts = Counter(image.page.path for image in images)
+    volumes = [path for path, count in counts.items() if count > 1]
+    skipped = set(volumes).difference(thin_out(volumes, _MAX_VOLUMES))
+    images_by_class = defaultdict(list)
+    for image in images:
+        if image.page.path not in skipped:
+            images_by_class[image.class_name].append(image)
+    count = -(-_NUM_TILES // len(images_by_class))
+    # The first slice of a volume is seldom typical.
+    rows = [thin_out(own[len(own) // (2 * count) :], count) for own in images_by_class.values()]
+    chosen = islice(filter(None, chain.from_iterable(zip_longest(*rows))), _NUM_TILES)
+    return sorted(chosen, key=lambda image: image.class_name)
+
+
+def _draw_tiles(config: FitConfig, folder: SiteFolder, images: Sequence[IndexedImage]) -> list[_Tile]:
+    index = folder.index
+    fit = Fit(size=config.image_size, channels=index.channels, value_range=index.value_range, pad=config.pad)
+    pages = [image.page for image in images]
+    reader, mask_reader = ImageReader(pages, fit), MaskReader(pages, index, fit)
+    tiles = []
+    for page, class_name in images:
+        try:
+            values = reader.read(page)
+        except DanceError:  # the site names the file before its first step
+            continue
+        pixels = (127.5 * (values + 1)).repeat(3 // values.shape[2], 2)
+        mask = mask_reader.read(page)
+        overlay = None if mask is None else _encode(_lay_mask(pixels, mask))
+        file = os.path.relpath(page.path, folder.survey.root) + (
+            f", {page.number + 1}" if page.number else ""
+        )
+        tiles.append(_Tile(_encode(pixels), overlay, file, class_name))
+    return tiles
+
+
+def _lay_mask(pixels: NDArray[np.float32], mask: NDArray[np.uint8]) -> NDArray[np.float32]:
+    colours = _MASK_COLOURS[(mask.astype(int) - 1) % len(_MASK_COLOURS)]
+    opacity = _MASK_OPACITY * (mask > 0)[..., None]
+    return np.asarray(pixels + opacity * (colours - pixels), np.float32)
+
+
+def _encode(pixels: NDArray[np.float32]) -> str:
+    image = import_pillow().fromarray(np.rint(pixels).astype(np.uint8))
+    return base64.b64encode(png_of(image)).decode()

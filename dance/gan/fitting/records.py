@@ -1,0 +1,79 @@
+"""What a site remembers of its images and settings, so that a resume notices others. It stays at the site."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from dance.base.files import write_file
+from dance.data.folder_index import FolderIndex
+from dance.data.layout import copy_layout
+from dance.data.reading import reading
+from dance.gan.fitting.config import PRIVATE, FitConfig, name_flag
+from dance.gan.styled.runs import RunInfo
+
+_SETTINGS = ("mirror", "turn", "batch_size")
+_KEPT_DIGESTS = 256  # the smallest ones, which are a random sample of the files
+_READ_NBYTES = 4096
+
+
+@dataclass(frozen=True)
+class _Record:
+    num_files: int
+    digests: list[str]
+    settings: dict[str, object]
+
+
+def digest_files(index: FolderIndex) -> frozenset[str]:
+    """Digests the start and the middle of each file, so that moving or renaming it changes nothing."""
+    digests = set()
+    for path in {image.page.path for image in index.train}:
+        with suppress(OSError), open(path, "rb", buffering=0) as file:
+            nbytes = os.fstat(file.fileno()).st_size
+            parts = [os.pread(file.fileno(), _READ_NBYTES, offset) for offset in (0, nbytes // 2)]
+            digests.add(hashlib.blake2b(b"".join(parts), digest_size=8).hexdigest())
+    return frozenset(digests)
+
+
+def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Collection[str]) -> list[str]:
+    """Returns warnings of what has changed. Raises ValueError if most of the site's images are others."""
+    path = _locate(config, info, name)
+    if not path.exists():
+        return []
+    with reading(path, "remove it"):
+        record = _Record(**json.loads(path.read_bytes()))
+    num_kept = sum(digest in digests for digest in record.digests)
+    if 2 * num_kept < len(record.digests) and not config.new_images:
+        raise ValueError(
+            f"the run in {config.out} was trained on other images of {name}; choose another --out for a new "
+            "generator, or pass --new-images to continue this one with them"
+        )
+    warnings = [
+        f"{name_flag(setting)} was {record.settings[setting]}, and is now {value}; the run takes that"
+        for setting, value in _list_settings(config).items()
+        if record.settings.get(setting, value) != value
+    ]
+    if num_kept < len(record.digests) or record.num_files != len(digests):
+        warnings.append(
+            f"the images have changed, from {record.num_files:,} files to {len(digests):,}; without a test "
+            "folder, the scores may now use former training images"
+        )
+    return warnings
+
+
+def write_record(config: FitConfig, info: RunInfo, name: str, digests: Collection[str]) -> None:
+    record = _Record(len(digests), sorted(digests)[:_KEPT_DIGESTS], _list_settings(config))
+    write_file(_locate(config, info, name), json.dumps(asdict(record)).encode())
+
+
+def _list_settings(config: FitConfig) -> dict[str, object]:
+    return {name: getattr(config, name) for name in _SETTINGS} | asdict(copy_layout(config))
+
+
+def _locate(config: FitConfig, info: RunInfo, name: str) -> Path:
+    return Path(config.out, PRIVATE, f"{info.number:08x}-{info.find_site(name) + 1}.json")

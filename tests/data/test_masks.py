@@ -1,0 +1,201 @@
+"""Masks in a site's folder. Each mask is its image above a threshold, so the image is the oracle."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+from scan_files import make_texture, read_images, write_dicom, write_nifti, write_picture
+
+from dance.data import Fit, Layout, index_folder
+from dance.data.folder_dataset import MaskReader
+from dance.data.mask_pixels import number_codes
+from dance.errors import DanceError
+
+COUNT = 12
+LAYOUTS = [
+    ("images/{n}.png", "masks/{n}.png"),
+    ("{n}.png", "masks/{n}.png"),
+    ("scans/{n}.png", "Ground Truth/{n}.png"),
+    ("{kind}/{n}.png", "masks/{n}.png"),
+    ("{kind}/{half}.png", "masks/{kind}/{half}.png"),
+    ("{kind}/images/{half}.png", "{kind}/masks/{half}.png"),
+    ("{kind}/{kind} ({half}).png", "{kind}/{kind} ({half})_mask.png"),
+    ("P{n:02d}/image.png", "P{n:02d}/mask.png"),
+    ("{word}/{word}.png", "{word}/seg.png"),
+    ("{n}_img.png", "{n}_mask.png"),
+    ("img{n}.png", "mask{n}.png"),
+    ("{word}.png", "label_{word}.png"),
+    ("TCGA_{kind}/TCGA_{n}.tif", "TCGA_{kind}/TCGA_{n}_mask.tif"),
+    ("imagesTr/case_{n:03d}_0000.png", "labelsTr/case_{n:03d}.png"),
+    ("imagesTr/{word}_0000.png", "labelsTr/{word}.png"),
+    ("JPEGImages/{n}.png", "SegmentationClass/{n}.png"),
+    ("ISIC_Input/ISIC_{n:07d}.png", "ISIC_GroundTruth/ISIC_{n:07d}_segmentation.png"),
+    ("images/{n}_training.tif", "1st_manual/{n}_manual1.gif"),
+    ("train/{n}.png", "trainannot/{n}.png"),
+    ("images/{n}.png", "masks/{n}.jpg"),
+]
+
+
+def fill(root, image_path, mask_path):
+    for n in range(COUNT):
+        names = {
+            "n": n,
+            "half": n // 2,
+            "kind": ("benign", "malignant")[n % 2],
+            "word": "abcdefghijkl"[n] * 3,
+        }
+        image = make_texture(n, shape=(40, 56))
+        write_picture(root / image_path.format(**names), image)
+        write_picture(root / mask_path.format(**names), np.uint8(255) * (image > 127))
+
+
+def read_masks(index, size=None, pad=False):
+    pages = [image.page for image in index.train]
+    reader = MaskReader(pages, index, Fit(size=size, pad=pad))
+    return np.stack([reader.read(page) for page in pages])
+
+
+def assert_masks_fit(index, count=COUNT, **fit):
+    """Pixels differ only at edges, where resizing or JPEG decides. Another mask would have half wrong."""
+    images = read_images(index, **fit)[:, 0]
+    assert len(images) == count
+    assert min(len(np.unique(image)) for image in images) > 20
+    assert ((images > 0.5) != read_masks(index, **fit))[abs(images - 0.5) > 0.1].mean() < 0.01
+
+
+@pytest.mark.parametrize(("image_path", "mask_path"), LAYOUTS)
+def test_masks_are_paired_and_never_trained_on(tmp_path, image_path, mask_path):
+    fill(tmp_path, image_path, mask_path)
+    index = index_folder(tmp_path)
+    assert_masks_fit(index, size=32)
+    assert (index.left_out, index.warnings, list(index.mask_classes.values())) == ((), (), [1])
+
+
+def test_masks_are_no_class(tmp_path):
+    fill(tmp_path, "{kind}/{n}.png", "masks/{n}.png")
+    assert index_folder(tmp_path, labels=True).class_names == ["benign", "malignant"]
+
+
+@pytest.mark.parametrize("names", [("with_mask", "without_mask"), ("mask", "face"), ("band", "segmented")])
+def test_photographs_stay_whatever_their_folder_is_called(tmp_path, names):
+    for n in range(COUNT):
+        write_picture(tmp_path / names[n % 2] / f"{n // 2}.png", make_texture(n))
+    assert len(index_folder(tmp_path, labels=True).train) == COUNT
+
+
+def test_masks_without_a_telling_name_are_refused_until_a_flag_settles_it(tmp_path):
+    fill(tmp_path, "{n}.png", "{n}_lesion.png")
+    with pytest.raises(DanceError, match=r"--mask-files '\*_lesion.png', and otherwise --mask-files none"):
+        index_folder(tmp_path)
+    assert_masks_fit(index_folder(tmp_path, layout=Layout(mask_files="*_lesion.png")))
+    assert len(index_folder(tmp_path, layout=Layout(mask_files="none")).train) == 2 * COUNT
+    with pytest.raises(DanceError, match="matches no file"):
+        index_folder(tmp_path, layout=Layout(mask_files="outlines/*"))
+
+
+def test_one_of_several_masks_must_be_chosen(tmp_path):
+    fill(tmp_path, "images/{n}.png", "left_mask/{n}.png")
+    fill(tmp_path, "images/{n}.png", "right_mask/{n}.png")
+    index = index_folder(tmp_path)
+    assert (len(index.train), index.masks, "several masks" in index.warnings[0]) == (COUNT, {}, True)
+    assert_masks_fit(index_folder(tmp_path, layout=Layout(mask_files="left_mask/*")))
+
+
+def test_a_stray_mask_or_one_of_another_shape_is_not_paired(tmp_path):
+    fill(tmp_path, "cat_{n}.png", "cat_{n}_mask.png")
+    (tmp_path / "cat_3_mask.png").rename(tmp_path / "dog_3_mask.png")
+    write_picture(tmp_path / "cat_4_mask.png", np.eye(40, dtype=np.uint8))
+    index = index_folder(tmp_path)
+    assert (len(index.train), len(index.masks)) == (COUNT, COUNT - 2)
+    assert "dog_3_mask.png" in index.left_out[0]
+    assert "40 x 40" in index.left_out[1]
+
+
+@pytest.mark.parametrize("form", ["numbers", "grey", "palette", "colours", "deep"])
+def test_all_forms_give_the_same_classes(tmp_path, form):
+    image = make_texture(0)
+    classes = image // 86
+    mask = Image.fromarray(classes)
+    if form == "palette":
+        mask.putpalette([0, 0, 0, 200, 0, 0, 0, 90, 0])
+    elif form != "numbers":
+        tables = {
+            "grey": [0, 128, 255],
+            "colours": [(0, 0, 0), (0, 90, 0), (200, 0, 0)],
+            "deep": [0, 300, 60000],
+        }
+        mask = Image.fromarray(np.array(tables[form], np.uint16 if form == "deep" else np.uint8)[classes])
+    write_picture(tmp_path / "1.png", image)
+    mask.save(tmp_path / "1_mask.png")
+    assert np.array_equal(read_masks(index_folder(tmp_path))[0], classes)
+
+
+@pytest.mark.parametrize(
+    ("files", "classes"),
+    [
+        ([{0, 1, 2}, {0, 4}], {1: 1, 2: 2, 4: 4}),
+        ([{0, 1}, {0, 255}], {1: 1, 255: 1}),
+        ([{0, 255}, {0, 128, 255}], {128: 1, 255: 2}),
+        ([set(range(300))], dict.fromkeys(range(1, 300), 1)),
+    ],
+)
+def test_codes_are_numbered_over_the_whole_folder(files, classes):
+    assert number_codes([frozenset(codes) for codes in files]) == classes
+
+
+@pytest.mark.parametrize("orientation", range(1, 9))
+def test_a_mask_is_turned_and_cropped_with_its_image(tmp_path, orientation):
+    exif = Image.Exif()
+    exif[274] = orientation
+    image = make_texture(0, shape=(40, 56))
+    write_picture(tmp_path / "1.jpg", image, exif=exif, quality=98)
+    write_picture(tmp_path / "1_mask.png", image > 127)
+    assert_masks_fit(index_folder(tmp_path), 1, size=32)
+
+
+def test_a_mask_is_padded_with_its_image(tmp_path):
+    image = np.pad(make_texture(0, shape=(21, 50)), 3)
+    write_picture(tmp_path / "1.png", image)
+    write_picture(tmp_path / "1_mask.png", image > 127)
+    assert_masks_fit(index_folder(tmp_path), 1, size=33, pad=True)
+
+
+def test_a_picture_is_the_mask_of_a_dicom_file(tmp_path):
+    pixels = make_texture(0, 2000).astype(np.int16) - 1000
+    write_dicom(tmp_path / "dicom" / "1.dcm", pixels, ImageOrientationPatient=[-1, 0, 0, 0, -1, 0])
+    write_picture(tmp_path / "masks" / "1.png", pixels > 0)
+    assert_masks_fit(index_folder(tmp_path), 1)
+
+
+@pytest.mark.parametrize(
+    ("image_paths", "mask_path", "count"),
+    [
+        (["imagesTr/liver_{n}.nii.gz"], "labelsTr/liver_{n}.nii.gz", 1),
+        (["imagesTr/amos_{n:04d}.nii.gz"], "labelsTr/amos_{n:04d}.nii.gz", 1),
+        (["imagesTr/a{n}_0000.nii.gz", "imagesTr/a{n}_0001.nii.gz"], "labelsTr/a{n}.nii.gz", 1),
+        (["P{n}/P{n}_t1.nii", "P{n}/P{n}_flair.nii"], "P{n}/P{n}_seg.nii", 2),
+        (["case_{n}/imaging.nii.gz"], "case_{n}/segmentation.nii.gz", 1),
+        (["volume-{n}.nii"], "segmentation-{n}.nii", 1),
+    ],
+)
+@pytest.mark.parametrize("mask_axes", ["same", "mirrored", "unset"])
+def test_volumes_have_their_masks_in_any_orientation(tmp_path, image_paths, mask_path, count, mask_axes):
+    affine = np.diag([-2.0, 2, 2, 1])
+    for n in range(3):
+        voxels = (
+            np.stack([make_texture(4 * n + z, 2000, (24, 30)) for z in range(4)], 2).astype(np.int16) - 1000
+        )
+        voxels[..., 0] = -1000  # a blank slice, which is left out
+        for path in image_paths:
+            write_nifti(tmp_path / path.format(n=n), voxels, affine)
+        mask = np.uint8(voxels > 0)
+        forms = {"same": (mask, affine), "mirrored": (mask[::-1], abs(affine)), "unset": (mask, np.eye(4))}
+        write_nifti(tmp_path / mask_path.format(n=n), *forms[mask_axes])
+    assert_masks_fit(index_folder(tmp_path), 9 * count, size=20)
+
+
+def test_the_test_images_of_nnunet_are_not_trained_on(tmp_path):
+    fill(tmp_path, "imagesTr/a{n}_0000.png", "labelsTr/a{n}.png")
+    write_picture(tmp_path / "imagesTs/b1_0000.png", make_texture(0))
+    assert [Path(page.path).name for page, _ in index_folder(tmp_path).test] == ["b1_0000.png"]

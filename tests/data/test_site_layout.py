@@ -1,0 +1,203 @@
+"""The classes, patients, splits and ranges of a site's folder, and the options that settle them."""
+
+import struct
+import zlib
+from pathlib import Path
+
+import numpy as np
+import pytest
+from scan_files import make_texture, read_images, write_dicom, write_picture
+
+from dance.data import Layout, index_folder
+from dance.data.class_names import find_similar_classes, join_spellings
+from dance.data.held_out import hold_out
+from dance.errors import DanceError
+
+RECORDS = [f"MRN{4471093 + 137 * number}" for number in range(12)]
+NAMES = ["Abara", "Berg", "Chen", "Dahl", "Eze", "Fox", "Gill", "Haas", "Ito", "Jung", "Kaya", "Lind"]
+FINDINGS = ["benign", "malignant"]
+
+
+def fill(root, folders, count=5):
+    for folder in folders:
+        for number in range(count):
+            write_picture(
+                root / folder / f"{number}.png", make_texture([number, *folder.encode()], shape=(9, 9))
+            )
+
+
+def write_table(path, *rows, delimiter=","):
+    path.write_text("".join(delimiter.join(map(str, row)) + "\n" for row in rows))
+
+
+def list_classes(index, part=-2):
+    return {Path(page.path).parts[part]: name for page, name in index.train}
+
+
+@pytest.mark.parametrize("patients", [RECORDS, NAMES, [str(number) for number in range(12)]])
+@pytest.mark.parametrize("delimiter", [",", ";", "\t"])
+def test_patients_never_become_classes_and_a_named_column_gives_the_findings(tmp_path, patients, delimiter):
+    fill(tmp_path, patients)
+    rows = [(patient, 40 + number, FINDINGS[number % 2]) for number, patient in enumerate(patients)]
+    write_table(tmp_path / "clinical.csv", ("Patient ID", "age", "Finding"), *rows, delimiter=delimiter)
+    with pytest.raises(DanceError, match=r"look like patients.*--label-column"):
+        index_folder(tmp_path, labels=True)
+    index = index_folder(tmp_path, labels=True, layout=Layout(label_column="finding"))
+    assert list_classes(index) == {patient: finding for patient, _, finding in rows}
+    with pytest.raises(DanceError, match="only the columns Patient ID, age, Finding"):
+        index_folder(tmp_path, labels=True, layout=Layout(label_column="grade"))
+
+
+@pytest.mark.parametrize("patients", [RECORDS, NAMES])
+def test_classes_within_patients_need_their_level(tmp_path, patients):
+    fill(tmp_path, [f"{patient}/{finding}" for patient in patients for finding in FINDINGS], 3)
+    with pytest.raises(DanceError, match="--label-level 2 for classes such as 'benign'"):
+        index_folder(tmp_path, labels=True)
+    index = index_folder(tmp_path, labels=True, layout=Layout(label_level=2))
+    assert list_classes(index) == dict(zip(FINDINGS, FINDINGS, strict=True))
+    assert "by patient" in hold_out(index).description
+    assert len(index_folder(tmp_path, labels=True, layout=Layout(label_level=1)).class_names) == 12
+
+
+def test_a_tables_only_column_of_patients_is_refused(tmp_path):
+    fill(tmp_path, ["."], 30)
+    write_table(tmp_path / "a.csv", ("file", "patient"), *((f"{n}.png", NAMES[n % 5]) for n in range(30)))
+    with pytest.raises(DanceError, match="look like patients"):
+        index_folder(tmp_path, labels=True)
+
+
+@pytest.mark.parametrize(
+    "classes", [NAMES, ["p16", "p53", "p63"], [f"{n:05d}" for n in range(12)], ["a1", "a2", "a3"]]
+)
+def test_many_or_numbered_classes_stay_classes(tmp_path, classes):
+    fill(tmp_path, classes, 2)
+    assert index_folder(tmp_path, labels=True).class_names == classes
+
+
+def test_a_table_may_name_the_patients_of_dicom_files(tmp_path):
+    for number, record in enumerate(RECORDS):
+        write_dicom(tmp_path / f"IM{number}", make_texture(number, 900), patient=record)
+    write_table(tmp_path / "a.csv", ("id", "CDR"), *((x, (0, 0.5)[n % 2]) for n, x in enumerate(RECORDS)))
+    index = index_folder(tmp_path, labels=True, layout=Layout(label_column="CDR"))
+    assert list_classes(index, -1) == {f"IM{n}": ("0", "0.5")[n % 2] for n in range(12)}
+
+
+@pytest.mark.parametrize("layout", [Layout(patient_column="record"), Layout(patient_pattern=r"_(\w+)\.")])
+def test_named_patients_are_held_out_whole(tmp_path, layout):
+    rows = [(f"{number}_{NAMES[number % 12]}.png", NAMES[number % 12]) for number in range(96)]
+    for file, _ in rows:
+        write_picture(tmp_path / file, make_texture(0, shape=(9, 9)))
+    write_table(tmp_path / "a.csv", ("file", "record"), *rows)
+    split = hold_out(index_folder(tmp_path, layout=layout))
+    train, held_out = ({page.path.rpartition("_")[2] for page, _ in x} for x in (split.train, split.held_out))
+    assert (len(train), len(held_out)) == (10, 2)
+
+
+@pytest.mark.parametrize(
+    ("layout", "words"),
+    [
+        (Layout(patient_pattern="P*.png("), "no regular expression"),
+        (Layout(patient_pattern="P[0-9]+"), "finds nothing in a/0.png"),
+        (Layout(patient_column="id"), "has no table"),
+        (Layout(label_level=0), "at least 1"),
+        (Layout(label_level=3), "lies so deep"),
+    ],
+)
+def test_a_wrong_option_is_named(tmp_path, layout, words):
+    fill(tmp_path, ["a"])
+    with pytest.raises((DanceError, ValueError), match=words):
+        index_folder(tmp_path, labels=True, layout=layout)
+
+
+@pytest.mark.parametrize(
+    ("rows", "words"),
+    [
+        ([("file", "label"), ("0.png", "a|b"), *((f"{n}.png", "a") for n in range(1, 5))], "several labels"),
+        ([("file", "view", "reading"), *((f"{n}.png", "AP", "a") for n in range(5))], "no label column"),
+        ([("file", "label"), ("0.png", "a")], "only 1 images"),
+    ],
+)
+def test_a_refusal_names_the_tables_problem(tmp_path, rows, words):
+    fill(tmp_path, ["."])
+    write_table(tmp_path / "a.csv", *rows)
+    with pytest.raises(DanceError, match=words):
+        index_folder(tmp_path, labels=True)
+
+
+@pytest.mark.parametrize("labels", [False, True])
+@pytest.mark.parametrize("train", ["train", "."])
+def test_test_folders_within_classes_are_not_trained_on(tmp_path, labels, train):
+    fill(tmp_path, [f"{kind}/{split}" for kind in FINDINGS for split in (train, "Val")])
+    index = index_folder(tmp_path, labels=labels)
+    assert (len(index.train), {Path(page.path).parent.name for page, _ in index.test}) == (10, {"Val"})
+    assert {name for _, name in index.test} == (set(FINDINGS) if labels else {""})
+
+
+def test_a_class_may_be_called_test(tmp_path):
+    fill(tmp_path, ["control", "test"])
+    assert index_folder(tmp_path, labels=True).class_names == ["control", "test"]
+    fill(tmp_path, ["sham"])
+    assert "--label-level 1" in index_folder(tmp_path, labels=True).warnings[0]
+    assert len(index_folder(tmp_path, labels=True, layout=Layout(label_level=1)).class_names) == 3
+
+
+@pytest.mark.parametrize("test_folders", [["test"], ["test/a"]])
+def test_a_large_val_is_preferred_to_a_poor_test_folder(tmp_path, test_folders):
+    fill(tmp_path, ["train/a", "train/b", "val/A ", "val/b"], 6)
+    fill(tmp_path, test_folders, 20 if test_folders == ["test"] else 2)
+    assert {Path(page.path).parts[-3] for page, _ in index_folder(tmp_path, labels=True).test} == {"val"}
+
+
+def test_numbered_classes_keep_their_numbers(tmp_path):
+    fill(tmp_path, map(str, range(12)), 1)
+    assert index_folder(tmp_path, labels=True).class_names == [str(number) for number in range(12)]
+
+
+@pytest.mark.parametrize(
+    ("sites", "joined"),
+    [
+        ([["Basal cell", "01"], ["basal_cell", "1"]], [["Basal cell", "01"]] * 2),
+        ([["HER2+", "Aa"], ["HER2-", "aa"]], None),
+        ([["AAbb", "aaBB"], ["aaBB"]], None),
+    ],
+)
+def test_spellings_of_one_class_are_joined(sites, joined):
+    assert join_spellings(sites) == (joined or sites)
+
+
+def test_similar_classes_of_different_sites_are_found():
+    sites = [["tumor", "grade 1", "normal", "abnormal"], ["tumour", "grade 2", "normal"]]
+    assert find_similar_classes(sites) == [("tumor", "tumour")]
+
+
+def test_ct_with_an_offset_is_not_read_as_flat_grey(tmp_path):
+    write_picture(tmp_path / "1.png", make_texture(0, 2500) + np.uint16(31768))
+    with pytest.raises(DanceError, match="--image-range 31768 34268"):
+        index_folder(tmp_path)
+    write_picture(
+        tmp_path / "2.png", np.pad(make_texture(0, 2500, (200, 200)) + np.uint16(31768), ((0, 1), (0, 0)))
+    )
+    assert "--image-range" in index_folder(tmp_path).warnings[0]
+
+
+@pytest.mark.parametrize("bits", [12, 14])
+def test_deep_colours_take_their_range(tmp_path, bits):
+    pixels = np.stack([make_texture(seed, 2**bits - 1) for seed in range(3)], 2)
+    rows = b"".join(b"\0" + row.astype(">u2").tobytes() for row in pixels)
+    content = b"\x89PNG\r\n\x1a\n"  # pillow cannot write this
+    for chunk in (
+        b"IHDR" + struct.pack(">IIBBBBB", 32, 32, 16, 2, 0, 0, 0),
+        b"IDAT" + zlib.compress(rows),
+        b"IEND",
+    ):
+        content += struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk))
+    (tmp_path / "1.png").write_bytes(content)
+    with pytest.raises(DanceError, match=f"--image-range 0 {2**bits - 1}"):
+        index_folder(tmp_path)
+    images = read_images(index_folder(tmp_path, value_range=(0, 2**bits - 1)))
+    np.testing.assert_allclose(images[0].transpose(1, 2, 0), pixels / (2**bits - 1), atol=1e-6)
+
+
+def test_a_strip_can_be_padded(tmp_path):
+    write_picture(tmp_path / "1.png", make_texture(0, shape=(10, 1500)))
+    assert read_images(index_folder(tmp_path), size=32, pad=True).shape == (1, 1, 32, 32)

@@ -1,0 +1,136 @@
+"""`dance fit` on folders as hospitals have them: the page, resuming, and what the drawn files keep."""
+
+import base64
+import io
+import re
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from scan_files import make_texture, read_images, write_dicom, write_nifti, write_picture
+
+from dance.cli import main
+from dance.data import index_folder
+from dance.gan import FitConfig, fit, load_generator
+from dance.gan.common.trained import export
+from dance.gan.fitting.folders import read_folders
+from dance.gan.fitting.preparing import resume_site
+from dance.gan.fitting.records import digest_files, write_record
+from dance.gan.styled.runs import RunInfo, SiteInfo, read_info, wrap_generator
+
+SMALL = {"image_size": 32, "batch_size": 2, "steps": 2}
+SECRET = "MRN4471093"
+
+
+@pytest.fixture
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def fill(folder, count=12, white=255):
+    for number in range(count):
+        write_picture(f"{folder}/{number}.png", make_texture([number, *folder.encode()], white))
+
+
+def describe_run(*classes, value_range=None):
+    sites = [
+        SiteInfo(name=name, channels=1, class_names=names, value_range=value_range, holds_out=False)
+        for name, names in zip("ab", classes, strict=False)
+    ]
+    return RunInfo(number=0, image_size=32, pad=False, sites=sites, folders=[])
+
+
+def test_a_dry_run_shows_the_images_as_read_without_torch_or_weights(here):
+    fill("site/<b>ill")
+    for number in range(12):
+        write_picture(f"site/masks/{number}.png", make_texture([number, *b"site/<b>ill"]) > 127)
+    Path("site/<b>ill/cut.png").write_bytes(b"\x89PNG")
+    code = "import sys, dance.cli; sys.modules['torch'] = None; sys.exit(dance.cli.main(sys.argv[1:]))"
+    command = [sys.executable, "-c", code, "fit", "site", "--labels", "--image-size", "32", "--dry-run"]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert [path.name for path in Path("runs/fit").rglob("*")] == ["private", "images.html"]
+    page = Path("runs/fit/private/images.html").read_text()
+    assert "<b>ill" not in page
+    for words in ("&lt;b&gt;ill", "12 in 12 files", "masks</td><td>for 12", "cut.png", "What leaves"):
+        assert words in page
+    tiles = [
+        np.asarray(Image.open(io.BytesIO(base64.b64decode(x)))) for x in re.findall('base64,(.*?)"', page)
+    ]
+    images = np.rint(255 * read_images(index_folder("site"))[:, 0])
+    assert np.array_equal(np.stack(tiles[::2])[..., 0], images)
+    assert np.array_equal(np.stack(tiles[1::2]).std(3) > 0, images > 127)
+
+
+@pytest.mark.parametrize(("spot", "top", "white"), [(65535, 4095, 4095), (0, 60000, 65535)])
+def test_the_range_applies_to_a_folder_with_a_hot_pixel_but_not_to_a_deeper_one(
+    here, capsys, spot, top, white
+):
+    fill("a", white=4095)
+    fill("b", white=top)
+    pixels = make_texture(0, top)
+    pixels[3, 5] = spot
+    write_picture("b/spot.png", pixels)
+    folders = read_folders(FitConfig(folders=("a", "b"), image_range=(0, 4095)), "ab", None)
+    assert [folder.index.value_range for folder in folders] == [(0, 4095), (0, white)]
+    assert ("--image-range is not applied" in capsys.readouterr().out) == (white != 4095)
+
+
+def test_a_resume_notices_other_images_and_settings_and_keeps_its_range(here):
+    fill("chest", white=4095)
+    fill("knee", white=4095)
+    config = FitConfig(folders=("chest",), turn=True)
+    info = describe_run([], value_range=[0, 4095])
+    write_record(config, info, "a", digest_files(index_folder("chest", value_range=(0, 4095))))
+    Path("chest").rename("moved")
+
+    def resume(folder, white=4095, **changes):
+        return resume_site(
+            replace(config, **changes), info, "a", index_folder(folder, value_range=(0, white))
+        )
+
+    assert resume("moved")[1] == []
+    with pytest.raises(ValueError, match="other images of a; choose another --out"):
+        resume("knee")
+    assert "images have changed" in resume("knee", new_images=True)[1][0]
+    assert "--turn was True" in resume("moved", turn=False)[1][0]
+    index, [warning] = resume("moved", 2000)
+    assert (index.value_range, "0 to 4095" in warning) == ((0, 4095), True)
+    fill("moved/more", 3, 4095)
+    assert "from 12 files to 15" in resume("moved")[1][0]
+
+
+def test_a_sites_generator_refuses_a_class_that_the_site_lacks(tmp_path):
+    info = describe_run(["cyst", "normal"], ["normal"])
+    generator = wrap_generator(info.build_generator(), info, 0, "b")
+    export(generator, tmp_path)
+    noise = torch.randn(2, generator.noise_size)
+    for module in (generator, torch.export.load(tmp_path / "generator.pt2").module()):
+        assert module(noise, torch.tensor([1, 1])).isfinite().all()
+        with pytest.raises((ValueError, RuntimeError), match="has not learned"):
+            module(noise, torch.tensor([1, 0]))
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("networks")
+def test_scans_of_two_hospitals_become_drawn_files_with_their_classes_and_units(here, capfd):
+    classes = ["HER2+", "HER2-", "Tumour", "healthy"]
+    for number in range(12):
+        pixels = make_texture(number, 1400).astype(np.int16) - 1000
+        write_dicom(f"north/{classes[number % 4]}/{number}", pixels, patient=f"{SECRET}{number}")
+    write_nifti(f"south/tumour/{SECRET}.nii.gz", np.stack([pixels] * 12, 2))
+    run = fit(["north", "south"], labels=True, ct_window=(-160, 240), evaluate=False, **SMALL)
+    assert "south: its class 'tumour' is the run's 'Tumour'" in capfd.readouterr().out
+    assert list(load_generator(run).class_names) == read_info(run).classes == classes
+    shared_files = [path for path in run.rglob("*") if path.is_file() and path.parent.name != "private"]
+    assert not any(SECRET.encode() in path.read_bytes() for path in shared_files)
+    assert main(["sample", str(run), "-n", "4", "--out", "drawn"]) == 0
+    assert sorted(path.name for path in Path("drawn").iterdir() if path.is_dir()) == classes
+    assert "Hounsfield units, from black at -160" in Path("drawn/README.txt").read_text()
+    expected = 40 + 200 * load_generator(run).sample(1)[0, 0].numpy()
+    np.testing.assert_allclose(np.asarray(Image.open("drawn/HER2+/0000.tif")), expected, atol=0.501)
