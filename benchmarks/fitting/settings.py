@@ -29,7 +29,7 @@ from benchmarks.fitting.single import SingleProcess
 from benchmarks.fitting.varied_rank import OPTIONS_VARIABLE
 from benchmarks.generators.sites import score, split_cells, write_images
 from benchmarks.markdown import table, write_page
-from dance.gan.fitting import launching
+from dance.gan.fitting import local
 
 _FILE = RESULTS / "fit_settings.json"
 _SAMPLES = 300
@@ -79,7 +79,7 @@ def _train_product(train: Sequence[Tensor], way: Way, steps: int, seed: int, tur
     os.environ[OPTIONS_VARIABLE] = json.dumps({"pipeline": "auto"} | way.options)
     with (
         tempfile.TemporaryDirectory() as root,
-        mock.patch.object(launching, "RANK_MODULE", "benchmarks.fitting.varied_rank"),
+        mock.patch.object(local, "RANK_MODULE", "benchmarks.fitting.varied_rank"),
     ):
         folders = [Path(root, f"site-{site}") for site in range(len(train))]
         for images, folder in zip(train, folders, strict=True):

@@ -10,7 +10,7 @@ import faults
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_once
+from processes import run_once, wait_for
 from sklearn.datasets import load_digits
 from torch import nn
 from torch.nn.functional import avg_pool2d, interpolate, softplus
@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from benchmarks.outside import tcp_bytes
 from dance.distributed.members import Members
 from dance.gan import attach
+from dance.gan.attached.evaluation.board import Board
 
 FLAT = nn.Flatten()
 METHODS = {
@@ -341,3 +342,22 @@ def test_previews_and_scores_undo_what_a_layer_does_in_eval_mode():
         call()
         assert (g[0].training, g[1].training, g[1].is_merged) == (False, True, False)
     gan.close()
+
+
+def test_a_rank_that_leaves_an_evaluation_during_an_outage_tells_its_peers_afterwards():
+    class Store(dict):
+        is_down = False
+
+        def get_all(self, keys):
+            if self.is_down:
+                raise RuntimeError("no store")
+            return [self[key] for key in keys]
+
+        set = dict.__setitem__
+
+    store = Store()
+    with Board(1, store, None, None).meet(3):
+        store.is_down = True
+    assert store["milestone/1"] == "[3, 0]"
+    store.is_down = False
+    wait_for(lambda: store["milestone/1"] == "[3, 1]")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -25,6 +26,7 @@ _LAST_POLL_S = 1.0
 _GRACE_S = 10.0  # for a peer that may be stuck in regrouping, where it waits for this rank
 _REMINDER_S = 60.0
 _TIMEOUT_S = 1800.0
+_RETRIES = round(_TIMEOUT_S / _LAST_POLL_S)
 
 
 class Board:
@@ -36,6 +38,7 @@ class Board:
         self._members = members
         self._patience_s = math.inf if patience_s is None else patience_s
         self._milestone: list[float] = []
+        self._lock = threading.Lock()
         self._is_used = False
         self._start_s = 0.0
         self._absent_peers: set[int] = set()
@@ -61,11 +64,21 @@ class Board:
 
     def _post(self, milestone: list[float]) -> None:
         self._milestone = milestone
-        if not self._is_cut_off():
-            with suppress(RuntimeError):  # training does not depend on the store
+        self._write_milestone(_RETRIES)
+
+    def _write_milestone(self, retries: int) -> None:
+        """Tries again later, since the peers would await this rank while it awaits them in the training."""
+        with self._lock, suppress(RuntimeError):  # training does not depend on the store
+            if not self._is_cut_off():
                 if self._is_used:  # only a read notices a broken connection; a write would be lost
                     self._notes.get_all([f"milestone/{self._rank}"])
-                self._notes.set(f"milestone/{self._rank}", json.dumps(milestone))
+                self._notes.set(f"milestone/{self._rank}", json.dumps(self._milestone))
+                return
+        is_closed = self._milestone[:1] == [math.inf]
+        if self._is_used and retries and not is_closed:
+            timer = threading.Timer(_LAST_POLL_S, self._write_milestone, [retries - 1])
+            timer.daemon = True
+            timer.start()
 
     def _is_cut_off(self) -> bool:
         return self._members is not None and self._members.is_cut_off()
