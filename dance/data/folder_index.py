@@ -8,15 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-
 from dance.data.case_files import find_channels
 from dance.data.class_names import sort_classes
 from dance.data.folder_layout import leave_out_masks
 from dance.data.folder_tree import Folder, describe_left_out, iterate_scans, scan_folder, select_files
 from dance.data.layout import Layout
 from dance.data.mask_files import MaskFinder
-from dance.data.mask_pixels import number_codes, read_masks
+from dance.data.mask_pixels import list_codes, number_codes, read_masks
 from dance.data.notes import Notes
 from dance.data.pages import Page, allow_large_images
 from dance.data.picture_survey import PictureSurvey
@@ -219,7 +217,7 @@ class FolderSurvey:
     def _check_mask(self, image: str) -> None:
         try:
             planes = read_masks(self._masks[image], image, is_scan=image in self._scans)
-            self._codes[image] = frozenset(int(code) for _, codes in planes for code in np.unique(codes))
+            self._codes[image] = frozenset(code for _, codes in planes for code in list_codes(codes))
         except UnavailableError:
             raise
         except Exception as error:  # the readers may raise any exception for a damaged file

@@ -70,7 +70,10 @@ class MaskFinder:
             elif path not in companions and path not in masks:
                 others.append(path)
         named_groups = [group for group in groups.values() if self._judge(group)]
-        verdicts = [(group, self._judge(group)) for group in self._group_by_form(others)]
+        forms = self._group_by_form(others)
+        if len(forms) == 1 and not named_groups:  # these are the images, whatever they look like
+            return sorted(masks)
+        verdicts = [(group, self._judge(group)) for group in forms]
         has_images = len(named_groups) < len(groups) or not all(is_mask for _, is_mask in verdicts)
         if has_images:
             masks.update(path for group in named_groups for path in group)

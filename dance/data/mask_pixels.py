@@ -101,6 +101,12 @@ def fit_mask(codes: Codes, fit: Fit) -> Codes:
     return np.pad(inner, margins)
 
 
+def list_codes(codes: Codes) -> list[int]:
+    """Sorts only the pixels at which a row changes, since a mask has few."""
+    changes = codes[:, 1:][codes[:, 1:] != codes[:, :-1]]
+    return [int(code) for code in np.union1d(codes[:, 0], changes)]
+
+
 def number_codes(codes_by_file: Sequence[frozenset[int]]) -> dict[int, int]:
     """Returns the class of each code but 0. Small codes are their own classes, and others count from 1."""
     codes = sorted(frozenset().union(*codes_by_file) - {0})
@@ -143,7 +149,7 @@ def _read_mask_page(page: Page) -> Plane:
         file.seek(page.number)
         view = _find_exif_view(file)
         codes = _read_codes(file)
-        if file.format == "JPEG" or (len(np.unique(codes)) > _MAX_LEVELS and _is_blurred_binary(codes)):
+        if file.format == "JPEG" or (len(list_codes(codes)) > _MAX_LEVELS and _is_blurred_binary(codes)):
             codes = (codes > _WHITE // 2) * np.int32(_WHITE)
         return Plane(codes, view)
 

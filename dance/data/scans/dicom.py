@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -39,7 +40,9 @@ _SUPERIOR = 2  # DICOM's axes point to the left, to the back and to the head
 
 
 def describe(path: str, channel: int | None, modality: str | None) -> Scan:
-    header = _open(path, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
+    # pydicom asks for its position at each tag, which in a plain file is a system call.
+    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        header = _open(content, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
     own_modality = str(header.get("Modality") or "OT").upper()
     is_capture = str(header.get("SOPClassUID", "")).startswith(_SECONDARY_CAPTURE)
     _check_is_scan(header, own_modality)
@@ -73,9 +76,9 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
     )
 
 
-def _open(path: str, **options: Any) -> Dataset:
+def _open(source: str | mmap.mmap, **options: Any) -> Dataset:
     """Old files have neither a preamble nor a transfer syntax."""
-    dataset = pydicom.dcmread(path, force=True, **options)
+    dataset = pydicom.dcmread(source, force=True, **options)  # type: ignore[arg-type]
     if not dataset.file_meta.get("TransferSyntaxUID"):
         is_implicit, is_little_endian = dataset.original_encoding
         explicit_syntax = uid.ExplicitVRLittleEndian if is_little_endian else uid.ExplicitVRBigEndian
