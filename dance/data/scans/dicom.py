@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import mmap
+import io
 import os
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,7 @@ _HEADER_TAGS = [
     *map(pydicom.tag.Tag, ("BitsStored", "PhotometricInterpretation", "BurnedInAnnotation")),
 ]
 _DEFERRED_NBYTES = 1024
+_START_NBYTES = 1 << 15
 _DERIVED_MODALITIES = ("SEG", "RTDOSE", "SR", "PR", "KO", "DOC", "REG")
 _VOLUME_MODALITIES = ("MR", "PT", "NM")  # their values have no common scale
 _CINE_MODALITIES = ("US", "XA", "RF", "ES", "IVUS")
@@ -40,9 +42,7 @@ _SUPERIOR = 2  # DICOM's axes point to the left, to the back and to the head
 
 
 def describe(path: str, channel: int | None, modality: str | None) -> Scan:
-    # pydicom asks for its position at each tag, which in a plain file is a system call.
-    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        header = _open(content, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
+    header = _read_header(path)
     own_modality = str(header.get("Modality") or "OT").upper()
     is_capture = str(header.get("SOPClassUID", "")).startswith(_SECONDARY_CAPTURE)
     _check_is_scan(header, own_modality)
@@ -76,9 +76,20 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
     )
 
 
-def _open(source: str | mmap.mmap, **options: Any) -> Dataset:
+def _read_header(path: str) -> Dataset:
+    """Tries the file's start in memory, since pydicom makes two system calls for each tag of a file."""
+    with open(path, "rb", buffering=0) as file:
+        start = io.BytesIO(file.read(_START_NBYTES))
+    with suppress(Exception):  # the whole file tells the cause
+        header = _open(start, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
+        if any(tag in header for tag in _PIXEL_TAGS):
+            return header
+    return _open(path, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
+
+
+def _open(source: str | io.BytesIO, **options: Any) -> Dataset:
     """Old files have neither a preamble nor a transfer syntax."""
-    dataset = pydicom.dcmread(source, force=True, **options)  # type: ignore[arg-type]
+    dataset = pydicom.dcmread(source, force=True, **options)
     if not dataset.file_meta.get("TransferSyntaxUID"):
         is_implicit, is_little_endian = dataset.original_encoding
         explicit_syntax = uid.ExplicitVRLittleEndian if is_little_endian else uid.ExplicitVRBigEndian
