@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import difflib
 import re
+import unicodedata
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from decimal import Decimal
 from itertools import combinations
 
 from dance.data.label_text import clean_label
 
 _SEPARATOR = re.compile(r"(?<=[^\W_])[-_ ]+(?=[^\W_])")  # between words; that of HER2- is none
+_NUMBER = re.compile(r"-?[0-9]{1,18}([.,][0-9]{1,9})?([eE][-+][0-9]{2})?")
 _MAX_CASE_SENSITIVE_LENGTH = 2  # such as the genotypes Aa and aa
 _MIN_LIKENESS = 0.85
 _MAX_COMPARED_CLASSES = 200
@@ -66,7 +70,27 @@ def find_similar_classes(sites: Sequence[Collection[str]]) -> list[tuple[str, st
     ]
 
 
+def unify_spellings(labels: Collection[str]) -> list[str]:
+    """Gives the cells of a table such as 0.5 and 0,5, or `ill` and `Ill.`, their commonest form."""
+    spellings: dict[str, str] = {}
+    for label, _ in Counter(labels).most_common():
+        spellings.setdefault(_make_key(label), label)
+    return [spellings[_make_key(label)] for label in labels]
+
+
+def find_twin_spellings(names: Iterable[str]) -> list[str]:
+    """Returns two of a site's classes that differ only in spelling, or nothing."""
+    spellings: dict[str, str] = {}
+    for name in names:
+        if spellings.setdefault(_make_key(name), name) != name:
+            return [spellings[_make_key(name)], name]
+    return []
+
+
 def _make_key(name: str) -> str:
-    if name.isdecimal():
-        return name.lstrip("0")
-    return _SEPARATOR.sub(" ", name).casefold() if len(name) > _MAX_CASE_SENSITIVE_LENGTH else name
+    name = unicodedata.normalize("NFKC", name)
+    if _NUMBER.fullmatch(name):
+        return str(Decimal(name.replace(",", ".")).normalize())
+    return (
+        _SEPARATOR.sub(" ", name).casefold().rstrip(".") if len(name) > _MAX_CASE_SENSITIVE_LENGTH else name
+    )

@@ -56,6 +56,9 @@ class Tables:
             except (ValueError, csv.Error) as error:
                 problems.append(f"{os.path.basename(path)}: {str(error).removeprefix(path).lstrip(':, ')}")
                 continue
+            problems.append(
+                f"{os.path.basename(path)}: the column is empty"
+            )  # told only if no value is found
             for file, rows in table.rows_by_path.items():
                 for value in list_distinct_labels(rows, column):
                     if values.setdefault(file, value).casefold() != value.casefold():

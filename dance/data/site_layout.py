@@ -9,12 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dance.data.case_files import TEST_FOLDER
-from dance.data.class_names import clean_class_name, match_spellings
+from dance.data.class_names import clean_class_name, find_twin_spellings, match_spellings, unify_spellings
 from dance.data.folder_layout import TEST_NAMES, TRAIN_NAMES, ImageFiles, leave_out_masks, list_site_files
 from dance.data.folder_tree import Folder, describe_left_out, select_files
 from dance.data.label_columns import FRACTION, check_classes
 from dance.data.label_table import apply_label_tables
-from dance.data.labels import unify_case
 from dance.data.layout import Layout
 from dance.data.named_columns import Tables
 from dance.data.notes import Notes
@@ -60,6 +59,10 @@ def arrange_files(
         files = _split_files(tree, False)
     train = {path: clean_class_name(name) for path, name in files.train.items()}
     test = {path: clean_class_name(name) for path, name in files.test.items()}
+    if twins := find_twin_spellings(sorted(set(train.values()))):
+        notes.warnings.append(
+            f"{twins[0]!r} and {twins[1]!r} are two classes; if they are one, spell it one way"
+        )
     spellings = match_spellings(test.values(), set(train.values()))
     test = {path: spellings.get(name, name) for path, name in test.items()}
     return SiteFiles(train, test, patients, files.left_out)
@@ -138,7 +141,7 @@ def _label_by_level(tree: Folder, level: int, notes: Notes) -> SiteFiles:
 
 
 def _label_by_column(files: SiteFiles, classes: Mapping[str, str], notes: Notes) -> SiteFiles:
-    classes = dict(zip(classes, unify_case(classes.values()), strict=True))
+    classes = dict(zip(classes, unify_spellings(classes.values()), strict=True))
     try:  # a named column may well have grades such as 0.5
         check_classes(notes.root, {name for name in classes.values() if not FRACTION.fullmatch(name)})
     except ValueError as error:

@@ -201,3 +201,22 @@ def test_deep_colours_take_their_range(tmp_path, bits):
 def test_a_strip_can_be_padded(tmp_path):
     write_picture(tmp_path / "1.png", make_texture(0, shape=(10, 1500)))
     assert read_images(index_folder(tmp_path), size=32, pad=True).shape == (1, 1, 32, 32)
+
+
+@pytest.mark.parametrize("labels", [("ill", "ill", "Ill.", "\uff49ll"), ("0.5", "0.5", "0,5", "5.0E-01")])
+def test_a_named_column_has_one_class_for_all_spellings(tmp_path, labels):
+    fill(tmp_path, ["."], 4)
+    write_table(
+        tmp_path / "a.csv",
+        ("file", "dx", "x"),
+        *((f"{n}.png", x, "") for n, x in enumerate(labels)),
+        delimiter=";",
+    )
+    assert index_folder(tmp_path, labels=True, layout=Layout(label_column="dx")).class_names == [labels[0]]
+    with pytest.raises(DanceError, match="the column is empty"):
+        index_folder(tmp_path, labels=True, layout=Layout(label_column="x"))
+
+
+def test_two_spellings_at_one_site_get_a_warning(tmp_path):
+    fill(tmp_path, ["Benign", "benign"])
+    assert "'Benign' and 'benign'" in index_folder(tmp_path, labels=True).warnings[0]

@@ -68,10 +68,13 @@ def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
     split = hold_out(index)
     groups, unit = group_by_patient(index.train, index.patients)
     has_patients = unit != "file"
+    patients = f"{len(groups):,}" + (
+        ", one for each volume" if unit == "volume" else unit.removeprefix("patient")
+    )
     damaged = [text for text in folder.survey.damaged[:_MAX_ROWS] if text not in index.left_out]
     return SiteView(
         name=folder.name,
-        facts=_list_facts(index, split, f"{len(groups):,}, by {unit}" if has_patients else None),
+        facts=_list_facts(index, split, patients if has_patients else None),
         classes=_count_classes(index, split, list(groups.values()) if has_patients else None)[:_MAX_ROWS],
         tiles=_draw_tiles(config, folder, _choose_images(split.train)),
         warnings=index.warnings,
@@ -104,7 +107,7 @@ def _list_facts(index: FolderIndex, split: Split, patients: str | None) -> dict[
         "for training": f"{len(split.train):,}",
         "for scores": split.description,
         "patients": patients or "unknown; --patient-column or --patient-pattern names them",
-        "classes": f"{len(index.class_names):,}" if index.class_names else "none; --labels reads them",
+        "classes": _list_classes(index.class_names) if index.class_names else "none; --labels reads them",
         "values": _describe_values(index),
     }
     if index.masks:
@@ -112,6 +115,12 @@ def _list_facts(index: FolderIndex, split: Split, patients: str | None) -> dict[
         num_classes = len(set(index.mask_classes.values()))
         facts["masks"] = f"for {num_masked:,} images; classes besides the background: {num_classes}"
     return facts
+
+
+def _list_classes(names: Sequence[str]) -> str:
+    return f"{len(names):,}: {', '.join(names[:_NUM_TILES])}" + (
+        " and more" if len(names) > _NUM_TILES else ""
+    )
 
 
 def _describe_values(index: FolderIndex) -> str:
