@@ -16,7 +16,7 @@ from typing import Any, Literal
 from dance.base.launch import EXIT_INTERRUPTED, interrupt_on_stop_signals
 from dance.base.site_names import add_site_names
 from dance.base.write_text import escape_invisible, make_stdout_lenient
-from dance.cli import evaluate, gans, measuring, patches, run, sites
+from dance.cli import evaluate, gans, measuring, patches, run, sample, sites
 from dance.cli.dispatch import EXIT_BAD_ARGUMENTS, EXIT_FAILURE, Command, NoConfig, dispatch
 from dance.cli.parsing import merge_repeats, parse
 from dance.errors import DanceError, remedy
@@ -157,7 +157,7 @@ def _collect_config_classes() -> dict[str, type[Any]]:
         "patch": patches.PatchConfig,
         "fit": FitConfig,
         "train": gans.TrainConfig,
-        "sample": gans.SampleConfig,
+        "sample": sample.SampleConfig,
         "evaluate": evaluate.EvaluateConfig,
         "run": run.RunConfig,
         "invite": sites.InviteConfig,
@@ -192,7 +192,7 @@ COMMANDS = {
     "fit": Command("train one generator on the image folders of several sites", gans.fit, _GANS),
     "train": Command("train with the least traffic, privately, or by other algorithms", gans.train, _GANS),
     "by-hand": Command("train offline, by exchanging files", _run_by_hand, _GANS),
-    "sample": Command("generate images with a trained generator", gans.sample, _GANS),
+    "sample": Command("generate images with a trained generator", sample.sample, _GANS),
     "evaluate": Command("score generators by DINOv2, and test for copies", evaluate.evaluate, _GANS),
     "compare": Command("train several algorithms and compare their results", gans.compare, _GANS),
     "data": Command("list or download data sets; show privacy budgets", _run_data, _GANS),

@@ -1,11 +1,10 @@
-"""The commands for GANs: `dance fit`, `train`, `sample` and `compare`.
+"""The commands for GANs: `dance fit`, `train` and `compare`.
 
 Modules that need torch are imported after parsing, so that `--help` is fast.
 """
 
 from __future__ import annotations
 
-import difflib
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
@@ -14,7 +13,6 @@ from pathlib import Path
 
 from dance.base import slurm
 from dance.base.launch import EXIT_INTERRUPTED
-from dance.base.write_text import escape_invisible
 from dance.cli.evaluate import evaluate_finished_run
 from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
 from dance.gan.builtin.config import RunConfig, under_torchrun
@@ -22,7 +20,6 @@ from dance.gan.builtin.config.named_settings import read_config_file, read_setti
 from dance.gan.fitting.config import FitConfig
 
 _REPEATABLE_FLAGS = ("--codecs", "--lose")  # flags that may be given several times
-_MAX_CLASSES_IN_ERROR = 20
 
 
 def fit(arguments: list[str]) -> int:
@@ -143,92 +140,6 @@ def _find_flag_value(flag: str, arguments: Sequence[str]) -> str | None:
         if name == flag:
             last_value = value if equals else next_word
     return last_value
-
-
-@dataclass(frozen=True, kw_only=True)
-class SampleConfig:
-    run: str
-    """Folder of a run, or of one of its checkpoints (RUN/checkpoints/round-00000500)."""
-    number: int = 100
-    """Number of images; -n for short."""
-    out: str | None = None
-    """Output: a folder for PNG files (a subfolder per class), FILE.npz for an array, FILE.png for a
-    grid, or FILE.pt2 for the generator itself; None: RUN/generated."""
-    seed: int = 0
-    """Random seed; the same seed gives the same images."""
-    classes: tuple[str, ...] = ()
-    """Classes to generate, by name or number, from a run with --conditional or labels; if not given, all
-    equally."""
-    site: str | None = None
-    """Site whose images to draw, from a run of `dance fit`; None: all equally."""
-
-
-def sample(arguments: list[str]) -> int:
-    description = """Generate images from the newest checkpoint of a run, also while it trains. They have the
-size and the channels of the training images, and their values where the format can hold them.
-
-examples:
-  dance sample runs/first -n 1000 --out digits
-  dance sample runs/first -n 1000 --out digits.npz --seed 1
-  dance sample run -n 100 --site raabin --out drawn
-  dance sample runs/first --out generator.pt2    # for torch.export.load, without dance"""
-    config = parse(SampleConfig, "dance sample", description, merge_repeats(arguments, ("--classes",)))
-    if config.number < 1:
-        raise ValueError(f"--number: expected at least 1, got {config.number}")
-    from rich.console import Console
-    from rich.progress import Progress
-
-    from dance.gan.builtin.output.sampling import check_free, write_sample
-    from dance.gan.builtin.output.trained import load_generator
-    from dance.gan.fitting.card import describe_values, write_card
-    from dance.gan.styled.runs import read_info
-
-    out = Path(config.out or Path(config.run) / "generated")
-    check_free(out)
-    generator = load_generator(config.run, site=config.site)
-    classes = [_parse_class(text, generator.class_names) for text in config.classes]
-    with Progress(console=Console(stderr=True), transient=True) as progress:
-        task = progress.add_task("sampling", total=config.number)
-        result = write_sample(
-            generator,
-            out,
-            config.number,
-            seed=config.seed,
-            classes=classes,
-            progress=lambda count: progress.update(task, completed=count),
-        )
-    run = Path(config.run).expanduser()
-    info = read_info(run)
-    if info is not None and result.count:
-        if out.is_dir():
-            write_card(out, run, info, generator, config.site)
-        if values := describe_values(info, generator, config.site, out):
-            print(values)
-    if result.stopped:
-        content = f"stopped by Ctrl-C: {result.count:,} of {config.number:,} images"
-    elif result.count:
-        content = f"{result.count:,} images"
-    else:
-        content = "the generator"
-    print(escape_invisible(f"{content}, after {generator.round} rounds of training: {out}"))
-    return EXIT_INTERRUPTED if result.stopped else 0
-
-
-def _parse_class(text: str, names: Sequence[str]) -> int:
-    """Returns the index of a class that is given by its name or its number."""
-    if not names:
-        raise ValueError(
-            "--classes: the generator is unconditional; train with --conditional, or drop it; "
-            "`dance fit` has --labels"
-        )
-    if text in names:
-        return names.index(text)
-    if text.isdecimal() and int(text) < len(names):
-        return int(text)
-    matches = difflib.get_close_matches(text, names, n=1)
-    if matches:
-        raise ValueError(f"--classes: unknown {text!r}; did you mean {matches[0]!r}?")
-    raise ValueError(f"--classes: unknown {text!r}; choose from {', '.join(names[:_MAX_CLASSES_IN_ERROR])}")
 
 
 def compare(arguments: list[str]) -> int:

@@ -7,7 +7,7 @@ import tiny_resnet
 import torch
 from torch.nn.utils import parameters_to_vector
 
-from dance.gan.styled import Critic, Discriminator, Features
+from dance.gan.styled import Critic, Discriminator, Features, Teacher
 from dance.gan.styled.features import _cut_views
 
 CONDITIONS = torch.tensor([0, 1, 1]), torch.tensor([2, 0, 1])
@@ -104,3 +104,29 @@ def test_views_are_shifted_copies_of_the_reflected_image():
     torch.manual_seed(0)
     for view, image, (y, x) in zip(_cut_views(images), padded, corners, strict=True):
         assert torch.equal(view, image[:, y : y + 64, x : x + 64])
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("size", [32, 256])
+def test_a_teacher_learns_from_real_images_only_and_adds_its_loss(size):
+    real, fake = torch.rand(2, 3, 3, size, size).unbind()
+    teacher = Teacher(size, 3)
+    torch.nn.init.normal_(teacher.weight, std=0.02)
+    losses = []
+    for each in (None, teacher):
+        discriminator = make_discriminator(3, size)
+        critic = Critic(discriminator, torch.optim.SGD(discriminator.parameters(), 0.0), teacher=each)
+        torch.manual_seed(1)
+        losses.append(critic.step(real, fake.requires_grad_(), *CONDITIONS))
+    losses[1].backward()
+    torch.manual_seed(1)
+    _, fake_maps = Features().extract_pair(real, fake)
+    torch.manual_seed(1)
+    real_maps = [maps[:3] for maps in Features().extract_pair(real, fake)[0]]
+    torch.testing.assert_close(
+        losses[1] - losses[0], teacher.compute_generator_loss(fake_maps, CONDITIONS[1])
+    )
+    assert_near(
+        teacher.weight.grad,
+        *torch.autograd.grad(teacher.compute_loss(real_maps, CONDITIONS[1]), teacher.weight),
+    )

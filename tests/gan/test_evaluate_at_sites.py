@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from processes import run_once, wait_for
 from sklearn.datasets import load_digits
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, interpolate, softplus
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -192,7 +192,9 @@ def averages(rank):
     except ValueError as error:
         results["error"] = str(error)
     results["skip"] = rank == 1 or list(gan.evaluate(data, labelled_noise, features=FLAT).sites)
+    results["ask"] = gan.ask(lambda site: torch.full((2,), site), Tensor.tolist if rank == 2 else None)
     train(data)
+    results["skipped ask"] = rank == 1 or gan.ask(str, str.upper)
     gan.close()
     return results
 
@@ -236,6 +238,13 @@ def test_a_site_that_fails_or_skips_the_call_holds_up_nobody():
     assert hub["error"] == first["error"] == [1]
     assert "has failed at rank 0" in second["error"]
     assert hub["skip"] == second["skip"] == [2]
+
+
+@pytest.mark.processes
+def test_rank_0_alone_gets_the_answers_to_its_questions():
+    hub, first, second = run_once(at_ranks, 3)
+    assert (hub["ask"], first["ask"], second["ask"]) == ({1: None, 2: [2, 2]}, {}, {})
+    assert hub["skipped ask"] == {2: "2"}
 
 
 def join(port, node, count):
@@ -356,7 +365,7 @@ def test_a_rank_that_leaves_an_evaluation_during_an_outage_tells_its_peers_after
         set = dict.__setitem__
 
     store = Store()
-    with Board(1, store, None, None).meet(3):
+    with Board(1, store, None, None).meet(3, "gan.evaluate"):
         store.is_down = True
     assert store["milestone/1"] == "[3, 0]"
     store.is_down = False

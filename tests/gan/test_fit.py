@@ -25,6 +25,7 @@ from benchmarks.testbed.profiles import Profile
 from dance.cli import main
 from dance.errors import DanceError
 from dance.gan import FitConfig, Scores, SiteScores, evaluate, fit, load_generator
+from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.report import Report
 from dance.gan.fitting.status import describe_sites, format_status
 from dance.gan.styled.runs import RunInfo, read_info
@@ -136,7 +137,8 @@ def test_the_report_keeps_the_best_step_and_warns(run, tmp_path, capsys):
     for step, (sites, shares, is_best, words) in enumerate(history, 1):
         report = Report(tmp_path, read_info(run))
         assert report.add(Scores(step, sites)) == is_best
-        report.write(SimpleNamespace(fetch=lambda rank: {}), shares)
+        report.print_scores(shares, Findings())
+        report.write(SimpleNamespace(fetch=lambda rank: {}), shares, Findings())
         printed = capsys.readouterr().out
         assert printed.count("warning") == bool(words)
         assert words in printed

@@ -348,11 +348,7 @@ class AttachedGan:
             if gan.is_main:
                 print(scores)
         """
-        if self._loop.in_body or self._is_closed:
-            raise ValueError(
-                "attach: call gan.evaluate at all ranks after an epoch's loop, before gan.close()"
-            )
-        self._loop.finish()
+        self._leave_epoch("gan.evaluate")
         evaluation = Evaluation(
             held_out=held_out,
             train=train,
@@ -363,6 +359,35 @@ class AttachedGan:
             share=share,
         )
         return self._evaluator.evaluate(evaluation)
+
+    def ask(
+        self, question: Callable[[int], object] | None = None, answer: Callable[[Any], object] | None = None
+    ) -> dict[int, Any]:
+        """Sends each other site a question from rank 0. All ranks call it, between two epochs.
+
+        Questions and answers are tensors, numbers, strings, and lists or dicts of these.
+
+        Args:
+            question: At rank 0, returns the question for the site of a rank.
+            answer: At a site, returns its answer to a question. Without it the site answers None.
+
+        Returns:
+            At rank 0 the answers by rank, without those of sites that are away. Elsewhere nothing.
+
+        Raises:
+            ValueError: It was called inside the loop.
+
+        Example::
+
+            answers = gan.ask(lambda rank: samples, lambda samples: classifier(samples).argmax(1))
+        """
+        self._leave_epoch("gan.ask")
+        return self._evaluator.ask(question, answer)
+
+    def _leave_epoch(self, caller: str) -> None:
+        if self._loop.in_body or self._is_closed:
+            raise ValueError(f"attach: call {caller} at all ranks after an epoch's loop, before gan.close()")
+        self._loop.finish()
 
     def _add_samples(
         self, batches: Generator[_T, None, None], sampler: Sampler

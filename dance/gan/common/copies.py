@@ -31,8 +31,26 @@ MIN_RELIABLE_IMAGES = 20
 _ROUNDING_TOLERANCE = 2e-3
 
 
+def find_copies(images: Tensor, train_images: Tensor) -> Tensor:
+    """Returns whether each image is a copy, by its pixels. Training images stand in for unseen ones."""
+    order = torch.randperm(len(train_images), generator=torch.Generator().manual_seed(0))
+    indices = order[:_MANY_IMAGES]
+    baseline = isolation_in_pixels(train_images[indices], train_images, indices, turns=True)
+    return _mark_copies(isolation_in_pixels(images, train_images, turns=True), baseline, len(train_images))
+
+
+def estimate_share_error(share: float, count: int) -> float:
+    """Adds a hit and a miss, so that a share of 0 or 1 does not seem certain."""
+    smoothed = (share * count + 1) / (count + 2)
+    return math.sqrt(smoothed * (1 - smoothed) / count)
+
+
 def share_of_copies(isolation: Tensor, unseen_isolation: Tensor, num_train: int = _MANY_IMAGES) -> float:
-    """Returns the share of images whose isolation is lower than that of 99 % of unseen real images.
+    return float(_mark_copies(isolation, unseen_isolation, num_train).double().mean())
+
+
+def _mark_copies(isolation: Tensor, unseen_isolation: Tensor, num_train: int) -> Tensor:
+    """Returns whether each image's isolation is lower than that of 99 % of unseen real images.
 
     Among few training images, an unseen one is often isolated just because only one of them is of its kind.
     The quantile is then uncertain too, so the threshold keeps a margin below it.
@@ -43,8 +61,7 @@ def share_of_copies(isolation: Tensor, unseen_isolation: Tensor, num_train: int 
     if len(non_duplicates):
         margin = 0.0 if num_train >= _MANY_IMAGES else _MARGIN / math.sqrt(len(non_duplicates))
         threshold = max(floor, (1 - margin) * float(non_duplicates.quantile(_FALSE_POSITIVE_RATE)))
-    is_copy = isolation < threshold
-    return float(is_copy.double().mean())
+    return isolation < threshold
 
 
 def isolation_in_features(

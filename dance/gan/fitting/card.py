@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from pathlib import Path
 
 import dance
 from dance.base.files import write_file
 from dance.base.write_text import escape_invisible
+from dance.data.reading import reading
+from dance.gan.attached.evaluation.scores import SiteScores
 from dance.gan.common.trained import TrainedGenerator, fits_16_bits
+from dance.gan.fitting.findings import Findings
+from dance.gan.fitting.report import HISTORY, format_scores, list_copy_warnings
 from dance.gan.styled.runs import RunInfo
 
 CARD = "README.txt"
 
 
-def describe_values(info: RunInfo, generator: TrainedGenerator, site: str | None, out: Path) -> str | None:
+def describe_values(
+    info: RunInfo, generator: TrainedGenerator, names: Sequence[str], out: Path
+) -> str | None:
     """Returns how the values in the drawn files relate to those of the real images, unless both are bytes."""
     if generator.value_range is None:
-        if site is None and any(each.value_range for each in info.sites):
+        if any(site.value_range for site in info.sites if site.name in names):
             return "the files have 8 bits, since the sites' ranges differ; --site NAME keeps that site's"
         return None
     black, white = generator.value_range
@@ -28,8 +36,15 @@ def describe_values(info: RunInfo, generator: TrainedGenerator, site: str | None
     return f"the files' 0 to {65535 if has_16_bits else 255} stand for {black:g} to {white:g} in {units}"
 
 
-def write_card(out: Path, run: Path, info: RunInfo, generator: TrainedGenerator, site: str | None) -> None:
-    names = [each.name for each in info.sites if site in (None, each.name)]
+def write_card(
+    out: Path,
+    run: Path,
+    info: RunInfo,
+    generator: TrainedGenerator,
+    names: Sequence[str],
+    notes: Sequence[str],
+) -> None:
+    """``names`` are those of the sites whose styles were drawn."""
     lines = [
         "These images are generated. They show no real patient, and are not fit for diagnosis.",
         "They may still resemble training images; there is no privacy guarantee.",
@@ -37,6 +52,24 @@ def write_card(out: Path, run: Path, info: RunInfo, generator: TrainedGenerator,
         f"Generator: run {info.number:08x} ({run.resolve().name}) of dance fit, at step {generator.round:,}.",
         f"Drawn by dance {dance.__version__}, in the style of: {', '.join(names)}.",
     ]
-    if values := describe_values(info, generator, site, out):
-        lines.append(f"Values: {values}.")
+    lines += [f"{note[0].upper()}{note[1:]}." for note in notes]
+    lines += ["", *(_list_scores(run, info, generator.round) or ["No site has scored this generator."])]
     write_file(out / CARD, "".join(f"{escape_invisible(line)}\n" for line in lines).encode())
+
+
+def _list_scores(run: Path, info: RunInfo, step: int) -> list[str]:
+    """The scores of the folder `best` are those of its run."""
+    path = (run if (run / HISTORY).exists() else run.parent) / HISTORY
+    if not path.exists():
+        return []
+    with reading(path, "restore or remove it"):
+        stored = json.loads(path.read_bytes())
+        rows = stored["scores"].get(str(step), {})
+        lines = [
+            format_scores(info.sites[info.find_site(name)], SiteScores(**row)) for name, row in rows.items()
+        ]
+        if "findings" in stored and step == max(map(int, stored["scores"])):
+            findings = Findings.parse(stored["findings"])
+            lines += [f"  warning: {text}" for text in list_copy_warnings(findings.class_copies)]
+            lines += [f"  {lesson.conclude()}" for lesson in findings.lessons]
+    return ["The sites' scores; real images have a KID of 0 and a coverage of 0.97:", *lines] if lines else []

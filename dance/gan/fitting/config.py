@@ -11,7 +11,7 @@ from dance.data.scans.slices import CT_WINDOW
 PRIVATE = "private"  # the subfolder of a run with what must stay at the site
 HUB_SETTINGS = (
     *("steps", "image_size", "pad", "ct_window", "batch_size", "labels", "mirror", "turn", "seed"),
-    "evaluate",
+    *("evaluate", "masks"),
 )
 _LIMITS = {"steps": (1, 10**9), "image_size": (32, 256), "batch_size": (1, 256), "seed": (0, 2**32 - 1)}
 
@@ -40,6 +40,8 @@ class FitConfig(Layout):
     """Hounsfield units of black and white in DICOM and NIfTI files of CT, at all sites."""
     labels: bool = False
     """Learn the classes that subfolders or a table give. Sites match them by name."""
+    masks: bool = False
+    """Also give samples masks, from a segmenter at each site that has some. An invited site needs it too."""
     mirror: bool = False
     """Also train on mirrored images. Wrong where left and right differ, as in a chest."""
     turn: bool = False

@@ -74,9 +74,12 @@ class _FitJob(Job):
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         config = self._adopt_settings(plan)
         if self._folders:
-            self._write_page(config)
+            self._write_page(replace(config, masks=self._config.masks))
+        if config.masks and not self._config.masks and any(own.index.masks for own in self._folders):
+            say("the hub's run has --masks, but this site annotates no samples unless it passes that too")
         indexes = {own.name: own.index for own in self._folders}
-        work = Work(config, plan.ranks[1:], indexes, config.evaluate and self._config.evaluate)
+        gives_scores = config.evaluate and self._config.evaluate
+        work = Work(config, plan.ranks[1:], indexes, gives_scores, self._config.masks)
         return ["-m", RANK_MODULE, work.write(folder)]
 
     def _write_page(self, config: FitConfig) -> Path:

@@ -38,7 +38,9 @@ def run_locally(config: FitConfig) -> bool:
     folders = read_folders(config, names, earlier_run)
     shown_folders = [_resume(config, earlier_run, folder) if earlier_run else folder for folder in folders]
     prepare_machine(config)
-    work = Work(config, run_names, {folder.name: folder.index for folder in folders}, config.evaluate)
+    work = Work(
+        config, run_names, {folder.name: folder.index for folder in folders}, config.evaluate, config.masks
+    )
     # A fork cannot use CUDA if an import has asked for a GPU.
     start = launch_forks if choose_device(config.device, 0).type == "cpu" else launch
     with lock_folder(Path(config.out), uuid.uuid4().hex), tempfile.TemporaryDirectory() as work_folder:

@@ -40,6 +40,7 @@ def describe_run(work: Work, members: Members) -> RunInfo:
             folders=folders,
             average_steps=_AVERAGE_STEPS,
             classes=sort_classes({name for site in sites for name in site.class_names}),
+            teaches_classes=config.labels,
             layout=copy_layout(config) if folders else None,
         )
         write_file(Path(config.out, DESCRIPTION), info.to_json().encode())

@@ -29,6 +29,7 @@ class Work:
     site_names: Sequence[str]
     indexes: Mapping[str, FolderIndex]  # of this machine's sites
     gives_scores: bool
+    gives_masks: bool
     divides_cores: bool = field(default_factory=lambda: "OMP_NUM_THREADS" not in os.environ)
 
     def write(self, private_folder: Path) -> str:

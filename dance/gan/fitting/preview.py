@@ -154,8 +154,12 @@ def _list_shared(config: FitConfig, folder: SiteFolder) -> list[str]:
     if index.class_names:
         names = ", ".join(index.class_names[:_MAX_ROWS])
         texts.append(f"The class of each image in a batch, and the names of its classes: {names}.")
+    if config.masks and index.masks:
+        texts.append("Masks that its own segmenter draws on generated images. The segmenter stays here.")
     if config.evaluate and config.share_scores:
-        texts.append("Its scores, which --no-share-scores keeps here.")
+        texts.append(
+            "Its scores, also by class, with the numbers of their images. --no-share-scores keeps them here."
+        )
     return texts
 
 

@@ -4,23 +4,22 @@ from __future__ import annotations
 
 import copy
 import time
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import torch
-from torch import Tensor
 
 from dance.base.files import write_file
 from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
-from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.pictures import rows_png
 from dance.gan.common.trained import PROGRAM, export, export_parameters
+from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.report import PAGE, PICTURE, Report, Traffic, format_scores
+from dance.gan.fitting.report import PAGE, PICTURE, Traffic
+from dance.gan.fitting.scoring import HubScoring, SiteScoring
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.status import describe_sites, format_status
 from dance.gan.fitting.terminal import say
@@ -29,7 +28,6 @@ from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, load_fitted, wr
 
 _BEST = "best"
 _EVALUATION_STEPS = 400
-_EVALUATION_SAMPLES = 150
 _COLUMNS = 12
 _SILENCE_S = 60.0
 _FULL_STEPS = 4000  # shorter runs give a first look
@@ -45,6 +43,7 @@ class Progress:
         info: RunInfo,
         average: Generator,
         site: Site | None,
+        annotator: Annotator | None,
         members: Members,
     ) -> None:
         self._gan = gan
@@ -54,11 +53,16 @@ class Progress:
         self._site = site
         self._members = members
         self._out = Path(config.out)
-        self._traffic = Traffic(gan, members)
+        traffic = Traffic(gan, members)
+        self._scoring = (
+            HubScoring(gan, config, info, average, traffic, partial(self._save, self._out / _BEST))
+            if site is None
+            else SiteScoring(gan, config, info, site, annotator, traffic)
+        )
         self._first_step = gan.step
         self._start_s = time.monotonic()
         self._line_s = self._start_s
-        gan.register_for_checkpointing(traffic=self._traffic)
+        gan.register_for_checkpointing(traffic=traffic)
         if site is None and gan.step == 0 and (self._out / WEIGHTS).exists():
             raise ValueError(
                 f"{self._out} has a generator, but no checkpoints; restore them, or choose another --out"
@@ -78,8 +82,8 @@ class Progress:
             self._finish_at_site()
 
     def _finish_at_hub(self) -> None:
+        self._scoring.finish()
         export(load_fitted(self._out, self._info), self._out)
-        self._evaluate()
         result = self._out / (PAGE if self._config.evaluate else PICTURE)
         text = f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}"
         steps = max(_FULL_STEPS, 2 * self._gan.step)
@@ -87,7 +91,7 @@ class Progress:
 
     def _finish_at_site(self) -> None:
         notes = self._members.notes()  # at the hub's present store, which may be a restarted one
-        self._evaluate()
+        self._scoring.finish()
         if self._members.is_cut_off() or 0 in self._members.lost() or not _is_reachable(notes):
             raise PeerError(
                 "the hub was lost after the last step; if it has not said 'done', "
@@ -105,7 +109,7 @@ class Progress:
             self._save(self._out)
         self._print_line()
         if step % _EVALUATION_STEPS == 0 and step < self._config.steps:
-            self._evaluate()
+            self._scoring.score()
             self._line_s = time.monotonic()
 
     def _print_line(self) -> None:
@@ -133,48 +137,6 @@ class Progress:
             title = f"{site.name}: {', '.join(names)}" if names else site.name
             rows[title] = net(noise, torch.full_like(labels, number), labels)
         write_file(folder / PICTURE, rows_png(rows))
-
-    def _evaluate(self) -> None:
-        if not self._config.evaluate:
-            return
-        site = self._site
-        self._traffic.publish()
-        scores = self._score()
-        if site is None:
-            report = Report(self._out, self._info)
-            if report.add(scores):
-                self._save(self._out / _BEST)
-            report.write(self._traffic, self._gan.stats()["step_shares"])
-        elif scores.own is not None and (
-            self._config.invitation is not None or not self._config.share_scores
-        ):
-            say(format_scores(self._info.sites[self._gan.rank - 1], scores.own))
-
-    def _score(self) -> Scores:
-        """KID needs the classes in their held-out shares, and the test for copies as they are drawn."""
-        site = self._site
-        evaluate = partial(
-            self._gan.evaluate,
-            site.held_out if site else None,
-            generator=self._average,
-            count=_EVALUATION_SAMPLES,
-            share=self._config.share_scores,
-        )
-        train = site.copy_sources if site else None
-        if not self._info.class_names:
-            return evaluate(site.make_inputs if site else None, train=train)
-        scores = evaluate(site.make_inputs if site else None)
-        copies = evaluate(site.make_even_inputs if site else None, train=train, features=_average_channels)
-        sites = {rank: _add_copies(row, copies.sites.get(rank)) for rank, row in scores.sites.items()}
-        return Scores(scores.step, sites, scores.own and _add_copies(scores.own, copies.own))
-
-
-def _average_channels(images: Tensor) -> Tensor:
-    return images.mean((2, 3))
-
-
-def _add_copies(scores: SiteScores, other: SiteScores | None) -> SiteScores:
-    return replace(scores, copies=other.copies, copies_error=other.copies_error) if other else scores
 
 
 def _is_reachable(notes: Notes) -> bool:

@@ -18,6 +18,7 @@ from dance.distributed.members import Members
 from dance.errors import DanceError, PeerError
 from dance.gan.common.devices import choose_device
 from dance.gan.common.pretrained import resnet18
+from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.logs import route_messages
 from dance.gan.fitting.meeting import describe_run, join_run
 from dance.gan.fitting.preparing import Work, resume_site
@@ -54,23 +55,35 @@ def run_rank(work: Work) -> None:
         torch.cuda.set_device(device)
     members = Members.from_env()
     if members.node == 0:
-        train(work.config, describe_run(work, members), None, members, device)
+        train(work.config, describe_run(work, members), None, None, members, device)
         return
     name = work.site_names[members.node - 1]
     with join_run(_describe_site(work, name), members) as info:
         site = _open_site(work, info, name, device)
-    train(work.config, info, site, members, device)
+        annotator = _train_annotator(work, site, name) if work.gives_masks else None
+    train(work.config, info, site, annotator, members, device)
+
+
+def _train_annotator(work: Work, site: Site, name: str) -> Annotator | None:
+    examples = site.read_examples(masks=True, held_out=False)
+    if examples is None:
+        say(f"{name}: it has no masks, and takes part without them")
+        return None
+    say(f"{name}: training its segmenter on {len(examples.images):,} masks")
+    return Annotator(site, examples, work.config)
 
 
 def _describe_site(work: Work, name: str) -> SiteInfo:
     index = work.indexes[name]
+    num_held_out = len(hold_out(index).held_out) if work.gives_scores else 0
     return SiteInfo(
         name=name,
         channels=index.channels,
         class_names=index.class_names,
         value_range=None if index.value_range is None else list(index.value_range),
-        holds_out=work.gives_scores and bool(hold_out(index).held_out),
+        holds_out=num_held_out > 0,
         unit=index.unit,
+        num_scored=num_held_out if num_held_out and work.config.share_scores else None,
     )
 
 

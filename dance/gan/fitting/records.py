@@ -17,7 +17,7 @@ from dance.data.reading import reading
 from dance.gan.fitting.config import PRIVATE, FitConfig, name_flag
 from dance.gan.styled.runs import RunInfo
 
-_SETTINGS = ("mirror", "turn", "batch_size")
+_SETTINGS = ("mirror", "turn", "batch_size", "masks")
 _KEPT_DIGESTS = 256  # the smallest ones, which are a random sample of the files
 _READ_NBYTES = 4096
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -17,15 +17,19 @@ from dance.data.reading import reading
 from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
+from dance.gan.common.copies import estimate_share_error
 from dance.gan.common.page import assign_css_classes, load_template
+from dance.gan.fitting.findings import ClassCopies, Findings
 from dance.gan.fitting.status import MIN_STEP_SHARE
 from dance.gan.fitting.terminal import say
 from dance.gan.styled.runs import RunInfo, SiteInfo
 
 PAGE = "report.html"
 PICTURE = "samples.png"
-_HISTORY = "scores.json"
+HISTORY = "scores.json"
 _MAX_COPIES = 0.05
+_MAX_COLOUR = 0.06  # 15 real images reach about half of this
+_MIN_SCORED_IMAGES = 50
 _MAX_KID_RATIO = 2.0  # of a site to the median of the others
 
 
@@ -55,7 +59,17 @@ class Traffic:
 def format_scores(site: SiteInfo, scores: SiteScores) -> str:
     name = site.name if site.holds_out else f"{site.name}, against its training images"
     text = f"  {name}: " + ", ".join(f"{column} {cell}" for column, cell in scores.format_cells().items())
+    if 0 < (site.num_scored or 0) < _MIN_SCORED_IMAGES:
+        text += f"; rough, from only {site.num_scored} images"
     return text + ("; warning: samples copy its training images" if _has_copies(scores) else "")
+
+
+def list_copy_warnings(rows: Sequence[ClassCopies]) -> list[str]:
+    return [
+        f"{row.share:.0%} of {row.site}'s samples of the class {row.class_name!r} copy its training images"
+        for row in rows
+        if row.share - 2 * estimate_share_error(row.share, row.count) > _MAX_COPIES
+    ]
 
 
 def _has_copies(scores: SiteScores) -> bool:
@@ -69,9 +83,9 @@ class Report:
         self._names = {rank: site.name for rank, site in enumerate(info.sites, 1)}
         self._history: dict[int, Scores] = {}  # by step
         self._best_step: int | None = None
-        if (folder / _HISTORY).exists():
-            with reading(folder / _HISTORY, "restore or remove it"):
-                stored = json.loads((folder / _HISTORY).read_bytes())
+        if (folder / HISTORY).exists():
+            with reading(folder / HISTORY, "restore or remove it"):
+                stored = json.loads((folder / HISTORY).read_bytes())
                 self._best_step = stored["best_step"]
                 for step, rows in stored["scores"].items():
                     sites = {info.find_site(name) + 1: SiteScores(**row) for name, row in rows.items()}
@@ -89,28 +103,41 @@ class Report:
             self._best_step = scores.step
         return is_best
 
-    def write(self, traffic: Traffic, step_shares: Mapping[int, float]) -> None:
-        """Prints the latest scores and their warnings, and writes both files."""
+    def print_scores(self, step_shares: Mapping[int, float], findings: Findings) -> None:
+        """Prints the latest scores and their warnings."""
         latest = self._history[max(self._history)]
-        laggards = self._find_laggards(latest, step_shares)
         for rank, row in latest.sites.items():
             say(format_scores(self._info.sites[rank - 1], row))
-        for text in laggards:
+        for text in (*list_copy_warnings(findings.class_copies), *self._list_flaws(latest, step_shares)):
             say(f"warning: {text}")
+
+    def write(self, traffic: Traffic, step_shares: Mapping[int, float], findings: Findings) -> None:
+        """Writes the scores and the page."""
+        latest = self._history[max(self._history)]
         rows = {
             step: {self._names[rank]: asdict(row) for rank, row in scores.sites.items()}
             for step, scores in self._history.items()
         }
         counts = {name: traffic.fetch(rank) for rank, name in self._names.items()}
-        stored = {"best_step": self._best_step, "scores": rows, "traffic": counts}
-        write_file(self._folder / _HISTORY, json.dumps(stored, indent=2).encode())
+        stored = {
+            "best_step": self._best_step,
+            "scores": rows,
+            "traffic": counts,
+            "findings": asdict(findings),
+        }
+        write_file(self._folder / HISTORY, json.dumps(stored, indent=2).encode())
         page = load_template(Path(__file__).with_name("report.html.jinja")).render(
             stored,
             title=f"dance fit: {self._folder.resolve().name}",
             lead=f"A generator of {self._info.image_size} pixels after {latest.step:,} steps.",
             sites=self._info.sites,
             latest=latest,
-            laggards=laggards,
+            findings=findings,
+            class_copies=list_copy_warnings(findings.class_copies),
+            flaws=self._list_flaws(latest, step_shares),
+            rough_sites=[
+                site for site in self._info.sites if 0 < (site.num_scored or 0) < _MIN_SCORED_IMAGES
+            ],
             copied=[self._names[rank] for rank, row in latest.sites.items() if _has_copies(row)],
             step_shares=step_shares,
             colours=assign_css_classes(self._names.values()),
@@ -119,7 +146,7 @@ class Report:
         )
         write_file(self._folder / PAGE, page.encode())
 
-    def _find_laggards(self, scores: Scores, step_shares: Mapping[int, float]) -> list[str]:
+    def _list_flaws(self, scores: Scores, step_shares: Mapping[int, float]) -> list[str]:
         texts = []
         for rank, name in self._names.items():
             row = scores.sites.get(rank)
@@ -134,6 +161,11 @@ class Report:
             ):
                 texts.append(
                     f"{name} is left behind: its KID is over twice that of the others; try more --steps"
+                )
+            if row and (row.colour or 0) > _MAX_COLOUR:
+                texts.append(
+                    f"{name}'s samples have wrong colours, or lack a kind of stain or background: the "
+                    f"score is {row.colour:.2f}, and real images have about 0.01; try more --steps"
                 )
         return texts
 

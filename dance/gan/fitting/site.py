@@ -5,11 +5,20 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, RandomSampler, Subset, default_collate
+from torch.utils.data import (
+    DataLoader,
+    RandomSampler,
+    Sampler,
+    Subset,
+    WeightedRandomSampler,
+    default_collate,
+)
 
 from dance.data import Fit, FolderDataset, FolderIndex
+from dance.data.folder_dataset import MaskReader
 from dance.data.folder_index import IndexedImage
 from dance.data.held_out import Split
 from dance.data.reading import thin_out, track_progress
@@ -19,9 +28,12 @@ from dance.gan.fitting.preparing import Work
 from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo
+from dance.gan.styled.students import Examples, Symmetry
 
 _MAX_STAND_INS = 200  # training images, at a site that holds none out
-_MAX_COPY_SOURCES = 2000
+_MAX_SOURCES = 2000  # training images, for students and for the test for copies
+_READ_ROWS = 50
+_RARE_CLASS_IMAGES = 10  # a class with fewer comes less often than the others, since it would be copied
 
 
 class Site:
@@ -41,12 +53,23 @@ class Site:
         for row in train_rows:
             rows_by_class[images[row].class_name].append(row)
         self.held_out = _select(dataset, held_out_rows) if work.gives_scores else None
-        self.copy_sources = _select(dataset, _share_out(list(rows_by_class.values()), _MAX_COPY_SOURCES))
+        self._source_rows = _share_out(list(rows_by_class.values()), _MAX_SOURCES)
+        self.copy_sources = _select(dataset, self._source_rows)
+        self._train_rows = train_rows
+        self._held_out_rows = rows[len(train_rows) :] if work.gives_scores else []
+        self._dataset = dataset
+        self._pages = [image.page for image in images]
+        self._index = index
+        self._fit = fit
         self._images = _select(dataset, train_rows)
-        self._classes = torch.tensor([info.class_names.index(name) if name else 0 for name in rows_by_class])
-        self._number = info.find_site(name)
+        sizes = [len(rows_by_class[images[row].class_name]) for row in train_rows]
+        self._weights = (
+            [1 / max(size, _RARE_CLASS_IMAGES) for size in sizes] if info.teaches_classes else None
+        )
+        self.number = info.find_site(name)
+        self.symmetry = Symmetry(config.mirror, config.turn)
         self._config = config
-        self._device = device
+        self.device = device
         self._loader: DataLoader[tuple[Tensor, int]] | None = None
 
     def make_loader(self, steps: int) -> DataLoader[tuple[Tensor, int]]:
@@ -57,12 +80,14 @@ class Site:
 
     def _build_loader(self, steps: int) -> DataLoader[tuple[Tensor, int]]:
         batch_size = self._config.batch_size
-        sampler = RandomSampler(self._images, num_samples=steps * batch_size)
+        sampler: Sampler[int] = RandomSampler(self._images, num_samples=steps * batch_size)
+        if self._weights is not None:
+            sampler = WeightedRandomSampler(self._weights, steps * batch_size)
         return DataLoader(self._images, batch_size, sampler=sampler, collate_fn=self._collate)
 
     def _collate(self, items: Sequence[tuple[Tensor, int]]) -> list[Tensor]:
         batch = default_collate([(self._augment(image), label) for image, label in items])
-        return [tensor.to(self._device) for tensor in batch]
+        return [tensor.to(self.device) for tensor in batch]
 
     def _augment(self, image: Tensor) -> Tensor:
         if (self._config.mirror or self._config.turn) and torch.rand(()) < 0.5:
@@ -73,13 +98,29 @@ class Site:
         """Returns the generator's arguments for a batch of images and labels."""
         _, labels = batch
         noise = torch.randn(len(labels), Generator.noise_size).to(labels.device)
-        return noise, torch.full_like(labels, self._number), labels
+        return noise, torch.full_like(labels, self.number), labels
 
-    def make_even_inputs(self, batch: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
-        """Like `make_inputs`, but all of the site's classes are equally frequent, as in `dance sample`."""
-        images, labels = batch
-        rows = (torch.arange(len(labels)) + torch.randint(len(self._classes), ())) % len(self._classes)
-        return self.make_inputs([images, self._classes[rows]])
+    def read_examples(self, *, masks: bool, held_out: bool) -> Examples | None:
+        """Returns images with their classes or masks, for a student. None if the site has no such images."""
+        rows = self._held_out_rows if held_out else self._source_rows
+        if masks:
+            all_rows = self._held_out_rows if held_out else self._train_rows
+            rows = thin_out(
+                [row for row in all_rows if self._pages[row].path in self._index.masks], _MAX_SOURCES
+            )
+        if not rows:
+            return None
+        reader = MaskReader([self._pages[row] for row in rows], self._index, self._fit)
+
+        def read_batch(batch_rows: Sequence[int]) -> tuple[Tensor, Tensor]:
+            images, labels = default_collate([self._dataset[row] for row in batch_rows])
+            return images, torch.tensor(
+                np.array([reader.read(self._pages[row]) for row in batch_rows])
+            ) if masks else labels
+
+        return Examples.collect(
+            read_batch(rows[start : start + _READ_ROWS]) for start in range(0, len(rows), _READ_ROWS)
+        )
 
 
 def _select(dataset: FolderDataset, rows: Sequence[int]) -> Subset[tuple[Tensor, int]]:

@@ -7,14 +7,16 @@ from contextlib import closing
 from pathlib import Path
 
 import torch
+from torch import nn
 
 from dance.base.threads import count_usable_cores
 from dance.distributed.members import Members
 from dance.gan.attached import attach
+from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.progress import Progress
 from dance.gan.fitting.site import Site
-from dance.gan.styled import Critic, Discriminator, Generator, Muon
+from dance.gan.styled import Critic, Discriminator, Generator, Muon, Teacher
 from dance.gan.styled.runs import RunInfo
 
 _RATE = 2e-3
@@ -25,23 +27,28 @@ _EXTRA_STEPS = 8
 
 
 def train(
-    config: FitConfig, info: RunInfo, site: Site | None, members: Members, device: torch.device
+    config: FitConfig,
+    info: RunInfo,
+    site: Site | None,
+    annotator: Annotator | None,
+    members: Members,
+    device: torch.device,
 ) -> None:
     """Trains at one rank; ``site`` is None at the hub, which skips the body of the inner loop."""
     torch.manual_seed(config.seed)
     generator = info.build_generator().to(device)
     average = copy.deepcopy(generator).requires_grad_(False)
-    discriminator = Discriminator(info.channels, info.image_size, len(info.sites), len(info.class_names)).to(
-        device
-    )
+    discriminator = Discriminator(info.channels, info.image_size, len(info.sites), len(info.class_names))
+    teacher = Teacher(info.image_size, len(info.class_names)) if info.teaches_classes else None
+    site_networks = (discriminator if teacher is None else nn.ModuleList([discriminator, teacher])).to(device)
     g_optimizer = Muon(generator.parameters(), _RATE, _BETAS)
-    d_optimizer = torch.optim.Adam(discriminator.parameters(), _RATE, _BETAS, fused=True)
-    critic = Critic(discriminator, d_optimizer)
+    d_optimizer = torch.optim.Adam(site_networks.parameters(), _RATE, _BETAS, fused=True)
+    critic = Critic(discriminator, d_optimizer, teacher=teacher)
     is_local = config.invitation is None
     fills_cores = is_local and device.type == "cpu" and len(info.sites) >= count_usable_cores()
     gan = attach(
         generator,
-        discriminator,
+        site_networks,
         g_optimizer,
         d_optimizer,
         method="ac-gan",
@@ -58,13 +65,15 @@ def train(
         gan.register_for_checkpointing(average=average)
         g_optimizer.register_step_post_hook(lambda *_: _update_average(average, generator, gan.step, info))
 
-    with closing(gan), Progress(gan, config, info, average, site, members) as progress:
+    with closing(gan), Progress(gan, config, info, average, site, annotator, members) as progress:
         g_optimizer.register_step_post_hook(lambda *_: progress.end_step())  # it runs at the hub
         while gan.step < config.steps:
             loader = site.make_loader(_count_epoch_steps(gan.step, config.steps)) if site else None
             for (real, labels), fake in gan.samples(loader, inputs=site.make_inputs if site else list):
                 _, sites, _ = gan.inputs
                 loss = critic.step(gan.match(real, rounding="nearest"), fake, sites, labels)
+                if annotator is not None:
+                    loss = loss + annotator.compute_generator_loss(real, fake)
                 g_optimizer.zero_grad()
                 loss.backward()
                 g_optimizer.step()

@@ -8,5 +8,6 @@ with needed_by("dance.gan.styled"):
     from dance.gan.styled.discriminator import Discriminator
     from dance.gan.styled.features import Features
     from dance.gan.styled.generator import Generator
+    from dance.gan.styled.teacher import Teacher
 
-__all__ = ["Critic", "Discriminator", "Features", "Generator", "Muon"]
+__all__ = ["Critic", "Discriminator", "Features", "Generator", "Muon", "Teacher"]

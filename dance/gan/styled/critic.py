@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from dance.gan.styled.discriminator import SLOPE, Discriminator
 from dance.gan.styled.features import Features
+from dance.gan.styled.teacher import Teacher
 
 _WEIGHT = "parametrizations.weight.original"
 _LEFT = "parametrizations.weight.0._u"
@@ -31,7 +32,8 @@ class Critic:
 
     Args:
         discriminator: The network, in float32 and on its final device. Its hooks do not run.
-        optimizer: That of the discriminator.
+        optimizer: That of the discriminator, and of the teacher.
+        teacher: If given, both of its losses are added.
 
     Raises:
         ValueError: ``discriminator`` is wrapped, or has another dtype.
@@ -43,7 +45,9 @@ class Critic:
         g_optimizer.step()
     """
 
-    def __init__(self, discriminator: Discriminator, optimizer: Optimizer) -> None:
+    def __init__(
+        self, discriminator: Discriminator, optimizer: Optimizer, *, teacher: Teacher | None = None
+    ) -> None:
         if not isinstance(discriminator, Discriminator) or discriminator.common.dtype != torch.float32:
             raise ValueError(
                 f"Critic: expected a Discriminator in float32, got a {type(discriminator).__name__} in "
@@ -51,6 +55,7 @@ class Critic:
             )
         self._discriminator = discriminator
         self._optimizer = optimizer
+        self._teacher = teacher
         self._features = Features()
         self._heads = [
             [layer for layer in head.modules() if isinstance(layer, nn.Conv2d)]
@@ -89,7 +94,10 @@ class Critic:
                 weights = torch._foreach_div(self._weights, norms)
                 last = self._discriminator.compose_last_layers(sites, labels)
             logits, shares = self._judge(fake_maps, weights, [bias.data for bias in self._biases], last)
-            return -logits.mean(0) @ shares
+            loss = -logits.mean(0) @ shares
+            if self._teacher is None or labels is None:
+                return loss
+            return loss + self._teacher.compute_generator_loss(fake_maps, labels)
 
     def _train(
         self, maps: Sequence[Tensor], norms: Sequence[Tensor], sites: Tensor, labels: Tensor | None
@@ -99,6 +107,8 @@ class Critic:
         logits, shares = self._judge(maps, weights, self._biases, last.repeat(1, 2, 1))
         real_logits, fake_logits = logits.chunk(2)
         loss = (F.relu(1 - real_logits) + F.relu(1 + fake_logits)).mean(0) @ shares
+        if self._teacher is not None and labels is not None:
+            loss = loss + self._teacher.compute_loss([both[: len(labels)] for both in maps], labels)
         self._optimizer.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]
         self._optimizer.step()

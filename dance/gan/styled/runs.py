@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -31,6 +32,7 @@ class SiteInfo:
     value_range: list[float] | None
     holds_out: bool
     unit: str = ""  # of the range
+    num_scored: int | None = None  # the images that give its scores, if it shares these
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,6 +44,7 @@ class RunInfo:
     folders: list[str]  # of the sites, if all are on the hub's machine
     average_steps: int = 50  # the longest memory of the moving average; the default is that of version 0.11
     classes: list[str] | None = None  # in the order of their numbers; version 0.11 sorted them as text
+    teaches_classes: bool = False  # by a `Teacher`, and by batches in which all classes are equally frequent
     layout: Layout | None = None  # of the folders
 
     @property
@@ -132,6 +135,14 @@ def wrap_generator(net: Generator, info: RunInfo, step: int, site: str | None = 
     return TrainedGenerator(
         mixture, shape, class_names=info.class_names, value_range=value_range, round=step, unit=unit
     )
+
+
+def draw_for_site(
+    net: Generator, info: RunInfo, number: int, count: int, seed: int = 0, classes: Sequence[int] = ()
+) -> Iterator[tuple[Tensor, Tensor | None]]:
+    """Yields blocks of a site's samples, with its classes in turn. Stored masks rely on this noise."""
+    generator = wrap_generator(net, info, 0, info.sites[number].name).to(next(net.parameters()).device)
+    return generator.blocks(count, seed=seed * len(info.sites) + number, classes=classes)
 
 
 def load_fitted(folder: Path, info: RunInfo, site: str | None = None) -> TrainedGenerator:

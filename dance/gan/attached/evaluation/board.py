@@ -40,6 +40,7 @@ class Board:
         self._milestone: list[float] = []
         self._lock = threading.Lock()
         self._is_used = False
+        self._caller = ""  # the method of the script, for messages
         self._start_s = 0.0
         self._absent_peers: set[int] = set()
         self._post([])  # an earlier process of this rank may have used the store
@@ -50,10 +51,11 @@ class Board:
             self._post([epoch, math.inf])
 
     @contextmanager
-    def meet(self, epoch: int) -> Iterator[None]:
+    def meet(self, epoch: int, caller: str) -> Iterator[None]:
         """Lets the block send and receive the messages of the next evaluation before ``epoch``."""
         count = self._milestone[1] + 1 if self._milestone[:1] == [epoch] else 0
         self._is_used = True
+        self._caller = caller
         self._start_s = time.monotonic()
         self._absent_peers.clear()
         self._post([epoch, count])
@@ -84,7 +86,7 @@ class Board:
         return self._members is not None and self._members.is_cut_off()
 
     def send(self, peer: int, topic: str, message: object) -> None:
-        data = pack(message, f"attach: the {topic} of gan.evaluate")
+        data = pack(message, f"attach: the {topic} of {self._caller}")
         if peer in self._absent_peers or self._is_cut_off():
             return
         key = f"{topic}/{self._milestone}/{self._rank}/{peer}"
@@ -116,7 +118,8 @@ class Board:
             if awaited and time.monotonic() > reminder_s:
                 reminder_s = math.inf
                 LOG.warning(
-                    f"dance.gan: gan.evaluate waits for nodes {awaited}, which are busy or have not called it"
+                    f"dance.gan: {self._caller} waits for nodes {awaited}, "
+                    "which are busy or have not called it"
                 )
             if awaited:
                 time.sleep(poll_s)

@@ -80,8 +80,31 @@ class Evaluator:
             if self._board is None:
                 own = self._score(task, lambda order: self._draw(task, order))
                 return Scores(progress.step, {self._rank: own} if own and task.share else {}, own)
-            with self._board.meet(progress.epoch):
+            with self._board.meet(progress.epoch, "gan.evaluate"):
                 return self._evaluate_together(task, self._board)
+
+    def ask(
+        self, question: Callable[[int], object] | None, answer: Callable[[Any], object] | None
+    ) -> dict[int, Any]:
+        board = self._board
+        if board is None or self._role.is_behind_run:
+            return {}
+        with board.meet(self._role.progress.epoch, "gan.ask"):
+            if self._rank != MAIN_RANK:
+                for _, own_question in board.receive([MAIN_RANK], "question"):
+                    board.send(MAIN_RANK, "answer", answer(own_question) if answer else None)
+                # A site that went on at once would soon give up waiting for rank 0 in its next call.
+                list(board.receive([MAIN_RANK], "end"))
+                board.send(MAIN_RANK, "receipt", None)
+                return {}
+            sites = [node for node in sorted(self._role.stats()["nodes"]) if node != MAIN_RANK]
+            for site in sites:
+                board.send(site, "question", question(site) if question else None)
+            answers = dict(board.receive(sites, "answer"))
+            for site in sites:
+                board.send(site, "end", None)
+            list(board.receive(sites, "receipt"))
+            return answers
 
     def _evaluate_together(self, task: Evaluation, board: Board) -> Scores:
         leader, *followers = sorted(self._role.stats()["nodes"])

@@ -11,12 +11,11 @@ import torch
 from torch import Tensor
 
 from dance.gan.attached.evaluation.summary import Summary
-from dance.gan.common.copies import MIN_RELIABLE_IMAGES, isolation_in_pixels, share_of_copies
+from dance.gan.common.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
 from dance.gan.common.scores import measure_coverage, measure_kid
 
 _MAX_KID_IMAGES = 5000  # its memory is quadratic
 _MAX_COVERAGE_IMAGES = 100
-_BASELINE_IMAGES = 200
 _COLOUR_QUANTILES = 19
 
 
@@ -127,8 +126,8 @@ def score_site(real: Summary, fake: Summary, train_thumbnails: Tensor | None) ->
     copies_error = None
     if fake.thumbnails is not None and train_thumbnails is not None:
         copies = _measure_copies(fake.thumbnails, train_thumbnails)
-        copies_error = None if copies is None else _estimate_share_error(copies, len(fake.thumbnails))
-    coverage_error = _estimate_share_error(coverage, len(reals))
+        copies_error = None if copies is None else estimate_share_error(copies, len(fake.thumbnails))
+    coverage_error = estimate_share_error(coverage, len(reals))
     return SiteScores(kid, kid_error, coverage, coverage_error, colour, copies, copies_error)
 
 
@@ -155,19 +154,8 @@ def _compare_colours(reals: Tensor, fakes: Tensor) -> float:
 
 
 def _measure_copies(thumbnails: Tensor, train_thumbnails: Tensor) -> float | None:
-    """Training images stand in for unseen ones, each compared with all others."""
     if len(train_thumbnails) < MIN_RELIABLE_IMAGES:
         return None
     if thumbnails.shape[1:] != train_thumbnails.shape[1:]:
         raise ValueError("attach: gan.evaluate needs the images of `train` in the size of the samples")
-    train = train_thumbnails / 127.5 - 1
-    indices = _choose_rows(torch.arange(len(train)), _BASELINE_IMAGES)
-    baseline = isolation_in_pixels(train[indices], train, indices, turns=True)
-    isolation = isolation_in_pixels(thumbnails / 127.5 - 1, train, turns=True)
-    return share_of_copies(isolation, baseline, len(train))
-
-
-def _estimate_share_error(share: float, count: int) -> float:
-    """Adds a hit and a miss, so that a share of 0 or 1 does not seem certain."""
-    smoothed = (share * count + 1) / (count + 2)
-    return math.sqrt(smoothed * (1 - smoothed) / count)
+    return float(find_copies(thumbnails / 127.5 - 1, train_thumbnails / 127.5 - 1).double().mean())

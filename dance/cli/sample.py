@@ -1,0 +1,157 @@
+"""`dance sample`. Modules that need torch are imported after parsing, so that `--help` is fast."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.write_text import escape_invisible
+from dance.cli.parsing import merge_repeats, parse
+
+if TYPE_CHECKING:
+    from dance.gan.common.trained import TrainedGenerator
+    from dance.gan.styled.runs import RunInfo
+
+_MAX_CLASSES_IN_ERROR = 20
+
+
+@dataclass(frozen=True, kw_only=True)
+class SampleConfig:
+    run: str
+    """Folder of a run, or of one of its checkpoints (RUN/checkpoints/round-00000500)."""
+    number: int = 100
+    """Number of images; -n for short."""
+    out: str | None = None
+    """Output: a folder for PNG files (a subfolder per class), FILE.npz for an array, FILE.png for a
+    grid, or FILE.pt2 for the generator itself; None: RUN/generated."""
+    seed: int = 0
+    """Random seed; the same seed gives the same images."""
+    classes: tuple[str, ...] = ()
+    """Classes to generate, by name or number, from a run with --conditional or labels; if not given, all
+    equally."""
+    site: str | None = None
+    """Site whose images to draw, from a run of `dance fit`; None: all equally."""
+    masks: bool = True
+    """Draw only images from a run of `dance fit --masks`, instead of pairs in nnU-Net's layout."""
+
+
+@dataclass(frozen=True)
+class _Drawn:
+    generator: TrainedGenerator
+    count: int
+    stopped: bool
+    site_names: Sequence[str] = ()
+    notes: Sequence[str] = ()
+
+
+def sample(arguments: list[str]) -> int:
+    description = """Generate images from the newest checkpoint of a run, also while it trains. They have the
+size and the channels of the training images, and their values where the format can hold them.
+
+examples:
+  dance sample runs/first -n 1000 --out digits
+  dance sample runs/first -n 1000 --out digits.npz --seed 1
+  dance sample run -n 100 --site raabin --out drawn
+  dance sample run -n 3000 --out Dataset001_Cells    # after dance fit --masks
+  dance sample runs/first --out generator.pt2    # for torch.export.load, without dance"""
+    config = parse(SampleConfig, "dance sample", description, merge_repeats(arguments, ("--classes",)))
+    if config.number < 1:
+        raise ValueError(f"--number: expected at least 1, got {config.number}")
+    from dance.gan.builtin.output.sampling import check_free
+    from dance.gan.styled.pairs import PAIRS
+    from dance.gan.styled.runs import read_info
+
+    run = Path(config.run).expanduser()
+    out = Path(config.out or run / "generated")
+    check_free(out)
+    info = read_info(run)
+    if info is not None and config.masks and (run / PAIRS).exists() and out.suffix not in (".png", ".pt2"):
+        drawn = _draw_pairs(config, run, info, out)
+    else:
+        drawn = _draw_images(config, info, out)
+    if info is not None and drawn.count:
+        _describe_files(run, info, drawn, out)
+    if drawn.stopped:
+        content = f"stopped by Ctrl-C: {drawn.count:,} of {config.number:,} images"
+    elif drawn.count:
+        content = f"{drawn.count:,} images"
+    else:
+        content = "the generator"
+    print(escape_invisible(f"{content}, after {drawn.generator.round} rounds of training: {out}"))
+    return EXIT_INTERRUPTED if drawn.stopped else 0
+
+
+def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path) -> _Drawn:
+    from dance.gan.builtin.output.sampling import write_sample
+    from dance.gan.builtin.output.trained import load_generator
+
+    generator = load_generator(config.run, site=config.site)
+    classes = [_parse_class(text, generator.class_names) for text in config.classes]
+    with _show_progress(config.number) as progress:
+        result = write_sample(
+            generator, out, config.number, seed=config.seed, classes=classes, progress=progress
+        )
+    names = [site.name for site in info.sites if config.site in (None, site.name)] if info else []
+    return _Drawn(generator, result.count, result.stopped, names)
+
+
+def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _Drawn:
+    from dance.gan.fitting.pair_files import write_pairs
+    from dance.gan.styled.pairs import Pairs
+    from dance.gan.styled.runs import wrap_generator
+
+    pairs = Pairs.load(run, info)
+    generator = wrap_generator(pairs.net, info, pairs.step, config.site)
+    classes = [_parse_class(text, generator.class_names) for text in config.classes]
+    sites = pairs.list_sites(config.site, classes)
+    with _show_progress(config.number) as progress:
+        result = write_pairs(
+            pairs, generator, pairs.draw(config.number, sites, config.seed, classes), out, progress
+        )
+    note = f"{result.num_from_sites:,} masks are from the sites' own segmenters"
+    if result.count > result.num_from_sites:
+        note += f", and {result.count - result.num_from_sites:,} from the hub's, which has learned from those"
+    return _Drawn(generator, result.count, result.stopped, [info.sites[n].name for n in sites], [note])
+
+
+def _describe_files(run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:
+    from dance.gan.fitting.card import describe_values, write_card
+
+    values = describe_values(info, drawn.generator, drawn.site_names, out)
+    notes = [*drawn.notes, *filter(None, [values])]
+    for note in notes:
+        print(note)
+    if out.is_dir():
+        write_card(out, run, info, drawn.generator, drawn.site_names, notes)
+
+
+@contextmanager
+def _show_progress(total: int) -> Iterator[Callable[[int], None]]:
+    from rich.console import Console
+    from rich.progress import Progress
+
+    with Progress(console=Console(stderr=True), transient=True) as progress:
+        task = progress.add_task("sampling", total=total)
+        yield lambda count: progress.update(task, completed=count)
+
+
+def _parse_class(text: str, names: Sequence[str]) -> int:
+    """Returns the index of a class that is given by its name or its number."""
+    if not names:
+        raise ValueError(
+            "--classes: the generator is unconditional; train with --conditional, or drop it; "
+            "`dance fit` has --labels"
+        )
+    if text in names:
+        return names.index(text)
+    if text.isdecimal() and int(text) < len(names):
+        return int(text)
+    matches = difflib.get_close_matches(text, names, n=1)
+    if matches:
+        raise ValueError(f"--classes: unknown {text!r}; did you mean {matches[0]!r}?")
+    raise ValueError(f"--classes: unknown {text!r}; choose from {', '.join(names[:_MAX_CLASSES_IN_ERROR])}")

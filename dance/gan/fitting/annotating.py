@@ -1,0 +1,127 @@
+"""Masks for samples. A site's segmenter stays there, and annotates the samples in that site's style."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from dance.gan.attached import AttachedGan
+from dance.gan.common.trained import BLOCK
+from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.findings import Area, are_shares, name_mask_class
+from dance.gan.fitting.site import Site
+from dance.gan.fitting.terminal import say
+from dance.gan.styled import Generator
+from dance.gan.styled.runs import RunInfo, draw_for_site
+from dance.gan.styled.students import Examples, to_bytes, train_student
+
+_MAX_SEGMENTER_STEPS = 1200
+_MAX_SAMPLES = 1000  # for each site
+_MAX_MASK_CLASSES = 256
+_AREA_WEIGHT = 20.0
+_LEAST_AREA = 1e-4  # the root has no slope at 0
+
+
+def count_segmenter_steps(config: FitConfig) -> int:
+    return min(config.steps, _MAX_SEGMENTER_STEPS)
+
+
+class Annotator:
+    """A site's part. ``examples`` are its training images that have masks."""
+
+    def __init__(self, site: Site, examples: Examples, config: FitConfig) -> None:
+        num_classes = max(2, int(examples.targets.max()) + 1)
+        steps = count_segmenter_steps(config)
+        self.segmenter = train_student(examples, num_classes, steps, site.symmetry, site.device)
+        self._symmetry = site.symmetry
+        areas = _measure_areas(examples.targets, num_classes)
+        self._areas = areas if config.share_scores else [None] * len(areas)
+
+    def compute_generator_loss(self, real: Tensor, fake: Tensor) -> Tensor:
+        """Small lesions fade from the samples, unless these must show as much of them as real images."""
+        with torch.no_grad():
+            real_sizes = self._rank_sizes(real)
+        return _AREA_WEIGHT * (self._rank_sizes(fake) - real_sizes).abs().mean()
+
+    def _rank_sizes(self, images: Tensor) -> Tensor:
+        """Returns the roots of each class's area, and of the area in doubt, each sorted over the batch."""
+        shares = self.segmenter(images).softmax(1)
+        areas = torch.cat([shares[:, 1:], 1 - shares.amax(1, keepdim=True)], 1).mean((2, 3))
+        sizes: Tensor = (areas + _LEAST_AREA).sqrt().sort(0).values
+        return sizes
+
+    def answer(self, samples: Tensor | None) -> object:
+        """Returns the masks of samples; without any, the real area of each class."""
+        return self._areas if samples is None else self.segmenter.predict(samples, self._symmetry).byte()
+
+
+@dataclass
+class Annotations:
+    """By the number of a site: the masks of the first samples of `draw_for_site`, and the real areas."""
+
+    masks: dict[int, Tensor] = field(default_factory=dict)
+    real_areas: dict[int, list[float | None]] = field(default_factory=dict)
+
+    @property
+    def num_classes(self) -> int:
+        return 1 + max(map(len, self.real_areas.values()))
+
+    def list_areas(self, info: RunInfo) -> list[Area]:
+        rows = []
+        for number, masks in self.masks.items():
+            real_areas = self.real_areas[number]
+            pairs = zip(_measure_areas(masks, 1 + len(real_areas)), real_areas, strict=True)
+            name = info.sites[number].name
+            rows += [Area(name, name_mask_class(label), *pair) for label, pair in enumerate(pairs, 1)]
+        return rows
+
+
+def annotate_at_site(gan: AttachedGan, config: FitConfig, annotator: Annotator | None) -> None:
+    for _ in range(1 + _count_blocks(config)):
+        gan.ask(answer=annotator.answer if annotator else None)
+
+
+def annotate_at_hub(gan: AttachedGan, config: FitConfig, info: RunInfo, average: Generator) -> Annotations:
+    """Asks block by block, so that a site which is lost meanwhile leaves the masks that it has sent."""
+    result = Annotations()
+    for rank, areas in gan.ask(lambda rank: None).items():
+        if isinstance(areas, list) and are_shares(areas) and 0 < len(areas) < _MAX_MASK_CLASSES:
+            result.real_areas[rank - 1] = areas
+    count = BLOCK * _count_blocks(config)
+    streams = {number: draw_for_site(average, info, number, count) for number in result.real_areas}
+    if streams:
+        say(f"annotating {count:,} samples at each of: {', '.join(info.sites[n].name for n in streams)}")
+    for start in range(0, count, BLOCK):
+        answers = gan.ask(partial(_draw_block, streams))
+        for number in list(streams):
+            masks = answers.get(number + 1)
+            if isinstance(masks, Tensor) and _are_masks(masks, info, len(result.real_areas[number])):
+                result.masks[number] = torch.cat([result.masks[number], masks]) if start else masks
+                continue
+            del streams[number]
+            name = info.sites[number].name
+            say(f"warning: {name} has annotated only {start:,} samples; the same command asks it again")
+    return result
+
+
+def _draw_block(streams: dict[int, Iterator[tuple[Tensor, Tensor | None]]], rank: int) -> Tensor | None:
+    return to_bytes(next(streams[rank - 1])[0]).cpu() if rank - 1 in streams else None
+
+
+def _count_blocks(config: FitConfig) -> int:
+    """A short trial annotates fewer samples."""
+    return -(-min(config.steps, _MAX_SAMPLES) // BLOCK)
+
+
+def _are_masks(masks: Tensor, info: RunInfo, last_class: int) -> bool:
+    has_form = masks.shape == (BLOCK, info.image_size, info.image_size) and masks.dtype == torch.uint8
+    return has_form and int(masks.max()) <= last_class
+
+
+def _measure_areas(masks: Tensor, num_classes: int) -> list[float]:
+    counts = masks.flatten().bincount(minlength=num_classes)
+    return [int(count) / masks.numel() for count in counts[1:]]

@@ -1,0 +1,101 @@
+"""What the sites answer when the hub asks them, as the report shows it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Any
+
+_TIE = 0.03  # two networks on the same images differ by this much
+_MIN_AREA_RATIO = 2 / 3
+
+
+@dataclass(frozen=True)
+class ClassCopies:
+    site: str
+    class_name: str
+    share: float
+    count: int  # of the samples
+
+
+@dataclass(frozen=True)
+class ClassScores:
+    """The recall or Dice of a network that has learned from samples, and of one from a site's images."""
+
+    class_name: str
+    from_samples: float
+    from_own: float
+    count: int  # of the held-out images that show the class
+
+
+@dataclass(frozen=True)
+class Lesson:
+    site: str
+    segments: bool
+    classes: list[ClassScores]
+
+    @property
+    def from_samples(self) -> float:
+        return fmean(row.from_samples for row in self.classes)
+
+    @property
+    def from_own(self) -> float:
+        return fmean(row.from_own for row in self.classes)
+
+    def conclude(self) -> str:
+        network, score = ("segmenter", "Dice") if self.segments else ("classifier", "balanced accuracy")
+        text = (
+            f"{self.site}: a {network} from samples alone has a {score} of {self.from_samples:.0%}, and one "
+            f"from the site's own images {self.from_own:.0%}"
+        )
+        if self.from_samples > self.from_own + _TIE:
+            return f"{text}, so the samples teach this site more than its own images"
+        if self.from_samples > self.from_own - _TIE:
+            return f"{text}, so the samples teach about as well"
+        weakest = min(self.classes, key=lambda row: row.from_samples - row.from_own)
+        return f"{text}, so use samples beside real images, not instead; {weakest.class_name} loses most"
+
+
+@dataclass(frozen=True)
+class Area:
+    """The share of all pixels that a class of the masks covers. ``real`` is None if the site keeps it."""
+
+    site: str
+    class_name: str
+    generated: float
+    real: float | None
+
+    @property
+    def has_faded(self) -> bool:
+        return self.real is not None and self.generated < _MIN_AREA_RATIO * self.real
+
+
+@dataclass
+class Findings:
+    class_copies: list[ClassCopies] = field(default_factory=list)
+    lessons: list[Lesson] = field(default_factory=list)
+    areas: list[Area] = field(default_factory=list)
+
+    @staticmethod
+    def parse(values: Mapping[str, Any]) -> Findings:
+        """Reverses `asdict`."""
+        return Findings(
+            [ClassCopies(**row) for row in values["class_copies"]],
+            [
+                Lesson(**row | {"classes": [ClassScores(**x) for x in row["classes"]]})
+                for row in values["lessons"]
+            ],
+            [Area(**row) for row in values["areas"]],
+        )
+
+
+def name_mask_class(label: int) -> str:
+    return f"mask_{label}"
+
+
+def are_shares(answer: object, count: int | None = None) -> bool:
+    """Returns whether a site's answer is a list of numbers from 0 to 1, of which some may be None."""
+    if not isinstance(answer, list) or count not in (None, len(answer)):
+        return False
+    return all(share is None or (isinstance(share, float) and 0 <= share <= 1) for share in answer)

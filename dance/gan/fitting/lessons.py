@@ -1,0 +1,134 @@
+"""Whether samples teach. The hub trains students on them, and each site compares these with its own."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+
+import torch
+from torch import Tensor
+
+from dance.gan.common.trained import BLOCK
+from dance.gan.fitting.annotating import Annotations, Annotator, count_segmenter_steps
+from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.findings import ClassScores, Lesson, are_shares, name_mask_class
+from dance.gan.fitting.site import Site
+from dance.gan.styled import Generator
+from dance.gan.styled.runs import RunInfo, draw_for_site
+from dance.gan.styled.students import Examples, Student, Symmetry, score_predictions, train_student
+
+_SAMPLES = 2000  # of all sites together
+_MAX_CLASSIFIER_STEPS = 900
+
+# By whether it segments: the classes of a student, and its weights.
+Question = Mapping[bool, tuple[int, Mapping[str, Tensor]]]
+# By whether it segments, for each class: the scores from samples and from own images, and the images.
+Answer = Mapping[bool, tuple[list[float | None], list[float | None], list[int]]]
+
+
+def _count_classifier_steps(config: FitConfig) -> int:
+    """This keeps the cost of all students below a fifth of the run's."""
+    return max(1, min(config.steps // 2, _MAX_CLASSIFIER_STEPS))
+
+
+class School:
+    """The hub's part. A student is trained when it is first needed."""
+
+    def __init__(
+        self, config: FitConfig, info: RunInfo, average: Generator, annotations: Annotations
+    ) -> None:
+        self._config = config
+        self._info = info
+        self._average = average
+        self._annotations = annotations
+        self._symmetry = Symmetry(config.mirror, config.turn)
+        self._device = next(average.parameters()).device
+
+    @cached_property
+    def classifier(self) -> Student | None:
+        if len(self._info.class_names) < 2:
+            return None
+        steps = _count_classifier_steps(self._config)
+        count = max(len(self._info.class_names), min(_SAMPLES, 4 * steps) // len(self._info.sites))
+        examples = Examples.collect(
+            (images, labels)
+            for number in range(len(self._info.sites))
+            for images, labels in draw_for_site(self._average, self._info, number, count)
+            if labels is not None
+        )
+        return train_student(examples, len(self._info.class_names), steps, self._symmetry, self._device)
+
+    @cached_property
+    def segmenter(self) -> Student | None:
+        if not self._annotations.masks:
+            return None
+        examples = Examples.collect(
+            (images, masks)
+            for number, all_masks in self._annotations.masks.items()
+            for (images, _), masks in zip(
+                draw_for_site(self._average, self._info, number, len(all_masks)),
+                torch.split(all_masks, BLOCK),
+                strict=True,
+            )
+        )
+        steps = count_segmenter_steps(self._config)
+        return train_student(examples, self._annotations.num_classes, steps, self._symmetry, self._device)
+
+    def make_question(self, rank: int) -> Question:
+        students = [student for student in (self.classifier, self.segmenter) if student is not None]
+        return {student.segments: (student.num_classes, student.state_dict()) for student in students}
+
+
+def take_exam(
+    question: Question, site: Site, annotator: Annotator | None, config: FitConfig, info: RunInfo
+) -> Answer:
+    """A site's part. It needs images that neither network has learned from."""
+    answer = {}
+    for segments, (num_classes, weights) in question.items():
+        held_out = site.read_examples(masks=segments, held_out=True)
+        own_student = _get_own_student(site, annotator, config, info, segments) if held_out else None
+        if held_out is None or own_student is None:
+            continue
+        student = Student(info.channels, num_classes, segments=segments)
+        student.load_state_dict(weights)
+        classes = range(int(segments), num_classes)
+        scores = [
+            score_predictions(each.predict(held_out.images, site.symmetry), held_out.targets, classes)
+            for each in (student.to(site.device), own_student)
+        ]
+        targets = held_out.targets.view(len(held_out.targets), -1)
+        answer[segments] = (scores[0], scores[1], [int((targets == label).any(1).sum()) for label in classes])
+    return answer
+
+
+def _get_own_student(
+    site: Site, annotator: Annotator | None, config: FitConfig, info: RunInfo, segments: bool
+) -> Student | None:
+    if segments:
+        return annotator.segmenter if annotator else None
+    examples = site.read_examples(masks=False, held_out=False)
+    steps = _count_classifier_steps(config)
+    return examples and train_student(examples, len(info.class_names), steps, site.symmetry, site.device)
+
+
+def read_lessons(info: RunInfo, answers: Mapping[int, object]) -> list[Lesson]:
+    """Leaves out what a site has not answered, or not with shares."""
+    lessons = []
+    for rank, answer in sorted(answers.items()):
+        for segments, columns in answer.items() if isinstance(answer, dict) else ():
+            rows = _read_rows(info, bool(segments), columns)
+            if rows:
+                lessons.append(Lesson(info.sites[rank - 1].name, bool(segments), rows))
+    return lessons
+
+
+def _read_rows(info: RunInfo, segments: bool, columns: object) -> list[ClassScores]:
+    if not isinstance(columns, Sequence) or len(columns) != 3 or not all(map(are_shares, columns[:2])):
+        return []
+    names = [name_mask_class(1 + row) for row in range(len(columns[0]))] if segments else info.class_names
+    counts = columns[2] if isinstance(columns[2], list) else []
+    return [
+        ClassScores(name, from_samples, from_own, count)
+        for name, from_samples, from_own, count in zip(names, columns[0], columns[1], counts, strict=False)
+        if from_samples is not None and from_own is not None and isinstance(count, int)
+    ]

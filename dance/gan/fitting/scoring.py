@@ -1,0 +1,158 @@
+"""All that the hub asks of the sites between epochs: scores, and at the end masks and tests of its students.
+
+Hub and sites must make the same calls of `gan.evaluate` and `gan.ask`, so the two classes mirror each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from torch import Tensor
+
+from dance.gan.attached import AttachedGan
+from dance.gan.attached.evaluation.scores import Scores
+from dance.gan.fitting.annotating import Annotations, Annotator, annotate_at_hub, annotate_at_site
+from dance.gan.fitting.class_copies import CopyTest, add_copies, draw_thumbnails, read_copies
+from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.findings import Findings
+from dance.gan.fitting.lessons import Answer, Question, School, read_lessons, take_exam
+from dance.gan.fitting.report import Report, Traffic, format_scores, list_copy_warnings
+from dance.gan.fitting.site import Site
+from dance.gan.fitting.terminal import say
+from dance.gan.styled import Generator
+from dance.gan.styled.pairs import Pairs
+from dance.gan.styled.runs import RunInfo
+from dance.gan.styled.students import Symmetry
+
+_SAMPLES = 150
+
+
+def _has_lessons(config: FitConfig, info: RunInfo) -> bool:
+    return config.evaluate and (config.masks or len(info.class_names) > 1)
+
+
+class HubScoring:
+    def __init__(
+        self,
+        gan: AttachedGan,
+        config: FitConfig,
+        info: RunInfo,
+        average: Generator,
+        traffic: Traffic,
+        save_best: Callable[[], None],
+    ) -> None:
+        self._gan = gan
+        self._config = config
+        self._info = info
+        self._average = average
+        self._traffic = traffic
+        self._save_best = save_best
+        self._findings = Findings()
+
+    def score(self) -> None:
+        if not self._config.evaluate:
+            return
+        scores = self._gan.evaluate(None, generator=self._average, count=_SAMPLES)
+        if self._info.class_names:
+            answers = self._gan.ask(lambda rank: draw_thumbnails(self._average, self._info, rank))
+            rows = self._findings.class_copies = read_copies(self._info, answers)
+            sites = {
+                rank: add_copies(row, self._info.sites[rank - 1], rows) for rank, row in scores.sites.items()
+            }
+            scores = Scores(scores.step, sites)
+        report = Report(Path(self._config.out), self._info)
+        if report.add(scores):
+            self._save_best()
+        report.print_scores(self._gan.stats()["step_shares"], self._findings)
+        report.write(self._traffic, self._gan.stats()["step_shares"], self._findings)
+
+    def finish(self) -> None:
+        config, info = self._config, self._info
+        self.score()
+        annotations = (
+            annotate_at_hub(self._gan, config, info, self._average) if config.masks else Annotations()
+        )
+        school = School(config, info, self._average, annotations)
+        if _has_lessons(config, info):
+            say("testing whether the samples teach")
+            self._findings.lessons = read_lessons(info, self._gan.ask(school.make_question))
+        if school.segmenter is not None:
+            symmetry = Symmetry(config.mirror, config.turn)
+            pairs = Pairs(info, self._gan.step, self._average, annotations.masks, school.segmenter, symmetry)
+            pairs.save(Path(config.out))
+        elif config.masks:
+            say("warning: no site has annotated samples; a site that has masks must pass --masks too")
+        self._findings.areas = annotations.list_areas(info)
+        self._report_findings()
+
+    def _report_findings(self) -> None:
+        for area in self._findings.areas:
+            real = "" if area.real is None else f", and {area.real:.1%} of its real images"
+            text = f"{area.site}: {area.class_name} covers {area.generated:.1%} of the samples{real}"
+            say(f"warning: {text}; try more --steps" if area.has_faded else f"  {text}")
+        for lesson in self._findings.lessons:
+            say(f"  {lesson.conclude()}")
+        if self._config.evaluate:
+            report = Report(Path(self._config.out), self._info)
+            report.write(self._traffic, self._gan.stats()["step_shares"], self._findings)
+
+
+class SiteScoring:
+    """A site prints its own results, unless the hub does so on the same terminal."""
+
+    def __init__(
+        self,
+        gan: AttachedGan,
+        config: FitConfig,
+        info: RunInfo,
+        site: Site,
+        annotator: Annotator | None,
+        traffic: Traffic,
+    ) -> None:
+        self._gan = gan
+        self._config = config
+        self._info = info
+        self._site = site
+        self._annotator = annotator
+        self._traffic = traffic
+        self._copy_test = CopyTest(site, info)
+        self._copies: list[float] | None = None
+        self._prints = config.invitation is not None or not config.share_scores
+
+    def score(self) -> None:
+        if not self._config.evaluate:
+            return
+        site = self._site
+        self._traffic.publish()
+        train = None if self._info.class_names else site.copy_sources
+        share = self._config.share_scores
+        own = self._gan.evaluate(
+            site.held_out, site.make_inputs, train=train, count=_SAMPLES, share=share
+        ).own
+        self._copies = None
+        if self._info.class_names:
+            self._gan.ask(answer=self._test_for_copies)
+        if own is not None and self._prints:
+            site_info = self._info.sites[site.number]
+            rows = read_copies(self._info, {self._gan.rank: self._copies})
+            say(format_scores(site_info, add_copies(own, site_info, rows)))
+            for text in list_copy_warnings(rows):
+                say(f"warning: {text}")
+
+    def finish(self) -> None:
+        self.score()
+        if self._config.masks:
+            annotate_at_site(self._gan, self._config, self._annotator)
+        if _has_lessons(self._config, self._info):
+            self._gan.ask(answer=self._take_exam)
+
+    def _test_for_copies(self, thumbnails: Tensor) -> list[float] | None:
+        self._copies = self._copy_test.measure(thumbnails)
+        return self._copies if self._config.share_scores else None
+
+    def _take_exam(self, question: Question) -> Answer | None:
+        answer = take_exam(question, self._site, self._annotator, self._config, self._info)
+        for lesson in read_lessons(self._info, {self._gan.rank: answer}) if self._prints else ():
+            say(f"  {lesson.conclude()}")
+        return answer if self._config.share_scores else None

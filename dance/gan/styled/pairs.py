@@ -1,0 +1,103 @@
+"""Samples with their masks, which a run of `dance fit --masks` keeps in one file.
+
+The file has the masks that the sites have drawn, and the generator that draws their images again. Its
+segmenter has learned from these pairs, and annotates any further samples.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from dance.base.files import write_file
+from dance.data.reading import reading
+from dance.gan.common.trained import BLOCK
+from dance.gan.styled.generator import Generator
+from dance.gan.styled.runs import RunInfo, draw_for_site
+from dance.gan.styled.students import Student, Symmetry, to_bytes
+
+PAIRS = "pairs.safetensors"
+
+
+class PairBlock(NamedTuple):
+    site: int
+    images: Tensor
+    labels: Tensor | None
+    masks: Tensor
+    is_from_site: bool  # otherwise the hub's segmenter has drawn the masks
+
+
+@dataclass(frozen=True)
+class Pairs:
+    info: RunInfo
+    step: int
+    net: Generator
+    masks: Mapping[int, Tensor]  # by the number of a site
+    segmenter: Student
+    symmetry: Symmetry
+
+    def save(self, folder: Path) -> None:
+        from safetensors.torch import save
+
+        networks = nn.ModuleDict({"generator": self.net, "segmenter": self.segmenter})
+        tensors = networks.state_dict() | {f"masks.{number}": masks for number, masks in self.masks.items()}
+        about = {"step": self.step, "classes": self.segmenter.num_classes, "symmetry": asdict(self.symmetry)}
+        plain_tensors = {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}
+        write_file(folder / PAIRS, save(plain_tensors, metadata={"about": json.dumps(about)}))
+
+    @staticmethod
+    def load(folder: Path, info: RunInfo) -> Pairs:
+        from safetensors import safe_open
+
+        with (
+            reading(folder / PAIRS, "repeat `dance fit --masks`, or draw with --no-masks"),
+            safe_open(folder / PAIRS, "pt") as file,
+            torch.random.fork_rng(devices=[]),
+        ):
+            about = json.loads(file.metadata()["about"])
+            net = info.build_generator()
+            segmenter = Student(info.channels, about["classes"], segments=True)
+            networks = nn.ModuleDict({"generator": net, "segmenter": segmenter}).requires_grad_(False)
+            networks.load_state_dict({name: file.get_tensor(name) for name in networks.state_dict()})
+            names = {number: f"masks.{number}" for number in range(len(info.sites))}
+            masks = {number: file.get_tensor(name) for number, name in names.items() if name in file.keys()}  # noqa: SIM118
+            return Pairs(info, about["step"], net, masks, segmenter, Symmetry(**about["symmetry"]))
+
+    def list_sites(self, site: str | None, classes: Sequence[int]) -> list[int]:
+        """Returns that site, or those that have annotated. Raises ValueError if none has these classes."""
+        numbers = sorted(self.masks) if site is None else [self.info.find_site(site)]
+        numbers = [number for number in numbers if not classes or self._keep_classes(number, classes)]
+        if not numbers:
+            raise ValueError(
+                "--classes: no chosen site with masks has them; change --site, or pass --no-masks"
+            )
+        return numbers
+
+    def draw(
+        self, count: int, sites: Sequence[int], seed: int, classes: Sequence[int]
+    ) -> Iterator[PairBlock]:
+        """Yields ``count`` pairs, of one site after the other. The sites' masks belong to the seed 0."""
+        for position, number in enumerate(sites):
+            own_count = (count + len(sites) - 1 - position) // len(sites)
+            site_masks = self.masks.get(number, ()) if seed == 0 and not classes else ()
+            own_classes = self._keep_classes(number, classes)
+            blocks = (
+                draw_for_site(self.net, self.info, number, own_count, seed, own_classes) if own_count else ()
+            )
+            for start, (images, labels) in zip(range(0, own_count, BLOCK), blocks, strict=True):
+                if start < len(site_masks):
+                    yield PairBlock(number, images, labels, self.masks[number][start:][: len(images)], True)
+                else:
+                    masks = self.segmenter.predict(to_bytes(images), self.symmetry).byte()
+                    yield PairBlock(number, images, labels, masks, False)
+
+    def _keep_classes(self, number: int, classes: Sequence[int]) -> list[int]:
+        return [
+            label for label in classes if self.info.class_names[label] in self.info.sites[number].class_names
+        ]

@@ -1,0 +1,209 @@
+"""Small classifiers and segmenters that train in seconds: on samples at the hub, or on a site's images."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
+from torch import Tensor, nn
+
+_WIDTHS = (16, 32, 48)  # each halves the side
+_MAX_SIDES = {False: 64, True: 128}  # of a classifier's images, and of a segmenter's
+_BATCH_SIZES = {False: 32, True: 8}
+_RATE = 5e-3
+_WARM_SHARE = 0.1
+_MAX_SHIFT = 1 / 16  # of the side
+_CONTRAST_SPREADS = (0.2, 0.1)  # of a whole image, and of each channel
+_BRIGHTNESS_SPREADS = (0.15, 0.1)
+_PREDICTED_ROWS = 50
+
+
+@dataclass(frozen=True)
+class Symmetry:
+    """The changes under which an image stays valid."""
+
+    mirrors: bool = False
+    turns: bool = False
+
+    def list_flips(self) -> list[tuple[int, ...]]:
+        if self.turns:
+            return [(), (-1,), (-2,), (-1, -2)]
+        return [(), (-1,)] if self.mirrors else [()]
+
+
+@dataclass(frozen=True)
+class Examples:
+    """Images in bytes, (n, channels, side, side), with classes (n,) or masks (n, side, side)."""
+
+    images: Tensor
+    targets: Tensor
+
+    @staticmethod
+    def collect(batches: Iterable[tuple[Tensor, Tensor]]) -> Examples:
+        """Shrinks batches of images in [-1, 1], with their targets, to the side that students see."""
+        all_images = []
+        all_targets = []
+        for images, targets in batches:
+            segments = targets.dim() > 1
+            small_images = _shrink(images.cpu(), segments)
+            all_images.append(to_bytes(small_images))
+            if segments:
+                targets = F.interpolate(
+                    targets[:, None].byte(), small_images.shape[2:], mode="nearest-exact"
+                )[:, 0]
+            all_targets.append(targets.cpu())
+        return Examples(torch.cat(all_images), torch.cat(all_targets))
+
+    @property
+    def segments(self) -> bool:
+        return self.targets.dim() > 1
+
+
+def to_bytes(images: Tensor) -> Tensor:
+    return (127.5 * (images.clamp(-1, 1) + 1)).round().byte()
+
+
+def from_bytes(images: Tensor) -> Tensor:
+    return images / 127.5 - 1
+
+
+def _shrink(images: Tensor, segments: bool) -> Tensor:
+    unit = 2 ** len(_WIDTHS)
+    side = unit * math.ceil(min(images.shape[2], _MAX_SIDES[segments]) / unit)
+    return images if side == images.shape[2] else F.interpolate(images, side, mode="bilinear", antialias=True)
+
+
+def _build_layer(in_width: int, out_width: int, stride: int = 1) -> nn.Module:
+    conv = nn.Conv2d(in_width, out_width, 3, stride, 1, bias=False)
+    return nn.Sequential(conv, nn.GroupNorm(out_width // 8, out_width), nn.ReLU(inplace=True))
+
+
+class Student(nn.Module):
+    """Maps images in [-1, 1] to logits, (n, classes) or, if it segments, (n, classes, height, width)."""
+
+    def __init__(self, channels: int, num_classes: int, *, segments: bool) -> None:
+        super().__init__()
+        self.num_classes = num_classes
+        self.segments = segments
+        fine, middle, coarse = _WIDTHS
+        self.stages = nn.ModuleList(
+            [
+                _build_layer(channels, fine, 2),
+                nn.Sequential(_build_layer(fine, middle, 2), _build_layer(middle, middle)),
+                nn.Sequential(_build_layer(middle, coarse, 2), _build_layer(coarse, coarse)),
+            ]
+        )
+        if segments:
+            self.narrowings = nn.ModuleList([nn.Conv2d(coarse, middle, 1), nn.Conv2d(middle, fine, 1)])
+            self.mixers = nn.ModuleList([_build_layer(middle, middle), _build_layer(fine, fine)])
+            self.head: nn.Module = nn.Sequential(
+                nn.Conv2d(fine, 4 * num_classes, 3, 1, 1), nn.PixelShuffle(2)
+            )
+        else:
+            pool = nn.Sequential(nn.AdaptiveMaxPool2d(1), nn.Flatten())
+            self.head = nn.Sequential(
+                _build_layer(coarse, 2 * coarse, 2), pool, nn.Linear(2 * coarse, num_classes)
+            )
+
+    def forward(self, images: Tensor) -> Tensor:
+        maps = _shrink(images, self.segments).contiguous(memory_format=torch.channels_last)
+        pyramid = []
+        for stage in self.stages:
+            maps = stage(maps)
+            pyramid.append(maps)
+        if not self.segments:
+            logits: Tensor = self.head(maps)
+            return logits
+        for narrowing, mixer, finer in zip(self.narrowings, self.mixers, pyramid[-2::-1], strict=True):
+            maps = mixer(finer + F.interpolate(narrowing(maps), scale_factor=2))
+        logits = self.head(maps)
+        is_whole = logits.shape[2:] == images.shape[2:]
+        return logits if is_whole else F.interpolate(logits, images.shape[2:], mode="bilinear")
+
+    @torch.no_grad()
+    def predict(self, images: Tensor, symmetry: Symmetry) -> Tensor:
+        """Returns the classes or masks of images in bytes, on the CPU. Their mirror images vote too."""
+        device = next(self.parameters()).device
+        predictions = []
+        for rows in torch.split(images, _PREDICTED_ROWS):
+            batch = from_bytes(rows.to(device))
+            votes = [
+                self(batch.flip(axes)).softmax(1).flip(axes if self.segments else ())
+                for axes in symmetry.list_flips()
+            ]
+            predictions.append(torch.stack(votes).sum(0).argmax(1).cpu())
+        return torch.cat(predictions)
+
+
+def train_student(
+    examples: Examples, num_classes: int, steps: int, symmetry: Symmetry, device: torch.device
+) -> Student:
+    """Returns a frozen network. All classes are equally frequent, as are masks with and without an object."""
+    student = Student(examples.images.shape[1], num_classes, segments=examples.segments)
+    student.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
+    optimizer = torch.optim.AdamW(student.parameters(), _RATE)
+    groups = examples.targets.flatten(1).any(1).long() if examples.segments else examples.targets
+    counts = groups.bincount()
+    if examples.segments:  # but a few empty masks stay few
+        counts[0] = counts.max()
+    weights = 1 / counts[groups]
+    with torch.enable_grad():
+        for step in range(steps):
+            share = (step + 0.5) / steps
+            optimizer.param_groups[0]["lr"] = _RATE * min(
+                share / _WARM_SHARE, (1 - share) / (1 - _WARM_SHARE)
+            )
+            rows = torch.multinomial(weights, _BATCH_SIZES[examples.segments], replacement=True)
+            images, targets = _augment(from_bytes(examples.images[rows]), examples.targets[rows], symmetry)
+            optimizer.zero_grad()
+            _compute_loss(student(images.to(device)), targets.long().to(device)).backward()  # type: ignore[no-untyped-call]
+            optimizer.step()
+    return student.requires_grad_(False)
+
+
+def _augment(images: Tensor, targets: Tensor, symmetry: Symmetry) -> tuple[Tensor, Tensor]:
+    """Moves a batch as a whole, and changes each image's stain, as another site would."""
+    flips = symmetry.list_flips()
+    axes = flips[int(torch.randint(len(flips), ()))]
+    transposes = symmetry.turns and bool(torch.randint(2, ()))
+    side = images.shape[2]
+    margin = round(_MAX_SHIFT * side)
+    lines = torch.arange(side) + torch.randint(-margin, margin + 1, (2, 1))
+    rows, columns = lines.clamp(0, side - 1)
+
+    def move(tensor: Tensor) -> Tensor:
+        tensor = tensor.index_select(-2, rows).index_select(-1, columns).flip(axes)
+        return tensor.mT if transposes else tensor
+
+    means = images.mean((2, 3), keepdim=True)
+    contrast = _draw_changes(means, _CONTRAST_SPREADS).exp()
+    images = torch.addcmul(means + _draw_changes(means, _BRIGHTNESS_SPREADS), images - means, contrast)
+    return move(images), move(targets) if targets.dim() > 1 else targets
+
+
+def _draw_changes(like: Tensor, spreads: Sequence[float]) -> Tensor:
+    return spreads[0] * torch.randn_like(like[:, :1]) + spreads[1] * torch.randn_like(like)
+
+
+def _compute_loss(logits: Tensor, targets: Tensor) -> Tensor:
+    """A soft Dice over the whole batch keeps small objects from drowning in the background."""
+    loss = F.cross_entropy(logits, targets)
+    if targets.dim() == 1:
+        return loss
+    shares = logits.softmax(1)
+    truth = torch.zeros_like(shares).scatter_(1, targets[:, None], 1.0)
+    dice = (2 * (shares * truth).sum((0, 2, 3)) + 1) / ((shares + truth).sum((0, 2, 3)) + 1)
+    return loss - dice[1:].mean()
+
+
+def score_predictions(predictions: Tensor, targets: Tensor, classes: Iterable[int]) -> list[float | None]:
+    """Returns each class's recall or, for masks, its Dice over all pixels; None if it has no targets."""
+    scores: list[float | None] = []
+    for label in classes:
+        is_true, is_predicted = targets == label, predictions == label
+        total = is_true.sum() if targets.dim() == 1 else (is_true.sum() + is_predicted.sum()) / 2
+        scores.append(float((is_true & is_predicted).sum() / total) if is_true.any() else None)
+    return scores
