@@ -42,7 +42,8 @@ examples:
         running.before_torch()
     from dance.gan.fitting import launching
 
-    launching.fit(**vars(config))
+    flags = find_explicit_settings(arguments) & vars(config).keys()
+    launching.fit(config.folders, **{name: getattr(config, name) for name in flags})
     return 0
 
 

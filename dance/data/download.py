@@ -44,7 +44,7 @@ def download(
     part_path = target.with_name(f"{target.name}.part")
     is_resumed = part_path.exists() and part_path.stat().st_size > 0
     _download_remainder(url, part_path, show_progress)
-    if compute_digest(part_path) == sha256 or _remove_extra_gzip(part_path, sha256):
+    if compute_digest(part_path) == sha256 or _remove_extra_gzip(part_path, sha256, compute_digest):
         part_path.replace(target)
         return
     part_path.unlink()
@@ -106,13 +106,13 @@ def _write_response(response: requests.Response, part_path: Path, offset: int, s
         raise DownloadError(f"the connection broke off after {nbytes} of {total_nbytes} bytes")
 
 
-def _remove_extra_gzip(path: Path, sha256: str) -> bool:
+def _remove_extra_gzip(path: Path, sha256: str, compute_digest: Callable[[Path], str]) -> bool:
     """Removes a gzip layer that the server added unasked, if the SHA-256 then matches; returns whether so."""
     unpacked_path = path.with_suffix(".unpacked")
     with suppress(gzip.BadGzipFile, EOFError, zlib.error), gzip.open(path) as gzip_file:
         with open(unpacked_path, "wb") as file:
             shutil.copyfileobj(gzip_file, file)
-        if compute_sha256(unpacked_path) == sha256:
+        if compute_digest(unpacked_path) == sha256:
             unpacked_path.replace(path)
             return True
     unpacked_path.unlink(missing_ok=True)

@@ -182,7 +182,7 @@ def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
     from dance.gan.fitting.invited import _FitJob
     from dance.sites.plan import Plan
 
-    site = _FitJob(FitConfig(folders=("red",), invitation="a", image_size=32), "a")
+    site = _FitJob(FitConfig(folders=("red",), invitation="a", image_size=32), "a", {"image_size"})
     settings = site.settings([])["fit"]
     site.check(Plan(settings={"fit": settings | {"steps": 5}}))
     for change, words in (("image_size", "has True, not 32"), ("out", "unknown"), ("labels", "no classes")):
@@ -190,9 +190,14 @@ def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
             site.check(Plan(settings={"fit": settings | {change: True}}))
     with pytest.raises(ValueError, match="dance join"):
         site.check(Plan())
+    for flag, value in (("labels", True), ("mirror", True), ("image_size", 32)):
+        with pytest.raises(ValueError, match=f"the hub's run has {value}"):
+            _FitJob(FitConfig(folders=("red",), invitation="a"), "a", {flag}).check(
+                Plan(settings={"fit": settings | {flag: value}})
+            )
     for patient in ("P01", "P02", "P03"):
         write_discs(Path("ward", patient), COLOURS["red"], 1)
-    ward = _FitJob(FitConfig(folders=("ward",), invitation="a"), "a")
+    ward = _FitJob(FitConfig(folders=("ward",), invitation="a"), "a", ())
     with pytest.raises(DanceError, match="look like patients"):
         ward.check(Plan(settings={"fit": settings | {"labels": True}}))
 

@@ -74,7 +74,9 @@ ROWS = {
         "SampleOrder(calls sample_shape) SiteScores(kid kid_error coverage coverage_error colour copies "
         "copies_error)"
     ),
-    "With `dance fit`: its": "SiteInfo(name channels class_names value_range holds_out unit num_scored)",
+    "With `dance fit`: its": (
+        "SiteInfo(name channels class_names value_range holds_out unit num_scored networks)"
+    ),
 }
 
 

@@ -31,6 +31,10 @@ REVISIONS = {
     RESNET18: "491b427b45c94c7fb0e78b5474cc919aff584bbf",
     DINOV2: "ed25f3a31f01632728cabb09d1542f84ab7b0056",
 }
+DIGESTS = {  # the SHA-256 of their weights
+    RESNET18: "80c49dee3da4822c009c5a7fe591e9223c5a2cfcf95a4067ca4dfb5a7b89c612",
+    DINOV2: "ae1e99fcefd534ed978cdeb8326f08030c96e28b7a81ffcbc98a857c84d14be1",
+}
 _IMAGENET_MEAN = (0.485, 0.456, 0.406)
 _IMAGENET_STD = (0.229, 0.224, 0.225)
 _BATCH_NORM_EPS = 1e-5
@@ -109,10 +113,14 @@ def _download(name: str, files: Sequence[str]) -> Path:
         if folder is not None:  # another node has downloaded it meanwhile
             return folder
         size = f" ({_MEGABYTES[name]} MB)" if name in _MEGABYTES else ""
+        own_folder = os.environ.get(_FOLDER_VARIABLE)
+        hint = f"If it stalls, copy the network from another machine, and set {_FOLDER_VARIABLE}"
+        if own_folder:
+            hint = f"{_FOLDER_VARIABLE} is {own_folder}, which has no folder {Path(name).name}"
         with suppress(OSError):
             print(
                 f"downloading the pretrained network {name}{size} from huggingface.co into "
-                f"{constants.HF_HUB_CACHE}, once; HF_HUB_OFFLINE=1 forbids this",
+                f"{constants.HF_HUB_CACHE}, once; HF_HUB_OFFLINE=1 forbids this. {hint}",
                 file=sys.stderr,
                 flush=True,
             )

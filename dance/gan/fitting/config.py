@@ -49,7 +49,7 @@ class FitConfig(Layout):
     batch_size: int = 4
     """Images per site and step."""
     seed: int = 0
-    """Seed of the weights, the noise and the batches. Results also depend on the links' timing."""
+    """Seed of the weights and, unless sites are invited, of their batches. Results also depend on timing."""
     device: str = "auto"
     """This machine's device: auto, cpu, cuda or cuda:N."""
     evaluate: bool = True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -21,12 +21,12 @@ from dance.sites import invitation, running
 from dance.sites.plan import FIT_SETTINGS, Job, Plan
 
 
-def run_invited(config: FitConfig, path: Path) -> bool:
-    """Returns whether the run was interrupted."""
+def run_invited(config: FitConfig, path: Path, flags: Collection[str]) -> bool:
+    """Returns whether the run was interrupted. ``flags`` are the settings that the user has given."""
     party = invitation.read(path)
     if not party.is_hub and not config.folders:
         raise ValueError("a site needs the folder of its images, as in: dance fit photos --invitation FILE")
-    job = _FitJob(config, party.name)
+    job = _FitJob(config, party.name, flags)
     make_folder(Path(config.out))
     with lock_folder(Path(config.out), uuid.uuid4().hex) if party.is_hub else nullcontext():
         code = running.run(path, job)
@@ -39,7 +39,8 @@ class _FitJob(Job):
     restarts = MAX_RESTARTS
     grows = False  # the generator has a style for each site
 
-    def __init__(self, config: FitConfig, name: str) -> None:
+    def __init__(self, config: FitConfig, name: str, flags: Collection[str]) -> None:
+        self._flags = flags
         self._config = config
         self._name = name
         earlier_run = find_earlier_run(config) if name == invitation.HUB else None
@@ -50,7 +51,7 @@ class _FitJob(Job):
                     f"the run in {config.out} had other folders here; give those, or another --out"
                 )
         self._folders = read_folders(config, [name] * len(config.folders), earlier_run)
-        prepare_machine(config)
+        self._networks = prepare_machine(config)
         if self._folders:
             say(f"the images, as they were read: {self._write_page(config)}")
 
@@ -69,6 +70,12 @@ class _FitJob(Job):
                     f"the hub's run has --labels, so others would learn names such as "
                     f"{index.class_names[0]!r}; pass --labels here too if these are classes, and not patients"
                 )
+        for old, new in zip(self._folders, folders, strict=True):
+            if new.index.class_names != old.index.class_names:
+                say(
+                    "warning: the hub's run has --labels, so all sites will learn these names of classes: "
+                    f"{', '.join(new.index.class_names)}; --no-labels refuses that, and --labels agrees"
+                )
         self._folders = folders
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
@@ -79,7 +86,7 @@ class _FitJob(Job):
             say("the hub's run has --masks, but this site annotates no samples unless it passes that too")
         indexes = {own.name: own.index for own in self._folders}
         gives_scores = config.evaluate and self._config.evaluate
-        work = Work(config, plan.ranks[1:], indexes, gives_scores, self._config.masks)
+        work = Work(config, plan.ranks[1:], indexes, gives_scores, self._config.masks, self._networks)
         return ["-m", RANK_MODULE, work.write(folder)]
 
     def _write_page(self, config: FitConfig) -> Path:
@@ -95,7 +102,8 @@ class _FitJob(Job):
         settings = {name: tuple(x) if isinstance(x, list) else x for name, x in settings.items()}
         for name, value in settings.items():
             own_value = getattr(self._config, name)
-            if name != "evaluate" and own_value not in (value, getattr(FitConfig, name)):
+            is_own_choice = name == "evaluate" or (name == "masks" and not own_value)
+            if name in self._flags and own_value != value and not is_own_choice:
                 raise ValueError(f"{name_flag(name)}: the hub's run has {value}, not {own_value}; drop it")
         config = replace(self._config, **settings)
         config.check()

@@ -51,7 +51,7 @@ def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Pat
     else:
         from dance.gan.fitting.invited import run_invited  # it needs the extra `sites`
 
-        was_interrupted = run_invited(config, Path(config.invitation).expanduser())
+        was_interrupted = run_invited(config, Path(config.invitation).expanduser(), settings.keys())
     if was_interrupted:
         say(f"the same command resumes the run in {config.out}")
         raise KeyboardInterrupt

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from dance.base.files import lock_folder
 from dance.base.launch import launch, launch_forks
+from dance.data.reading import read_memory_limit
 from dance.gan.common.devices import choose_device
 from dance.gan.fitting.config import PRIVATE, FitConfig
 from dance.gan.fitting.folders import SiteFolder, name_sites, read_folders
@@ -25,10 +26,19 @@ from dance.gan.fitting.preview import view_site, write_page
 from dance.gan.fitting.terminal import say
 from dance.gan.styled.runs import RunInfo
 
+_PROCESS_NBYTES = 250e6  # at least
+_FEW_SITES = 4
+
 
 def run_locally(config: FitConfig) -> bool:
     """Returns whether the run was interrupted."""
     names = name_sites(config.folders)
+    max_sites = int(read_memory_limit() / _PROCESS_NBYTES) - 1
+    if len(names) > max(max_sites, _FEW_SITES):
+        raise ValueError(
+            f"got {len(names):,} folders, but each is a site with its own process, and this machine's memory "
+            f"holds about {max_sites}; if they are patients or classes, give the folder above them"
+        )
     earlier_run = find_earlier_run(config)
     run_names = names if earlier_run is None else [site.name for site in earlier_run.sites]
     if sorted(run_names) != sorted(names):
@@ -37,10 +47,9 @@ def run_locally(config: FitConfig) -> bool:
         )
     folders = read_folders(config, names, earlier_run)
     shown_folders = [_resume(config, earlier_run, folder) if earlier_run else folder for folder in folders]
-    prepare_machine(config)
-    work = Work(
-        config, run_names, {folder.name: folder.index for folder in folders}, config.evaluate, config.masks
-    )
+    networks = prepare_machine(config)
+    indexes = {folder.name: folder.index for folder in folders}
+    work = Work(config, run_names, indexes, config.evaluate, config.masks, networks)
     # A fork cannot use CUDA if an import has asked for a GPU.
     start = launch_forks if choose_device(config.device, 0).type == "cpu" else launch
     with lock_folder(Path(config.out), uuid.uuid4().hex), tempfile.TemporaryDirectory() as work_folder:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
+from itertools import combinations
 from pathlib import Path
 
 from dance.base.files import write_file
@@ -18,7 +19,7 @@ from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan.fitting.preparing import Work, find_earlier_run
 from dance.gan.fitting.terminal import say
-from dance.gan.styled.runs import DESCRIPTION, RunInfo, SiteInfo
+from dance.gan.styled.runs import DESCRIPTION, MAX_CLASSES, RunInfo, SiteInfo, write_folders
 
 _WAIT_S = 600.0
 _POLL_S = 0.2
@@ -46,27 +47,69 @@ def describe_run(work: Work, members: Members) -> RunInfo:
         write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
     elif config.invitation is None:  # a distant site may be away when a run resumes
         _read_sites(work, members)
+    write_folders(Path(config.out), info)
     members.notes().set("fit/0", info.to_json())
     _await_conversions(members)
     return info
 
 
 @contextmanager
-def join_run(site: SiteInfo, members: Members) -> Iterator[RunInfo]:
+def join_run(work: Work, site: SiteInfo, members: Members) -> Iterator[RunInfo]:
     """At a site, gives the run. The others wait while the block converts scans, however long that takes."""
     notes = members.notes()
     notes.set(f"fit/busy/{members.node}", "1")
     notes.set(f"fit/{members.node}", json.dumps(asdict(site)))
-    yield RunInfo.parse(_read_note(members, 0))
+    yield _read_run(work, members)
     notes.set(f"fit/busy/{members.node}", "0")
     _await_conversions(members)
 
 
 def _read_sites(work: Work, members: Members) -> list[SiteInfo]:
-    return [
-        SiteInfo(**json.loads(_read_note(members, rank)) | {"name": name})
-        for rank, name in enumerate(work.site_names, 1)
-    ]
+    """Raises ValueError for an invalid description, and if the pretrained networks differ."""
+    sites = []
+    for rank, name in enumerate(work.site_names, 1):
+        note = _read_note(members, rank)
+        with _blaming(name):
+            sites.append(SiteInfo(**json.loads(note) | {"name": name}))
+            sites[-1].check()
+    owners = {"the hub": work.networks} | {site.name: site.networks for site in sites}
+    for (first, own), (second, other) in combinations(owners.items(), 2):
+        for network in own.keys() & other.keys():
+            if own[network] != other[network]:
+                raise ValueError(
+                    f"{first} and {second} have different pretrained weights of {network}; get them again "
+                    "where a warning has named them"
+                )
+    return sites
+
+
+def _read_run(work: Work, members: Members) -> RunInfo:
+    """Raises ValueError unless the hub describes the run to which this site has agreed."""
+    note = _read_note(members, 0)
+    with _blaming("the hub"):
+        info = RunInfo.parse(note)
+        for site in info.sites:
+            site.check()
+        agreed = (work.config.image_size, work.config.pad, list(work.site_names))
+        if (info.image_size, info.pad, [site.name for site in info.sites]) != agreed:
+            raise ValueError("it differs from the run's settings")
+        own_classes = {name for site in info.sites for name in site.class_names}
+        if sorted(info.class_names) != sorted(own_classes) or len(own_classes) > MAX_CLASSES:
+            raise ValueError(f"its classes are not those of its sites, or more than {MAX_CLASSES:,}")
+        if not isinstance(info.number, int):
+            raise ValueError("the fault is in its number")
+    return info
+
+
+@contextmanager
+def _blaming(sender: str) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, TypeError, LookupError, AttributeError) as error:
+        raise ValueError(
+            f"{sender} has sent an invalid description ({str(error)[:200]}); "
+            "install the same version at all sites"
+        ) from error
 
 
 def _join_classes(sites: list[SiteInfo]) -> list[SiteInfo]:

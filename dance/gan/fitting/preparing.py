@@ -10,13 +10,16 @@ from pathlib import Path
 
 from dance.data import FolderIndex
 from dance.data.class_names import match_spellings
+from dance.data.download import compute_sha256
 from dance.errors import UnavailableError
 from dance.gan.common.devices import check_device
 from dance.gan.common.dinov2 import check_judge, load_dinov2
-from dance.gan.common.pretrained import resnet18
+from dance.gan.common.pretrained import DIGESTS, DINOV2, RESNET18, locate, resnet18
+from dance.gan.common.pretrained import WEIGHTS as NETWORK_FILE
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import keep_range
 from dance.gan.fitting.records import compare_with_record, digest_files
+from dance.gan.fitting.terminal import say
 from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
 
 RANK_MODULE = "dance.gan.fitting.rank"
@@ -30,6 +33,7 @@ class Work:
     indexes: Mapping[str, FolderIndex]  # of this machine's sites
     gives_scores: bool
     gives_masks: bool
+    networks: dict[str, str]  # the SHA-256 of the pretrained weights that this machine uses
     divides_cores: bool = field(default_factory=lambda: "OMP_NUM_THREADS" not in os.environ)
 
     def write(self, private_folder: Path) -> str:
@@ -39,18 +43,26 @@ class Work:
         return str(path)
 
 
-def prepare_machine(config: FitConfig) -> None:
-    """Raises DanceError if the device or a network is missing."""
+def prepare_machine(config: FitConfig) -> dict[str, str]:
+    """Returns the digests of its pretrained networks. Raises DanceError if one or the device is missing."""
     check_device(config.device)
+    folders = {}
     if config.folders:
         resnet18()
+        folders[RESNET18] = locate(RESNET18)
     if config.evaluate:
         try:
-            judge_folder = check_judge()
+            folders[DINOV2] = check_judge()
             if config.invitation is not None:  # others would wait for a machine with damaged files
-                load_dinov2(judge_folder)
+                load_dinov2(folders[DINOV2])
         except UnavailableError as error:
             raise UnavailableError(f"{error}; or train without scores, with --no-evaluate") from error
+    digests = {name: compute_sha256(folder / NETWORK_FILE) for name, folder in folders.items()}
+    for name, digest in digests.items():
+        if digest != DIGESTS[name]:
+            path = (folders[name] / NETWORK_FILE).resolve()
+            say(f"warning: the pretrained weights in {path} differ from those of {name}; get them again")
+    return digests
 
 
 def resume_site(

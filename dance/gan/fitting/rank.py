@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import secrets
 import sys
 from contextlib import suppress
 from importlib import import_module
@@ -50,6 +51,7 @@ def run_rank(work: Work) -> None:
     if work.divides_cores and num_ranks > 1:
         torch.set_num_threads(max(1, count_usable_cores() // num_ranks))
     torch.set_flush_denormal(True)
+    torch.manual_seed(secrets.randbits(63) if work.config.invitation else work.config.seed)  # of a segmenter
     device = choose_device(work.config.device, int(os.environ["LOCAL_RANK"]))
     if device.type == "cuda":
         torch.cuda.set_device(device)
@@ -58,7 +60,7 @@ def run_rank(work: Work) -> None:
         train(work.config, describe_run(work, members), None, None, members, device)
         return
     name = work.site_names[members.node - 1]
-    with join_run(_describe_site(work, name), members) as info:
+    with join_run(work, _describe_site(work, name), members) as info:
         site = _open_site(work, info, name, device)
         annotator = _train_annotator(work, site, name) if work.gives_masks else None
     train(work.config, info, site, annotator, members, device)
@@ -83,6 +85,7 @@ def _describe_site(work: Work, name: str) -> SiteInfo:
         value_range=None if index.value_range is None else list(index.value_range),
         holds_out=num_held_out > 0,
         unit=index.unit,
+        networks=work.networks,
         num_scored=num_held_out if num_held_out and work.config.share_scores else None,
     )
 

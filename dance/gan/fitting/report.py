@@ -28,6 +28,7 @@ PAGE = "report.html"
 PICTURE = "samples.png"
 HISTORY = "scores.json"
 _MAX_COPIES = 0.05
+_MAX_SCORE = 100.0  # the KID of normalized features is at most 16
 _MAX_COLOUR = 0.06  # 15 real images reach about half of this
 _MIN_SCORED_IMAGES = 50
 _MAX_KID_RATIO = 2.0  # of a site to the median of the others
@@ -53,7 +54,10 @@ class Traffic:
             self._notes.set(f"fit/traffic/{self._gan.rank}", json.dumps(self.state_dict()))
 
     def fetch(self, rank: int) -> dict[str, int]:
-        return dict(json.loads(self._notes.get(f"fit/traffic/{rank}") or "{}"))
+        with suppress(ValueError, TypeError, LookupError, OverflowError):  # a site's note may be anything
+            counts = json.loads(self._notes.get(f"fit/traffic/{rank}") or "{}")
+            return {name: int(counts[name]) for name in self._earlier}
+        return {}
 
 
 def format_scores(site: SiteInfo, scores: SiteScores) -> str:
@@ -70,6 +74,10 @@ def list_copy_warnings(rows: Sequence[ClassCopies]) -> list[str]:
         for row in rows
         if row.share - 2 * estimate_share_error(row.share, row.count) > _MAX_COPIES
     ]
+
+
+def _is_sound(scores: SiteScores) -> bool:
+    return all(value is None or abs(value) <= _MAX_SCORE for value in asdict(scores).values())
 
 
 def _has_copies(scores: SiteScores) -> bool:
@@ -89,10 +97,15 @@ class Report:
                 self._best_step = stored["best_step"]
                 for step, rows in stored["scores"].items():
                     sites = {info.find_site(name) + 1: SiteScores(**row) for name, row in rows.items()}
-                    self._history[int(step)] = Scores(int(step), sites)
+                    sound_sites = {rank: row for rank, row in sites.items() if _is_sound(row)}
+                    self._history[int(step)] = Scores(int(step), sound_sites)
 
     def add(self, scores: Scores) -> bool:
         """Returns whether their mean KID is the best so far, at the sites that have scored both."""
+        for rank, row in scores.sites.items():
+            if not _is_sound(row):
+                say(f"warning: {self._names[rank]} has scores that are not finite or absurd; left out")
+        scores = Scores(scores.step, {rank: row for rank, row in scores.sites.items() if _is_sound(row)})
         best_sites = {} if self._best_step is None else self._history[self._best_step].sites
         ranks = scores.sites.keys() & best_sites.keys()
         judges = [rank for rank in ranks if self._info.sites[rank - 1].holds_out]  # others reward copies

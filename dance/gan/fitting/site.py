@@ -10,10 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import (
     DataLoader,
-    RandomSampler,
-    Sampler,
     Subset,
-    WeightedRandomSampler,
     default_collate,
 )
 
@@ -24,6 +21,7 @@ from dance.data.held_out import Split
 from dance.data.reading import thin_out, track_progress
 from dance.errors import DanceError
 from dance.gan.fitting.folders import has_scans
+from dance.gan.fitting.order import Order, weigh_classes_evenly
 from dance.gan.fitting.preparing import Work
 from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
@@ -33,7 +31,6 @@ from dance.gan.styled.students import Examples, Symmetry
 _MAX_STAND_INS = 200  # training images, at a site that holds none out
 _MAX_SOURCES = 2000  # training images, for students and for the test for copies
 _READ_ROWS = 50
-_RARE_CLASS_IMAGES = 10  # a class with fewer comes less often than the others, since it would be copied
 
 
 class Site:
@@ -62,10 +59,10 @@ class Site:
         self._index = index
         self._fit = fit
         self._images = _select(dataset, train_rows)
-        sizes = [len(rows_by_class[images[row].class_name]) for row in train_rows]
-        self._weights = (
-            [1 / max(size, _RARE_CLASS_IMAGES) for size in sizes] if info.teaches_classes else None
-        )
+        class_names = [images[row].class_name for row in train_rows]
+        self._chances = weigh_classes_evenly(class_names) if info.teaches_classes else None
+        # A hub that knew the order could count the images by their labels.
+        self._rng = np.random.default_rng(None if config.invitation else [config.seed, info.find_site(name)])
         self.number = info.find_site(name)
         self.symmetry = Symmetry(config.mirror, config.turn)
         self._config = config
@@ -80,9 +77,7 @@ class Site:
 
     def _build_loader(self, steps: int) -> DataLoader[tuple[Tensor, int]]:
         batch_size = self._config.batch_size
-        sampler: Sampler[int] = RandomSampler(self._images, num_samples=steps * batch_size)
-        if self._weights is not None:
-            sampler = WeightedRandomSampler(self._weights, steps * batch_size)
+        sampler = Order(self._rng, len(self._images), self._chances, steps * batch_size)
         return DataLoader(self._images, batch_size, sampler=sampler, collate_fn=self._collate)
 
     def _collate(self, items: Sequence[tuple[Tensor, int]]) -> list[Tensor]:
@@ -90,9 +85,9 @@ class Site:
         return [tensor.to(self.device) for tensor in batch]
 
     def _augment(self, image: Tensor) -> Tensor:
-        if (self._config.mirror or self._config.turn) and torch.rand(()) < 0.5:
+        if (self._config.mirror or self._config.turn) and self._rng.integers(2):
             image = image.flip(2)
-        return image.rot90(int(torch.randint(4, ())), (1, 2)) if self._config.turn else image
+        return image.rot90(int(self._rng.integers(4)), (1, 2)) if self._config.turn else image
 
     def make_inputs(self, batch: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
         """Returns the generator's arguments for a batch of images and labels."""

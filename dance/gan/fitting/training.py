@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import secrets
 from contextlib import closing
 from pathlib import Path
 
@@ -14,8 +15,10 @@ from dance.distributed.members import Members
 from dance.gan.attached import attach
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.guards import FeedbackLimit, LimitedGenerator, keep_hyperparameters
 from dance.gan.fitting.progress import Progress
 from dance.gan.fitting.site import Site
+from dance.gan.fitting.terminal import say
 from dance.gan.styled import Critic, Discriminator, Generator, Muon, Teacher
 from dance.gan.styled.runs import RunInfo
 
@@ -36,7 +39,8 @@ def train(
 ) -> None:
     """Trains at one rank; ``site`` is None at the hub, which skips the body of the inner loop."""
     torch.manual_seed(config.seed)
-    generator = info.build_generator().to(device)
+    limit = FeedbackLimit(len(info.sites), device)
+    generator = LimitedGenerator(info, limit).to(device)
     average = copy.deepcopy(generator).requires_grad_(False)
     discriminator = Discriminator(info.channels, info.image_size, len(info.sites), len(info.class_names))
     teacher = Teacher(info.image_size, len(info.class_names)) if info.teaches_classes else None
@@ -44,6 +48,7 @@ def train(
     g_optimizer = Muon(generator.parameters(), _RATE, _BETAS)
     d_optimizer = torch.optim.Adam(site_networks.parameters(), _RATE, _BETAS, fused=True)
     critic = Critic(discriminator, d_optimizer, teacher=teacher)
+    keep_hyperparameters(g_optimizer)
     is_local = config.invitation is None
     fills_cores = is_local and device.type == "cpu" and len(info.sites) >= count_usable_cores()
     gan = attach(
@@ -60,7 +65,7 @@ def train(
         checkpoints=Path(config.out, "checkpoints", f"{info.number:08x}"),
         await_hub=not is_local,
     )
-    torch.manual_seed(1000 * config.seed + gan.rank)
+    torch.manual_seed(1000 * config.seed + gan.rank if is_local or site is None else secrets.randbits(63))
     if gan.is_main:
         gan.register_for_checkpointing(average=average)
         g_optimizer.register_step_post_hook(lambda *_: _update_average(average, generator, gan.step, info))
@@ -78,6 +83,8 @@ def train(
                 loss.backward()
                 g_optimizer.step()
                 progress.end_step()
+            for number in limit.take_clipped_sites():
+                say(f"warning: {info.sites[number].name} has sent huge feedback, which was clipped")
             progress.end_epoch()
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
+from dance.base.files import write_file
 from dance.base.read_text import read_text
 from dance.data.layout import Layout
 from dance.data.reading import reading
@@ -19,6 +21,9 @@ from dance.gan.styled.generator import Generator
 
 DESCRIPTION = "fit.json"
 WEIGHTS = "generator.safetensors"
+MAX_CLASSES = 10_000
+_MAX_NAME_LENGTH = 4096
+_FOLDERS = "private/folders"  # in JSON; paths name users and patients, so they are not in the description
 _VERSION = 1
 
 
@@ -33,6 +38,23 @@ class SiteInfo:
     holds_out: bool
     unit: str = ""  # of the range
     num_scored: int | None = None  # the images that give its scores, if it shares these
+    networks: dict[str, str] = field(default_factory=dict)  # the SHA-256 of its pretrained weights, by name
+
+    def check(self) -> None:
+        """Raises ValueError for a description that no folder gives."""
+        black, white = self.value_range or (0, 1)
+        texts = [self.name, self.unit, *self.class_names, *self.networks, *self.networks.values()]
+        flaws = {
+            "channels": self.channels not in (1, 3),
+            "range": not -math.inf < black < white < math.inf,
+            f"classes, of which {MAX_CLASSES:,} are allowed": not isinstance(self.class_names, list)
+            or len(self.class_names) > MAX_CLASSES,
+            "names": not all(isinstance(text, str) and len(text) <= _MAX_NAME_LENGTH for text in texts),
+            "number of held-out images": not isinstance(self.num_scored, int | None),
+        }
+        for part, is_wrong in flaws.items():
+            if is_wrong:
+                raise ValueError(f"the fault is in its {part}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +87,7 @@ class RunInfo:
         return names.index(name)
 
     def to_json(self) -> str:
-        return json.dumps({"version": _VERSION, **asdict(self)}, indent=2) + "\n"
+        return json.dumps({"version": _VERSION, **asdict(self), "folders": []}, indent=2) + "\n"
 
     @staticmethod
     def parse(text: str) -> RunInfo:
@@ -82,7 +104,16 @@ def read_info(folder: Path) -> RunInfo | None:
     if not (folder / DESCRIPTION).is_file() or (folder / "config.json").exists():  # as `dance train` writes
         return None
     with reading(folder / DESCRIPTION, "restore it, or train into another folder"):
-        return RunInfo.parse(read_text(folder / DESCRIPTION))
+        info = RunInfo.parse(read_text(folder / DESCRIPTION))
+        for path in (folder / _FOLDERS, folder.parent / _FOLDERS):  # the second is for the folder `best`
+            if path.is_file() and (stored := json.loads(path.read_bytes()))["number"] == info.number:
+                return replace(info, folders=stored["folders"])
+        return info
+
+
+def write_folders(folder: Path, info: RunInfo) -> None:
+    if info.folders:
+        write_file(folder / _FOLDERS, json.dumps({"number": info.number, "folders": info.folders}).encode())
 
 
 class SiteMixture(ClassLearner):

@@ -1,0 +1,69 @@
+"""What keeps one site from spoiling the hub's generator."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from dance.gan.styled import Generator
+from dance.gan.styled.runs import RunInfo
+
+_MAX_RATIO = 30.0  # of a sample's feedback to its site's usual norm
+_FIRST_NORM = 1.0  # more than sound feedback has
+_MEMORY_STEPS = 20
+_LEAST_NORM = 1e-4
+
+
+def keep_hyperparameters(optimizer: Optimizer) -> None:
+    """`gan.attach` gives the hub's optimizer the settings of a site's, for scripts with schedulers."""
+    own_groups = [{key: x for key, x in group.items() if key != "params"} for group in optimizer.param_groups]
+
+    def restore(*_: object) -> None:
+        for group, own_group in zip(optimizer.param_groups, own_groups, strict=True):
+            group.update(own_group)
+
+    optimizer.register_step_pre_hook(restore)
+
+
+class FeedbackLimit:
+    """Clips each sample's feedback by its site's history, since one huge gradient would stall Adam."""
+
+    def __init__(self, num_sites: int, device: torch.device) -> None:
+        self._usual_norms = torch.full((num_sites,), _FIRST_NORM, device=device)
+        self._counts = torch.zeros(num_sites, device=device)
+
+    def __deepcopy__(self, memo: object) -> FeedbackLimit:
+        return self  # the hub draws its samples from copies of the generator
+
+    def take_clipped_sites(self) -> list[int]:
+        """Returns the sites whose feedback was clipped since the last call."""
+        sites: list[int] = self._counts.nonzero().flatten().tolist()
+        self._counts.zero_()
+        return sites
+
+    def clip(self, sites: Tensor, grad: Tensor) -> Tensor:
+        norms = grad.flatten(1).norm(dim=1)
+        limits = _MAX_RATIO * self._usual_norms[sites]
+        self._counts.index_add_(0, sites, (norms > limits).float())
+        # A site that has not sent feedback in this step has norms of 0, and keeps its history.
+        peaks = torch.zeros_like(self._usual_norms).scatter_reduce_(0, sites, norms.minimum(limits), "amax")
+        new_norms = self._usual_norms.lerp(peaks.clamp(min=_LEAST_NORM), 1 / _MEMORY_STEPS)
+        self._usual_norms = torch.where(peaks > 0, new_norms, self._usual_norms)
+        return grad * (limits / norms).clamp(max=1)[:, None, None, None]
+
+
+class LimitedGenerator(Generator):
+    """A generator whose samples' gradients pass through a limit. Its state is that of a plain one."""
+
+    def __init__(self, info: RunInfo, limit: FeedbackLimit) -> None:
+        super().__init__(info.channels, info.image_size, len(info.sites), len(info.class_names))
+        self._limit = limit
+
+    def forward(self, noise: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:
+        images = super().forward(noise, sites, labels)
+        if images.requires_grad:
+            images.register_hook(partial(self._limit.clip, sites))  # type: ignore[no-untyped-call]
+        return images
