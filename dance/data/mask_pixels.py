@@ -122,7 +122,7 @@ def _read_codes(file: Any) -> Codes:
     if file.mode in ("1", "LA"):
         file = file.convert("L")
     if file.mode in ("L", "P", "F") or file.mode.startswith("I"):
-        return np.rint(np.asarray(file)).astype(np.int32)
+        return np.asarray(np.rint(np.asarray(file)), np.int32)
     rgba = np.asarray(file.convert("RGBA")).astype(np.int32)
     red, green, blue = np.moveaxis(rgba[..., :3] * (rgba[..., 3:] > 0), 2, 0)
     if file.format == "JPEG" or (np.array_equal(red, green) and np.array_equal(red, blue)):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -50,10 +51,15 @@ def _read_deep_colours(page: Page) -> NDArray[np.uint16] | None:
             if not has_16_bit_colour(file) or file.mode != "RGB":
                 return None
             if swaps:
-                file.tile = [type(tile)(*tile[:3], _swap_byte_order(tile[3])) for tile in file.tile]
+                file.tile = list(map(_swap_tile, file.tile))
             planes.append(np.asarray(file).astype(np.uint16))
-    colours: NDArray[np.uint16] = planes[0] << 8 | planes[1]
-    return colours
+    return np.asarray(planes[0] << 8 | planes[1], np.uint16)
+
+
+def _swap_tile(tile: Any) -> Any:
+    """Older versions of pillow have plain tuples."""
+    arguments = _swap_byte_order(tile[3])
+    return (*tile[:3], arguments) if type(tile) is tuple else tile._replace(args=arguments)
 
 
 def _swap_byte_order(arguments: str | tuple[str, ...]) -> str | tuple[str, ...]:

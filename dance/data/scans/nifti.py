@@ -53,7 +53,7 @@ class _Volume:
     view: View
 
     def scale_slice(self, number: int) -> NDArray[np.float32]:
-        values = self.stored[number].astype(np.float32)
+        values: NDArray[np.float32] = self.stored[number].astype(np.float32)
         if (self.slope, self.intercept) != (1, 0):
             values *= self.slope
             values += self.intercept
@@ -174,7 +174,7 @@ def _load(image: nibabel.Nifti1Image, channel: int, geometry: _Geometry) -> _Vol
 
 def _has_air(samples: Sequence[NDArray[np.float32]], white: float) -> bool:
     num_air = sum(np.count_nonzero((_AIR[0] < sample) & (sample < _AIR[1])) for sample in samples)
-    return white < _MAX_CT_WHITE and num_air > _MIN_AIR_SHARE * sum(sample.size for sample in samples)
+    return white < _MAX_CT_WHITE and int(num_air) > _MIN_AIR_SHARE * sum(sample.size for sample in samples)
 
 
 def _is_declared_ct(path: str, channel: int) -> bool:

@@ -52,7 +52,7 @@ class FeedbackLimit:
         peaks = torch.zeros_like(self._usual_norms).scatter_reduce_(0, sites, norms.minimum(limits), "amax")
         new_norms = self._usual_norms.lerp(peaks.clamp(min=_LEAST_NORM), 1 / _MEMORY_STEPS)
         self._usual_norms = torch.where(peaks > 0, new_norms, self._usual_norms)
-        return grad * (limits / norms).clamp(max=1)[:, None, None, None]
+        return torch.mul(grad, (limits / norms).clamp(max=1)[:, None, None, None])
 
 
 class LimitedGenerator(Generator):

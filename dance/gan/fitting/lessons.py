@@ -86,7 +86,7 @@ def take_exam(
     answer = {}
     for segments, (num_classes, weights) in question.items():
         held_out = site.read_examples(masks=segments, held_out=True)
-        own_student = _get_own_student(site, annotator, config, info, segments) if held_out else None
+        own_student = _provide_own_student(site, annotator, config, info, segments) if held_out else None
         if held_out is None or own_student is None:
             continue
         student = Student(info.channels, num_classes, segments=segments)
@@ -101,14 +101,16 @@ def take_exam(
     return answer
 
 
-def _get_own_student(
+def _provide_own_student(
     site: Site, annotator: Annotator | None, config: FitConfig, info: RunInfo, segments: bool
 ) -> Student | None:
     if segments:
         return annotator.segmenter if annotator else None
     examples = site.read_examples(masks=False, held_out=False)
+    if examples is None:
+        return None
     steps = _count_classifier_steps(config)
-    return examples and train_student(examples, len(info.class_names), steps, site.symmetry, site.device)
+    return train_student(examples, len(info.class_names), steps, site.symmetry, site.device)
 
 
 def read_lessons(info: RunInfo, answers: Mapping[int, object]) -> list[Lesson]:
