@@ -103,7 +103,7 @@ def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path) -> _Draw
 def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _Drawn:
     from dance.gan.fitting.pair_files import write_pairs
     from dance.gan.styled.pairs import Pairs
-    from dance.gan.styled.runs import wrap_generator
+    from dance.gan.styled.runs import load_fitted, wrap_generator
 
     pairs = Pairs.load(run, info)
     generator = wrap_generator(pairs.net, info, pairs.step, config.site)
@@ -116,7 +116,10 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _D
     note = f"{result.num_from_sites:,} masks are from the sites' own segmenters"
     if result.count > result.num_from_sites:
         note += f", and {result.count - result.num_from_sites:,} from the hub's, which has learned from those"
-    return _Drawn(generator, result.count, result.stopped, [info.sites[n].name for n in sites], [note])
+    notes = [note]
+    if (step := load_fitted(run, info).round) != pairs.step:
+        notes.append(f"the run is at step {step}; for its pairs, finish `dance fit --masks`")
+    return _Drawn(generator, result.count, result.stopped, [info.sites[n].name for n in sites], notes)
 
 
 def _describe_files(run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:

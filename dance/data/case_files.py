@@ -6,8 +6,8 @@ import os
 import re
 from collections.abc import Iterable
 
-TEST_FOLDER = "imagesTs"
-_FOLDERS = ("imagesTr", TEST_FOLDER)
+TEST_FOLDERS = ("imagesTs", "imagesVa")
+_FOLDERS = ("imagesTr", *TEST_FOLDERS)
 _EXTENSION = re.compile(r"(\.nii)?\.[a-z][a-z0-9]{1,4}$", re.IGNORECASE)
 _CHANNEL = re.compile(r"(.+)_(\d{4})")
 

@@ -19,7 +19,7 @@ from dance.data.notes import Notes
 from dance.data.pages import Page, allow_large_images
 from dance.data.picture_survey import PictureSurvey
 from dance.data.reading import track_progress
-from dance.data.scans.formats import ignore_flaws
+from dance.data.scans.formats import ignore_flaws, is_volume
 from dance.data.scans.slices import CT, CT_WINDOW, Scan, Slice
 from dance.data.scans.survey import find_patients, list_slices, survey_scans
 from dance.data.site_layout import SiteFiles, arrange_files
@@ -133,6 +133,7 @@ class FolderSurvey:
             is_ct = any(scan.modality == CT for scan in self._scans.values())
             value_range = (self._value_range or CT_WINDOW) if is_ct else self.pictures.find_range()
         _check_patients_are_apart(files, notes)
+        _check_folders_have_masks(files, masks, notes)
         return FolderIndex(
             train=train,
             test=test,
@@ -167,10 +168,14 @@ class FolderSurvey:
         """Returns the pictures or the scans. Pictures beside scans are usually conversions of these."""
         own_scans = [path for path in paths if path in scans]
         pictures = [path for path in paths if path not in scans]
-        has_many_pictures = len(pictures) >= min(_MANY_PICTURES, len(own_scans))
+        least = _MANY_PICTURES if any(map(is_volume, own_scans)) else min(_MANY_PICTURES, len(own_scans))
+        has_many_pictures = len(pictures) >= least
         if not own_scans or (has_many_pictures and self._layout.modality is None):
             for path in own_scans:
-                self._notes.skip(path, "of DICOM or NIfTI beside pictures; --modality reads them instead")
+                self._notes.skip(path, "of DICOM or NIfTI")
+            if own_scans:
+                text = "the pictures are read, and not the scans beside them; --modality chooses scans"
+                self._notes.warnings.append(text)
             return pictures
         for path in pictures:
             self._notes.skip(path, "with a picture beside the scans")
@@ -237,3 +242,11 @@ def _check_patients_are_apart(files: SiteFiles, notes: Notes) -> None:
     if shared:
         text = "the patient also has training images, so the scores will be too good; move them to one side"
         notes.warnings.append(f"{notes.name_files(shared)}: {text}")
+
+
+def _check_folders_have_masks(files: SiteFiles, masks: Collection[str], notes: Notes) -> None:
+    """Such a folder often holds overlays of the masks."""
+    folders = {os.path.dirname(path) for path in masks}
+    others = [path for path in files.train if os.path.dirname(path) not in folders]
+    if masks and others:
+        notes.warnings.append(f"{notes.name_files(others)}: their folders have no masks, but are trained on")

@@ -25,7 +25,7 @@ class Layout:
     patient_pattern: str | None = None
     """Regular expression that finds the patient in a file's path, such as 'P[0-9]+'; or its first group."""
     mask_files: str | None = None
-    """Pattern of the masks' paths, such as 'outlines/*' or '*_lesion.png'; 'none' if all are images."""
+    """Pattern of the masks' paths, such as 'outlines/*' or '*_lesion.png'; 'none' keeps drawings."""
     modality: str | None = None
     """Read only DICOM files with this code, such as CT or MR, and take NIfTI files for it."""
     channel: int | None = None

@@ -25,7 +25,7 @@ from dance.errors import DanceError
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+|[^\W\d_]+")
 _MASK_WORD = re.compile(
     r"\w*masks?|labels?|labelmaps?|lbl|seg(s|m|mentations?|mented|maps?)?|gts?|gtfine|\w*truths?|anno|\w*annot\w*"
-    r"|rois?|manual|contours?|trimaps?|targets?"
+    r"|rois?|manual|contours?|trimaps?"
 )
 _NEUTRAL_WORD = re.compile(
     r"\w*images?|imgs?|im|imaging|pictures?|photos?|scans?|volumes?|vol|inputs?|originals?|raw|data|ground"
@@ -36,6 +36,7 @@ _JUDGED_FILES = 3
 _TRIED_FILES = 30  # many masks are blank
 _MIN_GROUP_FILES = 3
 _NEARLY_ALL = 0.9
+_STRICT_RULES = 4  # the first three keys, and the rule for sequences
 
 
 class _Name(NamedTuple):
@@ -78,13 +79,24 @@ class MaskFinder:
         if has_images:
             masks.update(path for group in named_groups for path in group)
             doubtful = [path for group, is_mask in verdicts if is_mask for path in group]
-            self._report_doubtful(doubtful, sorted(set(paths) - masks - set(doubtful)))
+            if self._pattern is None:
+                self._report_doubtful(doubtful, sorted(set(paths) - masks - set(doubtful)))
+            else:  # such as those of a second annotator
+                masks.update(doubtful)
         return sorted(masks)
 
     def pair(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, str]:
         """Returns the mask of each image that has exactly one, and notes the others."""
         chosen = self._match_pattern(masks) or masks
-        masks_by_image = self._match_names(images, chosen)
+        masks_by_image, is_loose = self._match_names(images, chosen)
+        if self._count_from_zero_alone(images, chosen, masks_by_image):
+            self._notes.warnings.append(
+                "masks count from 0, and images from 1, so none is taken; rename them"
+            )
+            masks_by_image = {}
+        for image, own in islice(masks_by_image.items(), int(is_loose)):
+            example = f"{self._notes.shorten(image)} with {self._notes.shorten(own[0])}"
+            self._notes.warnings.append(f"masks are paired only by their numbers or folders, as {example}")
         pairs = {image: own[0] for image, own in masks_by_image.items() if len(own) == 1}
         ambiguous = [image for image, own in masks_by_image.items() if len(own) > 1]
         if ambiguous:
@@ -141,23 +153,35 @@ class MaskFinder:
         """These look like masks, but are not named so."""
         if not paths:
             return
-        example = self._notes.shorten(paths[0])
-        pattern = re.sub(r"\d+", "*", example)
+        folder, name = os.path.split(self._notes.shorten(paths[0]))
+        ending = re.search(r"[-_ ][^-_ ]*[^\W\d_][^-_ ]*\.[^.]+$", name)
+        pattern = f"*{ending[0]}" if ending else re.sub(r"\d+", "*", os.path.join(folder, name))
         text = f"{self._notes.name_files(paths)} look like masks; if they are, pass --mask-files '{pattern}'"
-        paired_masks = {mask for own in self._match_names(images, paths).values() for mask in own}
-        if 2 * len(paired_masks) > len(paths):
+        masks_by_image, is_loose = self._match_names(images, paths)
+        stems = {remove_extension(image) for image in images}
+        num_extended = sum(re.sub(r"[-_ ][^-_ ]*$", "", path) in stems for path in paths)
+        if 2 * max(0 if is_loose else len(masks_by_image), num_extended) > len(paths):
             raise DanceError(f"{self._notes.root}: {text}, and otherwise --mask-files {NO_MASKS}")
         self._notes.warnings.append(text)
 
-    def _match_names(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, list[str]]:
-        """Takes the strictest rule that pairs about as many as any, since a folder has one convention."""
+    def _match_names(self, images: Sequence[str], masks: Sequence[str]) -> tuple[dict[str, list[str]], bool]:
+        """Takes the strictest rule that pairs about as many as any. Also returns whether it ignores words."""
         channels = find_channels(images)
         image_names = {path: self._reduce_name(path, has_channel=path in channels) for path in images}
         mask_names = {path: self._reduce_name(path, has_channel=False) for path in masks}
         results = [_match_by_key(make_key, image_names, mask_names) for make_key in _KEYS]
         results.insert(1, _match_sequences(image_names, mask_names))
         least = _NEARLY_ALL * max(map(len, results))
-        return next(result for result in results if len(result) >= least)
+        rule = next(rule for rule, result in enumerate(results) if len(result) >= least)
+        return results[rule], rule >= _STRICT_RULES
+
+    def _count_from_zero_alone(
+        self, images: Sequence[str], masks: Sequence[str], masks_by_image: Mapping[str, Sequence[str]]
+    ) -> bool:
+        """Returns whether the mask 0 and an image are left over, so that all pairs are off by one."""
+        left_masks = set(masks).difference(*masks_by_image.values())
+        has_zero = any(self._reduce_name(mask, has_channel=False).stem[-1:] == ("0",) for mask in left_masks)
+        return has_zero and len(masks_by_image) < len(images) == len(masks)
 
     def _reduce_name(self, path: str, *, has_channel: bool) -> _Name:
         *folders, name = self._notes.shorten(path).split(os.sep)

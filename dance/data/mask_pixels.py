@@ -24,6 +24,8 @@ _WHITE = 255
 _MAX_LEVELS = 16  # an image with more is a mask only if it is flat in patches, or black and white
 _MIN_FLAT_SHARE = 0.7
 _DARK = 32
+_MIN_BLURRED_LEVELS = 4
+_MAX_EDGE_FLATNESS = 0.2  # the share of an edge's pixels that equal their neighbours
 _MIN_EXTREME_SHARE = 0.9
 _MIN_BRIGHT_SHARE = 0.6  # of the pixels that are not dark
 _SAMPLE_SIDE = 256
@@ -111,6 +113,9 @@ def number_codes(codes_by_file: Sequence[frozenset[int]]) -> dict[int, int]:
     """Returns the class of each code but 0. Small codes are their own classes, and others count from 1."""
     codes = sorted(frozenset().union(*codes_by_file) - {0})
     is_binary = codes == [1, _WHITE] and not any({1, _WHITE} <= own_codes for own_codes in codes_by_file)
+    small_codes = [code for code in codes if code != _WHITE]
+    if small_codes and not is_binary and small_codes[0] > 0 and small_codes[-1] <= _MAX_LEVELS:
+        return {code: code % _WHITE for code in codes}  # beside numbers, 255 marks pixels to ignore
     if codes and codes[0] > 0 and codes[-1] < _WHITE // 2 and (codes[-1] <= _MAX_LEVELS or codes[0] == 1):
         return {code: code for code in codes}
     if is_binary or len(codes) > _MAX_LEVELS:  # many codes number the objects, not their classes
@@ -124,6 +129,8 @@ def _read_codes(file: Any) -> Codes:
     if file.mode in ("L", "P", "F") or file.mode.startswith("I"):
         return np.asarray(np.rint(np.asarray(file)), np.int32)
     rgba = np.asarray(file.convert("RGBA")).astype(np.int32)
+    if (rgba[..., :3] == rgba[0, 0, :3]).all() and (rgba[..., 3] < _WHITE).any():  # the shape is its opacity
+        return np.ascontiguousarray(rgba[..., 3])
     red, green, blue = np.moveaxis(rgba[..., :3] * (rgba[..., 3:] > 0), 2, 0)
     if file.format == "JPEG" or (np.array_equal(red, green) and np.array_equal(red, blue)):
         grey: Codes = np.maximum(np.maximum(red, green), blue)
@@ -144,13 +151,27 @@ def _is_blurred_binary(values: NDArray[Any]) -> bool:
     )
 
 
+def _sharpen(codes: Codes) -> Codes:
+    """Resizing gives a binary mask further grey levels, which lie only along its edges."""
+    is_flat = (codes[1:, 1:] == codes[1:, :-1]) & (codes[1:, 1:] == codes[:-1, 1:])
+    levels, counts = np.unique(codes[1:, 1:][is_flat & (codes[1:, 1:] > 0)], return_counts=True)
+    main_level = int(levels[counts.argmax()]) if len(levels) else 0
+    num_others = np.count_nonzero((codes != 0) & (codes != main_level))
+    if not _DARK <= main_level <= _WHITE or len(list_codes(codes)) < _MIN_BLURRED_LEVELS:
+        return codes
+    is_blurred = counts.sum() - counts.max() < _MAX_EDGE_FLATNESS * num_others
+    return (codes > main_level // 2) * np.int32(main_level) if is_blurred else codes
+
+
 def _read_mask_page(page: Page) -> Plane:
     with import_pillow().open(page.path) as file:
         file.seek(page.number)
         view = _find_exif_view(file)
         codes = _read_codes(file)
-        if file.format == "JPEG" or (len(list_codes(codes)) > _MAX_LEVELS and _is_blurred_binary(codes)):
-            codes = (codes > _WHITE // 2) * np.int32(_WHITE)
+        if file.format == "JPEG":
+            codes = (codes > max(codes.max() // 2, _MAX_LEVELS)) * np.int32(_WHITE)
+        elif file.mode != "P":
+            codes = _sharpen(codes)
         return Plane(codes, view)
 
 

@@ -61,7 +61,10 @@ def check_classes_are_no_patients(
     names = sorted(set(classes.values()))
     level = _find_level(classes, notes)
     inner_names = _list_inner_folders(classes, level, notes)
-    has_inner_classes = 2 <= len(inner_names) <= len(names) / 2 and may_be_patients(names, len(classes))
+    are_alike = len(names) > _MAX_CLASSES or len({re.sub(r"\d+", "", name) for name in names}) == 1
+    has_inner_classes = (
+        2 <= len(inner_names) <= len(names) / 2 and are_alike and may_be_patients(names, len(classes))
+    )
     if (
         has_inner_classes
         or sum(bool(_RECORD_NAME.fullmatch(name)) for name in names) >= max(_MIN_PATIENTS, len(names) / 20)

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from dance.data.case_files import TEST_FOLDER
+from dance.data.case_files import TEST_FOLDERS
 from dance.data.class_names import clean_class_name, find_twin_spellings, match_spellings, unify_spellings
 from dance.data.folder_layout import TEST_NAMES, TRAIN_NAMES, ImageFiles, leave_out_masks, list_site_files
 from dance.data.folder_tree import Folder, describe_left_out, select_files
@@ -74,9 +74,7 @@ def _split_files(tree: Folder, has_labels: bool) -> SiteFiles:
         files = apply_label_tables(Path(tree.path), files, None)
     train = _name_classes(files, 0)
     test = _name_classes(files, 1) if len(files.splits) > 1 else {}
-    inner_tests = {
-        path: name for path, name in train.items() if _is_for_tests(_list_folders(tree, path), name)
-    }
+    inner_tests = {path: name for path, name in train.items() if _is_for_tests(tree, path, name)}
     if len(inner_tests) < len(train):
         train = {path: name for path, name in train.items() if path not in inner_tests}
         test |= inner_tests
@@ -94,10 +92,17 @@ def _list_folders(tree: Folder, path: str) -> list[str]:
     return path.removeprefix(os.path.join(tree.path, "")).split(os.sep)[:-1]
 
 
-def _is_for_tests(folders: Sequence[str], class_name: str) -> bool:
-    """Below a folder `train`, one such as `valid` is a class, also in a run without labels."""
+def _is_for_tests(tree: Folder, path: str, class_name: str) -> bool:
+    """Below a folder `train`, one such as `test` is a class, also in a run without labels."""
+    folders = _list_folders(tree, path)
     names = {folder.lower() for folder in folders if folder != class_name}
-    return names.isdisjoint(TRAIN_NAMES) and not names.isdisjoint((*TEST_NAMES, TEST_FOLDER.lower()))
+    if "valid" in names and any(
+        Path(tree.path, *folders[:depth], "invalid").is_dir() for depth in range(len(folders))
+    ):
+        return False
+    return names.isdisjoint(TRAIN_NAMES) and not names.isdisjoint(
+        (*TEST_NAMES, *map(str.lower, TEST_FOLDERS))
+    )
 
 
 def _label_by_default(tree: Folder, notes: Notes) -> SiteFiles:
@@ -128,7 +133,7 @@ def _label_by_level(tree: Folder, level: int, notes: Notes) -> SiteFiles:
         folders = _list_folders(tree, path)
         if len(folders) < level:
             notes.skip(path, "outside of the classes' folders")
-        elif _is_for_tests(folders, folders[level - 1]):
+        elif _is_for_tests(tree, path, folders[level - 1]):
             test[path] = folders[level - 1]
         else:
             train[path] = folders[level - 1]

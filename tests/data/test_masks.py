@@ -69,7 +69,8 @@ def test_masks_are_paired_and_never_trained_on(tmp_path, image_path, mask_path):
     fill(tmp_path, image_path, mask_path)
     index = index_folder(tmp_path)
     assert_masks_fit(index, size=32)
-    assert (index.left_out, index.warnings, list(index.mask_classes.values())) == ((), (), [1])
+    assert (index.left_out, list(index.mask_classes.values())) == ((), [1])
+    assert ["by their numbers" in text for text in index.warnings] in ([], [True])
 
 
 def test_masks_are_no_class(tmp_path):
@@ -135,6 +136,7 @@ def test_all_forms_give_the_same_classes(tmp_path, form):
     ("files", "classes"),
     [
         ([{0, 1, 2}, {0, 4}], {1: 1, 2: 2, 4: 4}),
+        ([{0, 2, 4, 255}], {2: 2, 4: 4, 255: 0}),
         ([{0, 1}, {0, 255}], {1: 1, 255: 1}),
         ([{0, 255}, {0, 128, 255}], {128: 1, 255: 2}),
         ([set(range(300))], dict.fromkeys(range(1, 300), 1)),
@@ -199,3 +201,32 @@ def test_the_test_images_of_nnunet_are_not_trained_on(tmp_path):
     fill(tmp_path, "imagesTr/a{n}_0000.png", "labelsTr/a{n}.png")
     write_picture(tmp_path / "imagesTs/b1_0000.png", make_texture(0))
     assert [Path(page.path).name for page, _ in index_folder(tmp_path).test] == ["b1_0000.png"]
+
+
+def test_masks_that_count_from_zero_are_not_paired_off_by_one(tmp_path):
+    fill(tmp_path, "images/{n}.png", "masks/{n}.png")
+    (tmp_path / "images/0.png").rename(tmp_path / "images/12.png")
+    index = index_folder(tmp_path)
+    assert (index.masks, "count from 0" in index.warnings[0]) == ({}, True)
+
+
+def test_the_suggested_pattern_also_keeps_a_second_annotator_out(tmp_path):
+    for annotator in ("1stHO", "2ndHO"):
+        fill(tmp_path, "Image_{n:02d}L.png", f"Image_{{n:02d}}L_{annotator}.png")
+    with pytest.raises(DanceError, match=r"'\*_1stHO.png'"):
+        index_folder(tmp_path)
+    assert_masks_fit(index_folder(tmp_path, layout=Layout(mask_files="*_1stHO.png")))
+
+
+@pytest.mark.parametrize("form", ["box", "bicubic", "opacity", "dark JPEG"])
+def test_blurred_and_unusual_binary_masks_have_one_class(tmp_path, form):
+    image = make_texture(0, shape=(64, 64))
+    large = make_texture(0, shape=(128, 128)) > 127
+    mask = Image.fromarray(np.uint8(76) * large)
+    if form in ("box", "bicubic"):
+        mask = mask.resize((64, 64), Image.Resampling[form.upper()])
+    elif form == "opacity":
+        mask = Image.fromarray(np.uint8([0, 0, 0, 255]) * large[..., None])
+    write_picture(tmp_path / "1.png", image)
+    mask.save(tmp_path / ("1_mask.jpg" if form == "dark JPEG" else "1_mask.png"))
+    assert_masks_fit(index_folder(tmp_path), 1, size=64)

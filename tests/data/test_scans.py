@@ -276,3 +276,19 @@ def test_damaged_volumes_and_frames_are_left_out(tmp_path):
     path.write_bytes(path.read_bytes().replace(b"\xff\x4f\xff\x51", bytes(4)))
     with pytest.raises(DanceError, match="not a readable scan"):
         index_folder(tmp_path / "dicom")
+
+
+def test_the_pet_channel_of_nnunet_is_no_ct(tmp_path):
+    for channel in range(2):
+        write_nifti(
+            tmp_path / f"imagesTr/a1_000{channel}.nii", np.random.default_rng(0).random((9, 9, 3), np.float32)
+        )
+    (tmp_path / "dataset.json").write_text(json.dumps({"channel_names": {"0": "CT", "1": "PET"}}))
+    assert [index_folder(tmp_path, layout=Layout(channel=channel)).unit for channel in range(2)] == ["HU", ""]
+
+
+def test_folders_give_the_patients_of_anonymous_radiographs_of_a_survey(tmp_path):
+    for number in range(60):
+        path = tmp_path / f"{number % 12:03d}" / f"{number}"
+        write_dicom(path, make_texture(number, 900), "CR", "ANON", SeriesDescription="Skeletal survey")
+    assert hold_out(index_folder(tmp_path)).description.startswith("10 held out by patient")

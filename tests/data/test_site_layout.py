@@ -220,3 +220,11 @@ def test_a_named_column_has_one_class_for_all_spellings(tmp_path, labels):
 def test_two_spellings_at_one_site_get_a_warning(tmp_path):
     fill(tmp_path, ["Benign", "benign"])
     assert "'Benign' and 'benign'" in index_folder(tmp_path, labels=True).warnings[0]
+
+
+@pytest.mark.parametrize("inner", [("left", "right"), ("valid", "invalid")])
+def test_folders_within_numbered_classes_are_all_trained_on(tmp_path, inner):
+    classes = ["01_TUMOR", "02_STROMA", "03_COMPLEX", "04_LYMPHO"]
+    fill(tmp_path, [f"{name}/{folder}" for name in classes for folder in inner])
+    index = index_folder(tmp_path, labels=True)
+    assert (index.class_names, len(index.train)) == (classes, 40)

@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -222,3 +223,10 @@ def test_invited_sites_annotate_only_if_they_agree_through_ctrl_c_and_the_loss_o
     assert {lesson["site"] for lesson in findings["lessons"]} == {"c"}
     assert [area["real"] for area in findings["areas"] if area["site"] == "b"] == [None]
     assert "a segmenter from samples alone" in logs["b"]
+
+
+@pytest.mark.processes
+def test_a_site_that_is_away_the_second_time_keeps_its_masks(run):
+    pairs = Pairs.load(run, read_info(run))
+    assert list(replace(pairs, masks={}).keep_earlier_masks(run).masks) == [0]
+    assert not replace(pairs, masks={}, step=61).keep_earlier_masks(run).masks

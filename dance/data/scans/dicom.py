@@ -105,7 +105,9 @@ def _check_is_scan(header: Dataset, modality: str) -> None:
     if not has_pixels or modality in _DERIVED_MODALITIES:
         raise SkippedScanError("without a scan, such as an index, a report, a dose or a segmentation")
     image_type = str(header.get("ImageType", "")).upper()
-    if _LOCALIZER.search(f"{image_type} {header.get('SeriesDescription', '')}".replace("_", " ")):
+    # A radiograph's description may well be "skeletal survey".
+    description = header.get("SeriesDescription", "") if modality in (CT, *_VOLUME_MODALITIES) else ""
+    if _LOCALIZER.search(f"{image_type} {description}".replace("_", " ")):
         raise SkippedScanError("with a localizer")
     if _SCREENSHOT.search(image_type) and "SECONDARY" in image_type:
         raise SkippedScanError("with a screenshot or a dose report")

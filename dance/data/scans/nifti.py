@@ -79,7 +79,7 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
     black, white = measure_window(samples)
     warnings = []
     if modality is None:
-        modality = CT if _is_declared_ct(path, own_channel) or _has_air(samples, white) else ""
+        modality = CT if _is_declared_ct(path, channel or 0) or _has_air(samples, white) else ""
         if not modality and black < _FAT:
             warnings.append(
                 "negative values, but no air, so it is scaled like MRI; for CT pass --modality CT"

@@ -11,6 +11,7 @@ import numpy as np
 
 from dance.data.images import format_count
 from dance.data.notes import Notes
+from dance.data.patients import may_be_patients
 from dance.data.reading import thin_out, track_progress
 from dance.data.scans.formats import find_reader, ignore_flaws
 from dance.data.scans.slices import CT, Scan, SkippedScanError, Slice, measure_window, sample_values
@@ -47,6 +48,10 @@ def list_slices(scan: Scan) -> list[Slice]:
 def find_patients(scans: Mapping[str, Scan], notes: Notes) -> dict[str, str]:
     """Returns the patient of each DICOM file. Anonymizers may leave all with one PatientID, or with none."""
     has_one_id = len({scan.patient for scan in scans.values()}) == 1
+    folders = {name for path in scans for name in notes.shorten(path).split("/")[:-1][:1]}
+    if has_one_id and may_be_patients(folders, len(scans)):
+        notes.warnings.append("PatientID is the same in all files, so subfolders count as patients")
+        return {}
     patients = {
         path: scan.study if has_one_id or not scan.patient else scan.patient for path, scan in scans.items()
     }

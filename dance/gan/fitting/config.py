@@ -57,7 +57,7 @@ class FitConfig(Layout):
     share_scores: bool = True
     """Tell the others the scores of this machine's sites."""
     new_images: bool = False
-    """Resume a run although most images of a site are others."""
+    """Resume a run although a site has lost most of its images."""
 
     def check(self) -> None:
         """Raises ValueError for an invalid setting."""

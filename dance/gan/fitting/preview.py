@@ -112,7 +112,7 @@ def _list_facts(index: FolderIndex, split: Split, patients: str | None) -> dict[
     }
     if index.masks:
         num_masked = sum(image.page.path in index.masks for image in images)
-        num_classes = len(set(index.mask_classes.values()))
+        num_classes = len(set(index.mask_classes.values()) - {0})
         facts["masks"] = f"for {num_masked:,} images; classes besides the background: {num_classes}"
     return facts
 

@@ -80,7 +80,7 @@ class HubScoring:
         if school.segmenter is not None:
             symmetry = Symmetry(config.mirror, config.turn)
             pairs = Pairs(info, self._gan.step, self._average, annotations.masks, school.segmenter, symmetry)
-            pairs.save(Path(config.out))
+            pairs.keep_earlier_masks(Path(config.out)).save(Path(config.out))
         elif config.masks:
             say("warning: no site has annotated samples; a site that has masks must pass --masks too")
         self._findings.areas = annotations.list_areas(info)

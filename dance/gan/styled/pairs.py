@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from torch import Tensor, nn
 
 from dance.base.files import write_file
 from dance.data.reading import reading
+from dance.errors import DanceError
 from dance.gan.common.trained import BLOCK
 from dance.gan.styled.generator import Generator
 from dance.gan.styled.runs import RunInfo, draw_for_site
@@ -41,6 +43,17 @@ class Pairs:
     masks: Mapping[int, Tensor]  # by the number of a site
     segmenter: Student
     symmetry: Symmetry
+
+    def keep_earlier_masks(self, folder: Path) -> Pairs:
+        """Adds the stored masks of this generator, of sites that have sent fewer this time."""
+        with suppress(DanceError):  # there are none
+            earlier = Pairs.load(folder, self.info)
+            if (earlier.step, earlier.segmenter.num_classes) == (self.step, self.segmenter.num_classes):
+                more = {
+                    n: masks for n, masks in earlier.masks.items() if len(masks) > len(self.masks.get(n, ()))
+                }
+                return replace(self, masks={**self.masks, **more})
+        return self
 
     def save(self, folder: Path) -> None:
         from safetensors.torch import save

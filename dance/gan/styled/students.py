@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 _WIDTHS = (16, 32, 48)  # each halves the side
 _MAX_SIDES = {False: 64, True: 128}  # of a classifier's images, and of a segmenter's
-_BATCH_SIZES = {False: 32, True: 8}
+_BATCH_SIZES = {False: 16, True: 8}
 _RATE = 5e-3
 _WARM_SHARE = 0.1
 _MAX_SHIFT = 1 / 16  # of the side

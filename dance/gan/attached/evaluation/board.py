@@ -41,6 +41,7 @@ class Board:
         self._lock = threading.Lock()
         self._is_used = False
         self._caller = ""  # the method of the script, for messages
+        self._reminder_s = _REMINDER_S
         self._start_s = 0.0
         self._absent_peers: set[int] = set()
         self._post([])  # an earlier process of this rank may have used the store
@@ -51,11 +52,12 @@ class Board:
             self._post([epoch, math.inf])
 
     @contextmanager
-    def meet(self, epoch: int, caller: str) -> Iterator[None]:
+    def meet(self, epoch: int, caller: str, reminder_s: float = _REMINDER_S) -> Iterator[None]:
         """Lets the block send and receive the messages of the next evaluation before ``epoch``."""
         count = self._milestone[1] + 1 if self._milestone[:1] == [epoch] else 0
         self._is_used = True
         self._caller = caller
+        self._reminder_s = reminder_s
         self._start_s = time.monotonic()
         self._absent_peers.clear()
         self._post([epoch, count])
@@ -100,7 +102,7 @@ class Board:
         """Yields each peer with its message as it arrives, until the remaining peers are absent."""
         awaited = [peer for peer in peers if peer not in self._absent_peers]
         poll_s = _FIRST_POLL_S
-        reminder_s = time.monotonic() + _REMINDER_S
+        reminder_s = time.monotonic() + self._reminder_s
         while awaited and not self._is_cut_off():
             for peer in list(awaited):
                 try:

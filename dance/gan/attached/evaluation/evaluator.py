@@ -26,6 +26,7 @@ from dance.gan.common.torch_defaults import plain_torch, seeded
 
 _SEED = 0xE7A1  # equal inputs in each evaluation make the scores compare over time
 _MAX_COUNT = 5000
+_ANSWER_S = 600.0  # a question or an answer may take that long without a warning
 _NOISE_PEAKS = (0.1, 10.0)  # float16 keeps three digits of a tensor whose largest value is between these
 
 
@@ -89,7 +90,7 @@ class Evaluator:
         board = self._board
         if board is None or self._role.is_behind_run:
             return {}
-        with board.meet(self._role.progress.epoch, "gan.ask"):
+        with board.meet(self._role.progress.epoch, "gan.ask", _ANSWER_S):
             if self._rank != MAIN_RANK:
                 for _, own_question in board.receive([MAIN_RANK], "question"):
                     board.send(MAIN_RANK, "answer", answer(own_question) if answer else None)
