@@ -38,8 +38,7 @@ _SCAN_SUFFIXES = (".dcm", ".dicom", ".ima", ".nii", ".nii.gz")
 # Image formats that need a plugin or a conversion.
 _REMEDIES = {
     ".heic .heif .hif": "pip install pillow-heif",
-    " ".join(_SCAN_SUFFIXES): "save them as PNG or TIFF, or use dance fit",
-    ".mha .nrrd": "save them as PNG or TIFF",
+    " ".join((*_SCAN_SUFFIXES, ".mha", ".nrrd")): "save them as PNG or TIFF",
     _CAMERA_RAW_SUFFIXES: "export them as JPEG or TIFF",
     ".svg .svgz .eps .ps .ai .pdf .wmf .emf": "render them as PNG",
     ".mp4 .mov .avi .mkv .webm .m4v .mpg .mpeg .3gp .wmv": "save their frames as PNG",
