@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from dance.cli.gans import SampleConfig, TrainConfig
+from dance.cli.gans import TrainConfig
 from dance.cli.parsing import parse
+from dance.cli.sample import SampleConfig
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import FlganConfig
 
