@@ -191,8 +191,8 @@ def averages(rank):
         )
     except ValueError as error:
         results["error"] = str(error)
-    results["skip"] = rank == 1 or list(gan.evaluate(data, labelled_noise, features=FLAT).sites)
     results["ask"] = gan.ask(lambda site: torch.full((2,), site), Tensor.tolist if rank == 2 else None)
+    results["skip"] = rank == 1 or list(gan.evaluate(data, labelled_noise, features=FLAT).sites)
     train(data)
     results["skipped ask"] = rank == 1 or gan.ask(str, str.upper)
     gan.close()
