@@ -1,4 +1,4 @@
-"""`dance sample`. Modules that need torch are imported after parsing, so that `--help` is fast."""
+"""The command `dance sample`: images, or pairs of image and mask, with their card."""
 
 from __future__ import annotations
 

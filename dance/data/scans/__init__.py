@@ -1,7 +1,6 @@
 """DICOM and NIfTI files, through pydicom and nibabel.
 
-A *scan* is such a file, and a *slice* is one of its images. A *window* is the pair of values that stand for
-black and white.
+A *scan* is such a file, and a *slice* is one of its images. Radiologists call a value range a window.
 
     slices         what both formats give
     dicom, nifti   the two readers; `formats` chooses one, and imports its library
