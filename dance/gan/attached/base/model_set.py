@@ -13,6 +13,7 @@ from torch.optim.optimizer import Optimizer, StateDict
 from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.batch_norm.finding import is_batch_norm
 from dance.distributed.optimizer_states import load_state, save_state
+from dance.gan.attached.base.foreign_memory import load_values
 from dance.gan.attached.base.sector_marks import drop_mark
 from dance.gan.attached.base.wrappers import drop_wrapper, load_wrapper, save_wrapper
 
@@ -115,7 +116,7 @@ class ModelSet:
             raise ValueError("attach: the state is of other networks; build those that it was saved with")
         if load_weights:
             for tensor, saved_tensor in zip(self.tensors(), state["tensors"], strict=True):
-                tensor.data.copy_(saved_tensor)
+                load_values(tensor, saved_tensor)
         for optimizer, optimizer_state in zip(self.optimizers, state["optimizers"], strict=True):
             if optimizer in self.wrappers:
                 load_wrapper(self.wrappers[optimizer], optimizer_state)

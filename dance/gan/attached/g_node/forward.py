@@ -125,7 +125,7 @@ class ForwardPasses:
             return [output.tensors for output in repeated_outputs]
 
         graph = Graph(self.parts, modes, repeat)
-        with self.parts.buffers.use_copies() if settings.has_versions else nullcontext():
+        with graph.use_copies() if settings.has_versions else nullcontext():
             outputs = run_pass(group)
             version = self.parts.take_snapshot() if settings.has_versions else None
         self._side_outputs.check()
@@ -338,7 +338,7 @@ class ForwardPasses:
     @contextmanager
     def _enter_pass(self, modes: CallModes) -> Iterator[BufferBackup]:
         """Applies a site's modes within a block, and restores the buffers if the block fails."""
-        buffers = BufferBackup(self._modules)
+        buffers = BufferBackup(self._modules, self.parts.buffers.find_backups())
         with self._modes.apply(modes), check_gpu_labels(self._modules):
             try:
                 yield buffers

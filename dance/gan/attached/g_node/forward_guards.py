@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import Enum
 from itertools import islice
@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.distributed.pcie import read_scalars
+from dance.gan.attached.base.foreign_memory import write_back
 
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 _IMMUTABLE_TYPES = (NoneType, str, bytes, range, slice, torch.dtype, torch.device, Enum, Number)
@@ -22,11 +23,11 @@ _SEARCHED_ITEMS = 256  # of a container; longer ones are tables, such as a vocab
 
 
 class BufferBackup:
-    """The present buffers of some modules, such as running statistics."""
+    """The present buffers of some modules, such as running statistics. ``known`` ones need no copy."""
 
-    def __init__(self, modules: Sequence[nn.Module]) -> None:
+    def __init__(self, modules: Sequence[nn.Module], known: Mapping[Tensor, Tensor] | None = None) -> None:
         self._copies = [
-            (module, name, buffer, buffer.detach().clone())
+            (module, name, buffer, known[buffer] if known and buffer in known else buffer.detach().clone())
             for module in modules
             for name, buffer in module.named_buffers(recurse=False)
         ]
@@ -41,7 +42,7 @@ class BufferBackup:
     def restore(self) -> None:
         for module, name, buffer, values in self._copies:
             setattr(module, name, buffer)
-            buffer.data.copy_(values)
+            write_back(buffer, values)
 
 
 def list_own_attributes(module: nn.Module) -> list[tuple[str, object]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 import torch
@@ -16,9 +17,10 @@ from torch import Tensor, nn
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from dance.distributed.pcie import read_scalars
+from dance.gan.attached.base.foreign_memory import are_same, write_back
 
 # BatchNorm and writes to `.data` do not count as writes, so small buffers are copied for each pass in any
-# case. Large ones are copied for the first passes, which show whether they change.
+# case. The first passes share one copy of each large buffer, and show whether they change it.
 _SMALL_BUFFER_NUMEL = 1 << 18
 _TRIAL_PASSES = 8
 
@@ -124,12 +126,35 @@ def _point_to(tensors: Iterable[Tensor], memories: Iterable[Tensor]) -> None:
     torch.clear_autocast_cache()  # it has casts of other versions
 
 
+@dataclass
+class _SharedCopy:
+    memory: Tensor
+    lost_values: Tensor | None = None  # if a later pass has overwritten them
+
+
+@dataclass
+class PassBuffers:
+    """The values of the mutable buffers before a pass, and the shared copies that it has left unchanged."""
+
+    first_values: dict[Tensor, Tensor]
+    shared_copies: list[_SharedCopy] = field(default_factory=list)
+
+    def undo_later_writes(self, stack: ExitStack) -> None:
+        for copy in self.shared_copies:
+            if copy.lost_values is not None:
+                stack.callback(copy.memory.copy_, copy.memory.clone())
+                copy.memory.copy_(copy.lost_values)
+
+
 class BufferVersions:
     """Buffers change from pass to pass, so each gets its own copy of those that may be written."""
 
     def __init__(self, modules: Sequence[nn.Module], *, has_versions: bool) -> None:
         self._modules = modules
         self._trials_left = _TRIAL_PASSES if has_versions else 0
+        self._has_versions = has_versions
+        self._trial_copies: dict[Tensor, _SharedCopy] = {}
+        self._originals: dict[Tensor, Tensor] = {}  # the memories of the buffers that point to copies
         self._first_writes = {id(buffer): buffer._version for buffer in self.list_all()}
         attributes = {x for module in modules for x in vars(module).values() if isinstance(x, Tensor)}
         addresses = {
@@ -148,43 +173,72 @@ class BufferVersions:
         ]
 
     def list_mutable(self) -> list[Tensor]:
-        return [
-            buffer
-            for buffer in self.list_all()
-            if self._trials_left
-            or buffer.numel() <= _SMALL_BUFFER_NUMEL
-            or buffer._version != self._first_writes.get(id(buffer))
-        ]
+        return list(filter(self._is_mutable, self.list_all()))
+
+    def _is_mutable(self, buffer: Tensor) -> bool:
+        return buffer.numel() <= _SMALL_BUFFER_NUMEL or buffer._version != self._first_writes.get(id(buffer))
+
+    def _list_constant(self) -> list[Tensor]:
+        return [x for x in self.list_all() if x.layout is torch.strided and not self._is_mutable(x)]
+
+    def find_backups(self) -> dict[Tensor, Tensor]:
+        """Returns the present values of buffers, as far as they lie in memory that the next pass spares."""
+        constants = self._list_constant() if self._has_versions and not self._trials_left else []
+        return {buffer: buffer.data for buffer in constants} | self._originals
 
     def rewind(self, earlier: Mapping[Tensor, Tensor], stack: ExitStack) -> None:
         """Gives buffers, and their views, their ``earlier`` values until ``stack`` closes."""
         stack.callback(Snapshot(earlier).restore)
         for buffer, values in earlier.items():
             if buffer in self._aliased and _can_hold(buffer, values):
-                stack.callback(buffer.data.copy_, buffer.data.clone())
-                buffer.data.copy_(values)
+                stack.callback(write_back, buffer.data, buffer.data.clone())
+                write_back(buffer, values)
             else:
                 buffer.data = values.clone()
 
     @contextmanager
-    def use_copies(self) -> Iterator[None]:
+    def use_copies(self, record: PassBuffers) -> Iterator[None]:
         """The buffers keep their addresses and the results of the block, and its graph keeps the copies."""
-        memories = {buffer: buffer.data for buffer in self.list_mutable() if buffer not in self._aliased}
-        _point_to(memories, [memory.clone() for memory in memories.values()])
+        if self._trials_left:
+            self._trial_copies = {buffer: self._share_copy(buffer) for buffer in self._list_constant()}
+        copies = {x: x.data.clone() for x in self.list_mutable() if x not in self._aliased}
+        copies |= {x: copy.memory for x, copy in self._trial_copies.items() if x not in self._aliased}
+        self._originals = {buffer: buffer.data for buffer in copies}
+        _point_to(copies, copies.values())
         try:
             yield
         finally:
             if self._trials_left:
-                self._trials_left -= 1
-                self._note_changes(memories)
-            for buffer, memory in memories.items():
-                buffer.data = memory.copy_(buffer.data) if _can_hold(memory, buffer) else buffer.data.clone()
+                self._end_trial(record)
+            self._return_to_originals()
 
-    def _note_changes(self, memories: Mapping[Tensor, Tensor]) -> None:
-        for buffer, memory in memories.items():
-            is_large = buffer.numel() > _SMALL_BUFFER_NUMEL and buffer.layout is torch.strided
-            if is_large and not torch.equal(buffer, memory):
-                self._first_writes.pop(id(buffer), None)
+    def _share_copy(self, buffer: Tensor) -> _SharedCopy:
+        copy = self._trial_copies.get(buffer)
+        return copy if copy and are_same(copy.memory, buffer) else _SharedCopy(buffer.data.clone())
+
+    def _end_trial(self, record: PassBuffers) -> None:
+        """Makes the large buffers mutable that a pass has changed. The others return to their memory."""
+        for buffer, copy in self._trial_copies.items():
+            earlier = self._originals.get(buffer, copy.memory)
+            if self._is_mutable(buffer) or not are_same(buffer, earlier):
+                del self._first_writes[id(buffer)]
+                copy.lost_values = earlier.clone()
+                record.first_values[buffer] = copy.lost_values
+            elif buffer in self._originals:
+                buffer.data = self._originals.pop(buffer)
+                record.shared_copies.append(copy)
+        self._trials_left -= 1
+        if not self._trials_left:
+            self._trial_copies = {}
+
+    def _return_to_originals(self) -> None:
+        for buffer, memory in self._originals.items():
+            if _can_hold(memory, buffer):
+                write_back(memory, buffer.data)
+                buffer.data = memory
+            else:
+                buffer.data = buffer.data.clone()
+        self._originals = {}
 
 
 def _can_hold(memory: Tensor, values: Tensor) -> bool:
