@@ -60,12 +60,12 @@ class CandidateCodecs:
         if max_error is not None and not max_error >= 0.0:
             raise ValueError(f"auto: expected max_error of at least 0, got {max_error}")
         self.max_error = max_error
-        self._allowed: dict[tuple[str, bool, bool, str], tuple[Codec, ...]] = {}  # the cache of `list_for`
+        self._allowed: dict[tuple[str, bool, bool, str, str], tuple[Codec, ...]] = {}  # of `list_for`
         self._lists = None if lists is None else _parse_lists(lists)
 
     def list_for(self, send: Send) -> tuple[Codec, ...]:
         """Returns the candidates of a send. Raises ValueError if there are none."""
-        key = (send.kind, send.is_collective, send.feedback, send.device)
+        key = (send.kind, send.is_collective, send.feedback, send.device, send.dtype)
         if key not in self._allowed:
             self._allowed[key] = self._filter_by_error(send)
         return self._allowed[key]
@@ -133,7 +133,7 @@ def _get_default_candidates(send: Send, max_error: float | None) -> Sequence[str
         # The lossless kernels of a GPU make the host wait.
         return EXACT if send.device == "cpu" else ("none",)
     if max_error is not None and _INT16_ERROR <= max_error < relative_error(to_codec("bf16")):
-        return PRECISE
+        return ("none",) if send.dtype in ("float16", "bfloat16") else PRECISE  # int16 would save nothing
     if not send.is_collective:
         return CANDIDATES
     return WITH_FEEDBACK if send.feedback else WITHOUT_FEEDBACK

@@ -309,3 +309,10 @@ def test_a_tight_bound_halves_values_of_any_scale(scale):
     packet = dance.encode((scale * values).astype(np.float32), codec)
     assert len(packet.to_bytes()) < 2.05 * values.size
     assert np.linalg.norm(dance.decode(packet) / scale - values) < 1e-3 * np.linalg.norm(values)
+
+
+def test_a_tight_bound_leaves_tensors_of_16_bits_exact():
+    candidates = Auto(max_error=1e-3).candidates
+    for dtype, count in (("float32", 2), ("float16", 1), ("bfloat16", 1)):
+        send = Send(kind="all_reduce", round=1, numel=1, world=2, dtype=dtype)
+        assert len(candidates.list_for(send)) == count
