@@ -146,6 +146,14 @@ def a_norm_without_weights_is_not_frozen_by_its_mode(*_):
     assert gan.stats()["gossip_every"] == 160
 
 
+def a_norm_with_fixed_gains_is_not_frozen_in_training_mode(*_):
+    d = nn.Sequential(nn.BatchNorm1d(1).requires_grad_(False), nn.Linear(1, 1))
+    gan, _ = start(nn.Linear(4, 1), d)
+    list(gan.samples(range(3), lambda _: gan.randn(2, 4)))
+    gan.close()
+    assert gan.stats()["gossip_every"] == 160
+
+
 def a_server_may_pass_an_empty_list(rank, log, _):
     gan, _ = start(nn.Linear(1, 1), method="auto", pipeline=None, layout="data-parallel", main_has_data=False)
     list(gan.samples(range(3) if rank else [], ones))
@@ -156,6 +164,7 @@ def a_server_may_pass_an_empty_list(rank, log, _):
 def frozen_parts_cost_no_gossip(*_):
     backbone = nn.Sequential(nn.Linear(500, 500), nn.BatchNorm1d(500)).requires_grad_(False)
     gan, _ = start(nn.Linear(4, 1), nn.Sequential(backbone, nn.Linear(500, 1)), codec="auto")
+    backbone.eval()
     list(gan.samples(range(40), lambda _: gan.randn(2, 4)))
     gan.close()
     assert gan.stats()["gossip_every"] == 20
@@ -264,6 +273,7 @@ def run_habit(rank, habit, folder):
         a_flag_that_forward_clears_stays_clear,
         a_flag_that_a_hook_of_the_step_clears_stays_clear,
         a_norm_without_weights_is_not_frozen_by_its_mode,
+        a_norm_with_fixed_gains_is_not_frozen_in_training_mode,
         a_server_may_pass_an_empty_list,
         frozen_parts_cost_no_gossip,
         recurrent_weights_keep_their_block,

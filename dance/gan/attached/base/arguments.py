@@ -283,7 +283,7 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
     return replace(
         choice,
         has_batch_norm=bool(norms),
-        has_unfrozen_norms=any(_is_unfrozen(norm, unfrozen) for norm in norms),
+        has_unfrozen_norms=lambda: any(_is_unfrozen(norm, unfrozen) for norm in norms),
         has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
         has_only_head_norms=len(head_norms) == len(norms),
@@ -294,7 +294,7 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
 def _is_unfrozen(norm: nn.Module, unfrozen: set[Tensor]) -> bool:
     """A layer without parameters counts as unfrozen, since the script may change its mode at any time."""
     parameters = list(norm.parameters())
-    return not parameters or not unfrozen.isdisjoint(parameters)
+    return norm.training or not parameters or not unfrozen.isdisjoint(parameters)
 
 
 def find_coarse_codec(codecs: Codecs) -> str | None:

@@ -2,7 +2,8 @@
 
 A `Choice` holds the script's arguments, and `resolve_method` turns it into a `Method`. The only other things
 that count are the noise, which the first batch shows, and the offsets of BatchNorm with which a run has
-resumed. So all ranks get the same result without a message of its own.
+resumed. So all ranks get the same result without a message of its own. A pipeline's interval of gossip
+also follows the modes of BatchNorm, and rank 0 sends it.
 """
 
 from __future__ import annotations
@@ -49,7 +50,9 @@ class Choice:
     batch_norm: BatchNormSetting = "auto"
     without: frozenset[Rule] = frozenset()
     has_batch_norm: bool = False  # in a network that runs at the sites
-    has_unfrozen_norms: bool = False
+    has_unfrozen_norms: Callable[[], bool] = lambda: (
+        False
+    )  # at present, since scripts set modes after `attach`
     has_generator_norms: bool = False  # whether some of those layers are a generator's
     has_head_norms: bool = False  # whether some of them would need blending
     has_only_head_norms: bool = False

@@ -56,7 +56,7 @@ class PipelinedAcGan(AcGan):
     def resolve(self, choice: Choice, history: History) -> Method:
         # BatchNorm hides from a discriminator which sector a batch is from. Only its own weights can then
         # hold what sets its site apart, and frequent mixing would erase that.
-        is_site_specific = choice.has_unfrozen_norms and history.sectors is not None
+        is_site_specific = history.sectors is not None and choice.has_unfrozen_norms()
         every = choice.every or (RARE_GOSSIP_EVERY if is_site_specific else DEFAULT_GOSSIP_EVERY)
         lag = "a lag that follows the links" if choice.pipeline == "auto" else f"a lag of {choice.pipeline}"
         summary = (
