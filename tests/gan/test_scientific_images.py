@@ -83,3 +83,30 @@ def test_the_background_of_a_source_image_arrives_flat(background, side):
     source[:, :, 3 : 3 + side, 3 : 3 + side] = background
     decoded = decode_beside(encode_source(source, packets("input")), source)
     assert (decoded - source)[source == background].abs().max() < 1e-6
+
+
+@pytest.mark.parametrize(("side", "every"), [(16, 3), (2, 3), (16, 99)])
+def test_mostly_empty_images_keep_the_samples_compressed(side, every):
+    batches = [scans() / 2000 for _ in range(80)]
+    for batch in batches[::every]:
+        batch[:, :, :side, :side] = 1
+    encoding = MatchedSamples().encode(scans(), allow(batches), 0, 0)
+    assert 8 * len(encoding.data) < 6 * scans().numel()
+
+
+def test_a_region_of_fill_values_does_not_set_the_rounding():
+    batches = [scans() for _ in range(8)]
+    batches[2][:, :, :16] = -9999
+    assert allow(batches) == allow([scans()])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
+@pytest.mark.parametrize("channel_dimension", [1, 3])
+def test_highlights_and_shadows_stay_exact_in_few_bytes(dtype, channel_dimension):
+    plain = scans().movedim(1, channel_dimension).to(dtype)
+    source = plain.clamp(0.375, 0.625)
+    encoding = encode_source(source, packets("input"))
+    assert len(encoding.data) < 1.5 * len(encode_source(plain, packets("input")).data)
+    assert (decode_beside(encoding, source) == source)[source != plain].all()
+    with pytest.raises(ValueError, match="masks"):
+        decode_beside(encoding._replace(data=encoding.data[:20]), source)

@@ -1,7 +1,7 @@
 """The tensors of GAN messages as bytes. Unlike `dance.codecs`, this layer knows their shapes.
 
 A `tensor_codec.TensorCodec` is one file: `columns` wraps the packets of `dance.codecs`, `cosine` codes
-images, and `deflate` shortens masks. The key "form" of a header names the one that decodes it.
+images, `extremes` keeps their backgrounds, and `deflate` shortens masks. A header's "form" names its codec.
 
 An `encoder.Encoder` serves one link, and asks `choosers` about each image. Images are *matched* if their site
 rounds its real ones alike (`matching`). Those take the bits of the link's budget; all others take at most

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from operator import truediv
+from operator import le, truediv
 
 from torch import Tensor
 
@@ -11,6 +11,7 @@ from dance.gan.attached.base.codecs import find_least_feedback_bits
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding
 from dance.gan.attached.coding.deflate import deflate
+from dance.gan.attached.coding.extremes import ExtremesCodec
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import (
     Floats,
@@ -84,19 +85,28 @@ class Contest:
 def encode_source(images: Tensor, packets: ColumnCodec) -> Encoding:
     """Returns a source image with at most a packet's error in each channel, so masks stay exact.
 
-    An image with a background keeps the packet, since the cosine codec would spread noise over it.
+    A background or highlights stay flat. The cosine codec alone would spread noise over them.
     """
     packet = packets.encode(images)
-    if packet.header["form"] == "ranged" and not has_background(images):
-        errors = measure_errors(packet, images)
-        ranges = measure_ranges(images)
-        steps = [_STEP_PER_ERROR * error for error in unify_scales(errors)]
-        cosine = CosineCodec(Rounding(steps, ranges.centers, ranges.lows, ranges.highs)).encode(images)
-        if cosine is not None and len(cosine.data) < len(packet.data):
-            pairs = zip(measure_errors(cosine, images), errors, strict=True)
-            if all(cosine_error <= error for cosine_error, error in pairs):
-                return cosine
-    return deflate(packet)
+    if packet.header["form"] != "ranged":
+        return deflate(packet)
+    if not has_background(images):
+        return _beat_packet(packet, images, CosineCodec) or deflate(packet)
+    deflated = deflate(packet)
+    return _beat_packet(deflated, images, ExtremesCodec) or deflated
+
+
+def _beat_packet(
+    packet: Encoding, images: Tensor, codec: type[CosineCodec | ExtremesCodec]
+) -> Encoding | None:
+    """Returns ``images`` in fewer bytes than ``packet`` and with no larger errors, if ``codec`` can do so."""
+    errors = measure_errors(packet, images)
+    ranges = measure_ranges(images)
+    steps = [_STEP_PER_ERROR * error for error in unify_scales(errors)]
+    encoding = codec(Rounding(steps, ranges.centers, ranges.lows, ranges.highs)).encode(images)
+    if encoding is None or len(encoding.data) >= len(packet.data):
+        return None
+    return encoding if all(map(le, measure_errors(encoding, images), errors)) else None
 
 
 class MatchedFeedback:

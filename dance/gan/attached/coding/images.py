@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import add, sub
 from typing import TypeAlias
 
 import torch
@@ -19,6 +20,7 @@ BLOCK_SIDE = 8
 _MIN_MASK_DIMENSIONS = 3  # a map of classes has no channels
 _HEIGHT = 3  # reducing this dimension first is fast in every memory format
 _OTHER_DIMENSIONS = (0, 2, 3)  # beside the channels, after that reduction
+_PIXEL_DIMENSIONS = (0, 2, 3, 4)
 _BACKGROUND_SHARE = 0.01
 _SIMILAR_RATIO = 2.0  # between the scales of colours
 
@@ -70,6 +72,9 @@ class Ranges:
     def is_finite(self) -> bool:
         return math.isfinite(sum(self.widths))
 
+    def narrow(self, margins: Floats) -> Ranges:
+        return Ranges([*map(add, self.lows, margins)], [*map(sub, self.highs, margins)])
+
 
 def measure_ranges(images: Tensor) -> Ranges:
     volumes = view_as_volumes(images)
@@ -93,14 +98,21 @@ def measure_spreads(images: Tensor, unit: float) -> Floats:
     return measure_rms(volumes - means.view(-1, 1, 1, 1), unit)
 
 
+def _mark_extremes(images: Tensor) -> list[Tensor]:
+    volumes = view_as_volumes(images)
+    return [volumes == reduce(_PIXEL_DIMENSIONS, keepdim=True) for reduce in (volumes.amin, volumes.amax)]
+
+
+def find_extremes(images: Tensor) -> Tensor:
+    """Returns two masks on the CPU: the volumes' pixels with their channel's least and greatest value."""
+    return _download(torch.stack(_mark_extremes(images)))
+
+
 def has_background(images: Tensor) -> bool:
     """Returns whether many pixels have the least or the greatest value of a channel that is not constant."""
-    volumes = view_as_volumes(images)
-    dimensions = (0, 2, 3, 4)
-    is_least = volumes == volumes.amin(dimensions, keepdim=True)
-    is_greatest = volumes == volumes.amax(dimensions, keepdim=True)
-    count = int(_download((is_least ^ is_greatest).sum(dimensions).amax()))
-    return count - 2 > _BACKGROUND_SHARE * volumes[:, 0].numel()  # any image has two extremes
+    is_least, is_greatest = _mark_extremes(images)
+    count = int(_download((is_least ^ is_greatest).sum(_PIXEL_DIMENSIONS).amax()))
+    return count - 2 > _BACKGROUND_SHARE * is_least[:, 0].numel()  # any image has two extremes
 
 
 def unify_scales(scales: Floats) -> Floats:

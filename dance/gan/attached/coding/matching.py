@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import MutableMapping, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from operator import is_, mul, truediv
 from statistics import fmean, median_low
 from typing import NamedTuple
@@ -20,9 +21,11 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import COARSEST_NEAREST_STEP, COARSEST_STEP, FINEST_STEP, Tolerance
 from dance.gan.attached.base.role import Notices
+from dance.gan.attached.coding.cosine import CosineCodec
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import (
     Floats,
+    Ranges,
     Shape,
     has_image_shape,
     measure_ranges,
@@ -36,6 +39,7 @@ MAX_SHAPES = 32
 _MEASURE_STEPS = 8  # after so many first batches, one in so many is measured, since that waits for a GPU
 _MEMORY_BATCHES = 8
 _OUTLIER_RATIO = 4.0
+_NOISE_STEPS = 4.0  # no pixel of a sample is rounded by more steps
 _ROUNDING = 1e-6  # a channel that varies by a smaller share of its value is constant
 _STEP_PER_MAX_ERROR = 2.0  # stochastic rounding has a standard deviation of at most half a step
 _MIN_NEWS = 0.1  # the relative change of a step that is worth a message
@@ -82,10 +86,12 @@ class _RealImages:
         self.spreads: Floats = ()
         self.widths: Floats = ()
         self.centers: Floats = ()
-        self._recent: deque[tuple[Floats, Floats, Floats]] = deque(maxlen=_MEMORY_BATCHES)  # of those three
+        self._recent: deque[tuple[Floats, Floats, Floats]] = deque()  # of those three
+        self._sample_ranges: deque[Ranges] = deque(maxlen=_MEMORY_BATCHES)
+        self._last_content: object = None  # the latest of them that counts only thanks to the samples
         self._num_batches = 0
 
-    def observe(self, images: Tensor) -> None:
+    def observe(self, images: Tensor, measure_samples: Callable[[], Ranges | None]) -> None:
         self._num_batches += 1
         if self._num_batches > _MEASURE_STEPS and self._num_batches % _MEASURE_STEPS:
             return
@@ -98,22 +104,51 @@ class _RealImages:
             for width, center in zip(ranges.widths, ranges.centers, strict=True)
         ]
         spreads = unify_scales(list(map(mul, spreads, varies)))
-        if all(spreads):
-            self._recent.append(
-                (spreads, unify_scales(list(map(mul, ranges.widths, varies))), ranges.centers)
-            )
-            self.spreads, self.widths, self.centers = map(
-                _average_rows, zip(*self._list_typical(), strict=True)
-            )
+        if not all(spreads):
+            return
+        if len(self._recent) == _MEMORY_BATCHES:
+            del self._recent[1 if self._recent[0] is self._last_content else 0]
+        self._recent.append((spreads, unify_scales(list(map(mul, ranges.widths, varies))), ranges.centers))
+        typical = self._list_typical(measure_samples)
+        self.spreads, self.widths, self.centers = map(_average_rows, zip(*typical, strict=True))
 
-    def _list_typical(self) -> list[tuple[Floats, Floats, Floats]]:
-        """Leaves out the batches in which extreme values have greatly widened a channel."""
-        usual_widths = [
-            median_low(column) for column in zip(*(widths for _, widths, _ in self._recent), strict=True)
-        ]
+    def _list_typical(
+        self, measure_samples: Callable[[], Ranges | None]
+    ) -> list[tuple[Floats, Floats, Floats]]:
+        """Leaves out the batches in which extreme values have greatly widened a channel.
+
+        Where most images are empty, those values are the content. The samples then have such a range too.
+        """
+        _, usual_widths, usual_centers = map(_find_medians, zip(*self._recent, strict=True))
         excesses = [max(map(truediv, widths, usual_widths)) for _, widths, _ in self._recent]
         limit = max(_OUTLIER_RATIO, min(excesses))
-        return [batch for batch, excess in zip(self._recent, excesses, strict=True) if excess <= limit]
+        if max(excesses) <= limit:
+            self._sample_ranges.clear()
+        elif ranges := measure_samples():
+            self._sample_ranges.append(ranges)
+        typical = []
+        self._last_content = None
+        for batch, excess in zip(self._recent, excesses, strict=True):
+            if excess <= limit:
+                typical.append(batch)
+            elif any(_suits(ranges, batch[1], usual_widths, usual_centers) for ranges in self._sample_ranges):
+                typical.append(batch)
+                self._last_content = batch
+        return typical
+
+
+def _suits(samples: Ranges, widths: Floats, usual_widths: Floats, usual_centers: Floats) -> bool:
+    """Returns whether the samples' width is nearer, as a ratio, to each extreme one than to the usual one."""
+    channels = zip(samples.lows, samples.highs, widths, usual_widths, usual_centers, strict=True)
+    return all(
+        2 * max(high - center, center - low) >= math.sqrt(width * usual_width)
+        for low, high, width, usual_width, center in channels
+        if width > _OUTLIER_RATIO * usual_width
+    )
+
+
+def _find_medians(rows: Sequence[Floats]) -> Floats:
+    return [median_low(column) for column in zip(*rows, strict=True)]
 
 
 def _average_rows(rows: Sequence[Floats]) -> Floats:
@@ -139,6 +174,18 @@ class _Outputs:
     encodings: list[Encoding] = field(default_factory=list)
     dtype: torch.dtype = torch.float32
     reals: list[_RealImages] = field(default_factory=list)
+    samples: list[Tensor] = field(default_factory=list)  # while the script matches them
+
+    def measure_samples(self, index: int) -> Ranges | None:
+        """Leaves out what the rounding may have added, or coarse steps would justify themselves."""
+        if not self.samples:
+            return None
+        index = min(index, len(self.samples) - 1)
+        ranges = measure_ranges(self.samples[index])
+        encoding = self.encodings[index]
+        if encoding.header["form"] in CosineCodec.forms:
+            ranges = ranges.narrow([_NOISE_STEPS * x for x in CosineCodec.recover(encoding).rounding.steps])
+        return ranges if ranges.is_finite else None
 
 
 class Matcher:
@@ -169,6 +216,8 @@ class Matcher:
             outputs = self._outputs.pop(shape, _Outputs())
             outputs.dtype = tensor.dtype
             outputs.encodings = encodings_by_shape.setdefault(shape, [])
+            if outputs.reals:
+                outputs.samples[len(outputs.encodings) :] = [tensor.detach()]
             outputs.encodings.append(encoding)
             self._outputs[shape] = outputs
             self._num_matches.setdefault(shape, 0)
@@ -188,6 +237,9 @@ class Matcher:
                     f"gan.match got {count} of the shape {shape}, but the generator returns {num_outputs}, "
                     "so they stay fine; pass it a real batch for each, as in gan.match([real, real])",
                 )
+        for shape, outputs in self._outputs.items():
+            if not self._num_matches[shape]:
+                outputs.samples.clear()
         self._num_matches.clear()
 
     def match(self, real: object, tolerance: Tolerance) -> object:
@@ -223,7 +275,7 @@ class Matcher:
         if index == len(outputs.reals):
             outputs.reals.append(_RealImages())
         outputs.reals[index].tolerance = tolerance
-        outputs.reals[index].observe(real)
+        outputs.reals[index].observe(real, partial(outputs.measure_samples, index))
         measured_reals = [images for images in outputs.reals if images.spreads]
         if min(index + 1, len(measured_reals)) >= len(outputs.encodings):
             allowance = _make_allowance(measured_reals)

@@ -11,7 +11,7 @@ from dance.gan.attached.base.stats import CodingStats
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import Shape
 
-_PACKET_FORMS = ("scaled", "ranged")
+_FORMATS = {"scaled": "packet", "ranged": "packet", "extremes": "cosine"}
 _EXACT_FORMS = ("raw", "int8")
 
 
@@ -64,7 +64,7 @@ class Tally:
                 error = 0.0
             elif kind in self.by_kind and self.by_kind[kind]["format"] == "exact":
                 error = None
-            name = "packet" if form in _PACKET_FORMS else "exact" if form in _EXACT_FORMS else form
+            name = "exact" if form in _EXACT_FORMS else _FORMATS.get(form, form)
             bits = 8 * len(encoding.data) / _count_values(encoding)
             self.by_kind[kind] = CodingStats(format=name, bits_per_value=bits, rms_error=error)
 
