@@ -108,6 +108,7 @@ class RoleBuilder:
         has_trained = status.d_steps > 0 or status.position.step > 0
         if self._cluster is not None:
             self._spec.prepare(self._make_setup(self._cluster), has_trained=has_trained)
+        self._constants.has_own_values = has_trained
         if not has_trained and (self._is_d_node or self._cluster is None):  # sites may join a later start
             self._constants.mark_all()
         if self._cluster is None:
@@ -183,6 +184,8 @@ class RoleBuilder:
             role.sectors.is_guessed = start.sectors is None
         if not self.is_alone:
             mark_optimizers(self._all_models.optimizers, role.sectors)
+            if self._is_d_node:
+                self._constants.list_in_optimizers()
         if self.checkpoints is not None:
             saved_step = self.checkpoints.position.step
             if role.has_joined:

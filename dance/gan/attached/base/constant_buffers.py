@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
+from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.distributed.model_tensors import digest
 from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.role import Notices
+
+_KEY = "dance_constants"  # in the first group of an optimizer's state, which `load_state_dict` brings back
+_DIGESTS: WeakKeyDictionary[nn.Module, dict[Tensor, int]] = WeakKeyDictionary()  # for a later `attach`
+_NORM_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+_MAX_NAMES = 8  # in the warning
 
 
 class ConstantBuffers:
@@ -21,12 +29,35 @@ class ConstantBuffers:
 
     def __init__(self, discriminators: ModelSet) -> None:
         self._discriminators = discriminators
-        self._digests: dict[Tensor, int] = {}
+        self._digests = _DIGESTS.setdefault(discriminators.modules[0], {})
+        self._notices = Notices()
+        self.has_own_values = False
+        """Whether this site has trained or resumed its discriminator before `attach`."""
+        self._take_loaded_digests()
+
+    def list_in_optimizers(self) -> None:
+        """Adds the constants' digests to the optimizers' states, for a script that resumes by itself."""
+        if self._discriminators.list_buffers():
+            for optimizer in self._discriminators.optimizers:
+                optimizer.register_state_dict_post_hook(self._add_digests)
+
+    def _add_digests(self, _: Optimizer, state: StateDict) -> None:
+        if self.list_indices():
+            state["param_groups"][0][_KEY] = " ".join(map(str, sorted(self._digests.values())))
+
+    def _take_loaded_digests(self) -> None:
+        groups = [optimizer.param_groups[0] for optimizer in self._discriminators.optimizers]
+        loaded = {int(word) for group in groups for word in group.pop(_KEY, "").split()}
+        if loaded:
+            digests = {x: digest(x) for x in self._discriminators.list_buffers() if _has_digest(x)}
+            self._digests.update({buffer: value for buffer, value in digests.items() if value in loaded})
 
     def mark(self, indices: Iterable[int]) -> None:
         """Makes these buffers the constants, with their present values."""
         buffers = self._discriminators.list_buffers()
-        self._digests = {buffers[index]: digest(buffers[index]) for index in indices}
+        self._digests.clear()
+        self._digests.update({buffers[index]: digest(buffers[index]) for index in indices})
+        self._take_loaded_digests()
 
     def mark_all(self) -> None:
         buffers = self._discriminators.list_buffers()
@@ -34,7 +65,10 @@ class ConstantBuffers:
 
     def list_indices(self) -> list[int]:
         """Returns the positions of the constants in `ModelSet.list_buffers`."""
-        self._digests = {buffer: old for buffer, old in self._digests.items() if digest(buffer) == old}
+        self._take_loaded_digests()
+        for buffer, old_digest in list(self._digests.items()):
+            if digest(buffer) != old_digest:
+                del self._digests[buffer]
         buffers = self._discriminators.list_buffers()
         return [index for index, buffer in enumerate(buffers) if buffer in self._digests]
 
@@ -51,6 +85,26 @@ class ConstantBuffers:
             if not all(map(_is_flag, changed)):
                 statistics |= changed
         return statistics
+
+    def note_withheld(self, tensors: Iterable[Tensor], donor: int) -> None:
+        """Warns that weights have come without these buffers, which this site must not pass on either."""
+        withheld = set(tensors)
+        for buffer in withheld:
+            self._digests.pop(buffer, None)
+        names = [
+            name
+            for module in self._discriminators.modules
+            for name, buffer in module.named_buffers()
+            if buffer in withheld and not name.endswith(_NORM_STATISTICS)
+        ]
+        if names:
+            listing = ", ".join(names[:_MAX_NAMES]) + (" and others" if names[_MAX_NAMES:] else "")
+            self._notices.log_once(
+                "withheld",
+                f"the discriminator of site {donor} comes without the buffers {listing}, which may hold "
+                "statistics of its data. If one is a constant, load or seed it alike at all sites before "
+                "attach; if it is a schedule, set it from gan.step",
+            )
 
     @contextmanager
     def allow_copies(self) -> Iterator[None]:

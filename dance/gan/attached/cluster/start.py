@@ -203,9 +203,10 @@ def _share_networks(
     if sites and discriminator_ages[sites[0]] == _UNTRAINED:
         statistics = constants.find_statistics()
         with constants.allow_copies():
-            _send_most_trained(
+            withheld = _send_most_trained(
                 group, discriminator_ages, sites[:1], discriminators, "discriminator", statistics
             )
+        constants.note_withheld(withheld, donor=max(sites, key=lambda site: discriminator_ages[site]))
 
 
 def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:
@@ -240,11 +241,11 @@ def _send_most_trained(
     models: ModelSet,
     name: str,
     private: Set[Tensor] = frozenset(),
-) -> None:
+) -> list[Tensor]:
     """Copies ``models``, with the optimizers, from the most trained rank in ``ages`` to ``receivers``.
 
     All ranks of ``group`` call it. ``name`` describes the networks in the log. Where the donor's tensors are
-    ``private``, the receivers keep their own.
+    ``private``, the receivers keep their own, and return them.
     """
     donor = max(ages, key=lambda rank: ages[rank])
     donors = {rank: donor for rank in receivers if rank != donor}
@@ -262,7 +263,7 @@ def _send_most_trained(
 
     state: _DonatedState | None = transfer(group.message_group, group.nodes, donors, make_state, max_nbytes)
     if state is None:  # this rank is no receiver
-        return
+        return []
     for optimizer_state, optimizer in zip(state["optimizers"], models.optimizers, strict=True):
         # The hyperparameters belong to the local schedulers.
         optimizer_state["param_groups"] = optimizer.state_dict()["param_groups"]
@@ -273,3 +274,4 @@ def _send_most_trained(
     LOG.warning(
         f"dance.gan: rank {receiver} takes the {name} of rank {donor}, which resumed from a later step"
     )
+    return [tensors[index] for index in state["withheld"]]

@@ -49,7 +49,7 @@ class Checkpoint:
         batch_counts: The numbers of batches of the loaders whose length is wrong.
         method: The fields of the `Method`; empty before version 0.7.
         offsets: The state of BatchNorm over all sites; None without such layers, and up to version 0.7.0.
-        constant_buffers: The indices of the discriminator's buffers that never changed; empty before 0.11.
+        constant_buffers: The indices of the discriminator's buffers that never changed; None before 0.11.
     """
 
     position: Position
@@ -65,7 +65,7 @@ class Checkpoint:
     batch_counts: dict[str, int] = field(default_factory=dict)
     method: Mapping[str, object] = field(default_factory=dict)
     offsets: NormState | None = None
-    constant_buffers: list[int] = field(default_factory=list)
+    constant_buffers: list[int] | None = None
 
 
 class CheckpointFiles:

@@ -107,8 +107,11 @@ class Checkpoints:
                     f"{checkpoint.settings.get(name)}, but this run has {value}; pass another folder"
                 )
         self._resumption = Resumption(checkpoint, self._all_models, self._script)
+        if checkpoint.constant_buffers is None and self._models.count_steps() == 0:
+            self._constants.mark_all()  # those that loading leaves as the script has built them
         self._resumption.load_networks(self._models)
-        self._constants.mark(checkpoint.constant_buffers)
+        if checkpoint.constant_buffers is not None:
+            self._constants.mark(checkpoint.constant_buffers)
         self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units
         saved_settings = {**LATER_SETTINGS, **checkpoint.settings}

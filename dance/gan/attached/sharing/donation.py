@@ -26,7 +26,9 @@ class Donation:
         shared = {buffer for layer in self._shared_layers for buffer in layer.buffers()}
         private = self._constants.find_statistics() - shared
         with self._constants.allow_copies():
-            copy_tensors(tensors, roster, donor, receivers, private)
+            withheld = copy_tensors(tensors, roster, donor, receivers, private)
+        if roster.statuses or not self._constants.has_own_values:  # otherwise it takes its own weights back
+            self._constants.note_withheld(withheld, donor)
 
 
 def copy_tensors(
@@ -35,10 +37,11 @@ def copy_tensors(
     donor: int,
     receivers: Sequence[int],
     private: Set[Tensor] = frozenset(),
-) -> None:
+) -> list[Tensor]:
     """Copies the finite values of the ``tensors`` of ``donor``. Digests spare those that are equal.
 
-    Neither values nor digests of this rank's ``private`` tensors travel.
+    Neither values nor digests of this rank's ``private`` tensors travel. At a receiver it returns the
+    tensors that the donor has withheld.
     """
     donors = {site: donor for site in receivers if site != donor}
     named_tensors = {str(index): tensor.data for index, tensor in enumerate(tensors)}
@@ -46,6 +49,9 @@ def copy_tensors(
     group = roster.group.message_group
     missing_tensors = lacking(group, roster.nodes, donors, named_tensors | blanks) | dict.fromkeys(blanks)
     max_nbytes = sum(tensor.nbytes + _TENSOR_OVERHEAD_NBYTES for tensor in tensors)
-    donor_tensors = transfer(group, roster.nodes, donors, lambda: missing_tensors, max_nbytes)
-    if donor_tensors is not None:
-        take_finite(named_tensors, donor_tensors)
+    state = {**missing_tensors, "withheld": list(blanks)} if blanks else missing_tensors
+    donor_state = transfer(group, roster.nodes, donors, lambda: state, max_nbytes)
+    if donor_state is None:
+        return []
+    take_finite(named_tensors, donor_state)
+    return [tensor for index, tensor in enumerate(tensors) if str(index) in donor_state.get("withheld", ())]
