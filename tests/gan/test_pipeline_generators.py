@@ -214,7 +214,6 @@ def large_accumulation_with_schedules_at_a_hub_without_data(rank):
 
     class Scheduled(nn.Linear):
         def forward(self, noise):
-            passes.append(None)
             return super().forward(noise) * (1 + script.gan.step) * gain
 
     def record_update(*_):
@@ -222,13 +221,14 @@ def large_accumulation_with_schedules_at_a_hub_without_data(rank):
         gain += 1
         grads.append(g.bias.grad.item())
 
-    gain, passes, grads, samples = 1, [], [], []
+    gain, grads, samples = 1, [], []
     g = Scheduled(4, 1)
     g.bias.data.fill_(1)
     script = Script(g, main_has_data=False)
     script.g_adam.param_groups[0]["lr"] = 0.0
     script.g_adam.register_step_post_hook(record_update)
-    with mock.patch.object(pipelined_generator, "_SMALL_GRAPHS_NBYTES", -1):
+    count_passes = mock.patch.object(nn.functional, "linear", wraps=nn.functional.linear)
+    with mock.patch.object(pipelined_generator, "_SMALL_GRAPHS_NBYTES", -1), count_passes as linear:
         for batch, fake in script.samples(lambda _: torch.zeros(1, 4)):
             fake.sum().backward()
             samples.append(fake.item())  # which equals its gradient at the bias
@@ -239,7 +239,7 @@ def large_accumulation_with_schedules_at_a_hub_without_data(rank):
     sums = torch.tensor(samples).view(2, 6).sum(1) if rank else torch.zeros(2)
     dist.all_reduce(sums)
     if rank == 0:
-        assert len(passes) > 2 * 12 + 1
+        assert linear.call_count > 2 * 12 + 1
         assert grads == pytest.approx((sums / 2).tolist())
 
 

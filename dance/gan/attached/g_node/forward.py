@@ -29,6 +29,7 @@ from dance.gan.attached.g_node.forward_guards import (
 )
 from dance.gan.attached.g_node.graphs import GeneratorParts, Graph, OutputPlace, Outputs
 from dance.gan.attached.g_node.joining import Joining
+from dance.gan.attached.g_node.outer_variables import OuterVariables
 from dance.gan.attached.g_node.side_outputs import SideOutputWatch
 from dance.gan.attached.links.wire import MAX_NUMEL
 from dance.gan.attached.protocol.failures import Failures
@@ -65,6 +66,7 @@ class ForwardPasses:
     def __init__(self, generator: nn.Module, failures: Failures, settings: PassSettings) -> None:
         self.parts = GeneratorParts(generator, has_versions=settings.has_versions)
         self.joining = Joining(self.parts.modules, settings.batch_norm, settings.independent_samples)
+        self.outer_variables = OuterVariables(self.parts.modules)
         self._generator = generator
         self._failures = failures
         self._settings = settings
@@ -198,7 +200,7 @@ class ForwardPasses:
         """Returns the properties in which the calls of one pass agree."""
         modes = inputs.call.modes
         if modes.attributes:  # those that would change nothing here must not separate the calls
-            modes = self._modes.drop_current_attributes(modes)
+            modes = self._drop_unread_attributes(self._modes.drop_current_attributes(modes))
         row_types = [(tensor.shape[1:], tensor.dtype, tensor.device) for tensor in inputs.tensors]
         key: list[object] = [repr(inputs.structure), row_types, modes]  # as text, 1 differs from 1.0
         if not self._has_batch_norm:  # late feedback would need a second backward pass over all rows
@@ -206,6 +208,15 @@ class ForwardPasses:
         if not self.joining.concatenates:
             key.append(inputs.tensors[0].shape)
         return key
+
+    def _drop_unread_attributes(self, modes: CallModes) -> CallModes:
+        """Leaves out the private attributes that no pass reads, such as the name of a site."""
+        attributes = [
+            (index, name, value)
+            for index, name, value in modes.attributes
+            if not name.startswith("_") or self.outer_variables.find_reach().may_read(name)
+        ]
+        return replace(modes, attributes=attributes)
 
     def _run_group(self, group: Mapping[int, CallTree]) -> dict[int, CallTree]:
         """Runs compatible calls in one pass. If that fails, it leaves out those that also fail alone."""

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.base.role import Progress
+from dance.gan.attached.base.role import Notices, Progress
 from dance.gan.attached.g_node.forward import PassSettings
 from dance.gan.attached.g_node.generator import ServedGenerator
 from dance.gan.attached.g_node.joining import JoiningState
@@ -84,6 +84,9 @@ class LookAheadGenerator:
         self.size = self._served.size
         self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=options.main_has_data)
         self._has_site = options.main_has_data
+        self._outer_variables = self._served.forward_passes.outer_variables
+        self._notices = Notices()
+        self._recomputes = options.recompute
         self._spans_epochs = False  # whether the next update has feedback of an earlier epoch
         self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
         self._period = 1  # the steps between the last two updates
@@ -115,7 +118,7 @@ class LookAheadGenerator:
         updates_ahead = (self._age + steps_ahead) // self._period if keeps_rhythm else 0
         self._velocity += map(torch.zeros_like, self._list_weights()[len(self._velocity) :])  # of a new group
         padding = self._pad(calls, other_sites)
-        with self.memory.measure_flight(steps_ahead):
+        with self._outer_variables.watch_pass(), self.memory.measure_flight(steps_ahead):
             results = self._served.forward({**calls, **padding}, slow_sites, self._velocity, updates_ahead)
         for site in padding:
             self._served.free_graph(site, _PADDING)
@@ -160,18 +163,33 @@ class LookAheadGenerator:
 
     def _hold_graphs(self, site: int, calls: Collection[int]) -> None:
         """The optimizer's hooks have run since the early calls, and may have changed what a pass reads."""
+        if not calls:
+            return
+        self._outer_variables.keep_watching()
         early_calls = [number for number in calls if number <= self._early_numbers.get(site, -1)]
         later_calls = [number for number in calls if number not in early_calls]
         self._served.hold_graphs(site, early_calls, fits=self.memory.has_room())
         self._served.hold_graphs(site, later_calls, fits=self._may_keep(len(calls)))
 
     def _may_keep(self, num_flights: int) -> bool:
-        """A repeated pass would see what the script of rank 0 has changed meanwhile, such as a global.
+        """Large graphs stay only if a repeated pass could see other outer variables, or write them again.
 
-        Without data that script rests until the epoch's end, so large graphs need not stay.
+        Without data, the script of rank 0 rests until the epoch's end.
         """
-        is_small = num_flights * self.memory.last_flight_nbytes < _SMALL_GRAPHS_NBYTES
-        return self.memory.has_room() and (self._has_site or self._spans_epochs or is_small)
+        if not self.memory.has_room():
+            return False
+        if num_flights * self.memory.last_flight_nbytes < _SMALL_GRAPHS_NBYTES:
+            return True
+        names = sorted({name for name, _ in self._outer_variables.find_reach().variables})
+        may_change = self._has_site or self._spans_epochs or self._outer_variables.are_written
+        if names and may_change and not self._recomputes:
+            self._notices.log_once(
+                "outer",
+                "rank 0 keeps the graphs of accumulated batches while they fit, since the generator uses "
+                f"outer variables ({', '.join(names):.100}); to save memory, make them attributes, or pass "
+                "recompute=True if they are constant",
+            )
+        return bool(names) and may_change
 
     def _hold(self, queues: Mapping[int, deque[Update]]) -> None:
         """Keeps late feedback for the next update, if the scripts do not step the generator in each batch."""
@@ -184,7 +202,7 @@ class LookAheadGenerator:
         if self._leftovers:
             num_passes = max(len(leftover.outputs) for leftover in self._leftovers.values())
             self._spans_epochs = num_passes > 0
-            fits = self.memory.has_room(num_passes)
+            fits = self.memory.has_room(num_passes) and self._may_keep(num_passes)
             with self._served.forward_passes.retain_graphs() if fits else nullcontext():  # for the next epoch
                 self._served.backward(self._leftovers, site_weights, late_sites=())
         for leftover in self._leftovers.values():
