@@ -21,6 +21,12 @@ def clean_label(text: str) -> str:
     return _SPACE.sub(" ", visible_text).strip()
 
 
+def clean_folder_names(names: tuple[str, ...]) -> tuple[str, ...]:
+    """Spells classes as a table would, but neither joins nor reorders them, so they keep their numbers."""
+    clean_names = tuple(name if clean_label(name) == name.strip() else clean_label(name) for name in names)
+    return clean_names if len(set(clean_names)) == len(names) else names
+
+
 def adopt_spellings(names: Iterable[str], known_names: Sequence[str]) -> list[str]:
     """Spells ``names`` like the known ones that look the same, which files of 0.10 have left uncleaned."""
     spellings = {clean_label(name): name for name in known_names}

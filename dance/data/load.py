@@ -16,6 +16,7 @@ from dance.data.folder_layout import list_image_files
 from dance.data.folder_tree import Folder, scan_folder
 from dance.data.images import ImageData, format_count
 from dance.data.label_table import apply_label_tables
+from dance.data.label_text import clean_folder_names
 from dance.data.pages import Page, PageFailure, allow_large_images, list_pages, read_page
 from dance.data.picture import Fit
 from dance.data.pixels import ImageCollector, StoredArray
@@ -171,7 +172,7 @@ def _load_images(tree: Folder, fit: Fit, had_labels: bool | None) -> ImageData:
     if num_animations:
         left_out.append(f"the later frames of {format_count(num_animations, 'animation')}")
     return collector.build_dataset(
-        path.resolve().name, labels, class_names=files.class_names, left_out=left_out
+        path.resolve().name, labels, class_names=clean_folder_names(files.class_names), left_out=left_out
     )
 
 

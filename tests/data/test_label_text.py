@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import tiny_resnet
 from PIL import Image
+from scan_files import write_picture
 
 import dance.data
 from dance import cli
@@ -37,9 +38,11 @@ def test_another_spelling_does_not_split_a_class(spelling, tmp_path):
         (("e\u0301rable", "pin"), ["node-1", "node-2", "test"], "folders"),
     ],
 )
-def test_a_run_from_before_the_cleaning_keeps_its_classes(names, folders, partition, tmp_path):
+@pytest.mark.parametrize("has_table", [True, False])
+def test_a_run_from_before_the_cleaning_keeps_its_classes(names, folders, partition, has_table, tmp_path):
+    write = write_table if has_table else write_folders
     for folder in folders:
-        write_table(tmp_path / "photos" / folder, names * 8)
+        write(tmp_path / "photos" / folder, names * 8)
     out = tmp_path / "run"
     flags = [
         "--algorithm",
@@ -97,3 +100,13 @@ def test_a_node_trains_by_a_plan_with_uncleaned_classes(tmp_path, monkeypatch):
     plans = by_hand.plan(summaries, tmp_path / "plans", RunConfig(model="painter", rounds=1))
     by_hand.train(plans["b"], tmp_path / "photos", tmp_path / "new.generator")
     assert "classes   e\u0301rable, pin\n" in by_hand.show(tmp_path / "new.generator")
+
+
+def write_folders(folder, labels):
+    for index, label in enumerate(labels):
+        write_picture(folder / label / f"{index}.png", np.full((8, 8), 10 * index, np.uint8))
+
+
+def test_folders_spell_their_classes_as_tables_do_and_keep_their_numbers(tmp_path):
+    write_folders(tmp_path, ["a\u00a0b", "e\u0301rable", "pin "] * 4)
+    assert dance.data.load(tmp_path).class_names == ("a b", "érable", "pin ")
