@@ -1,4 +1,4 @@
-"""File names in nnU-Net's layout, which keeps each channel of a case apart: imagesTr/CASE_0000.png."""
+"""The parts of a file's name: words, extension, and the channel of nnU-Net's imagesTr/CASE_0000.png."""
 
 from __future__ import annotations
 
@@ -9,11 +9,16 @@ from collections.abc import Iterable
 TEST_FOLDERS = ("imagesTs", "imagesVa")
 _FOLDERS = ("imagesTr", *TEST_FOLDERS)
 _EXTENSION = re.compile(r"(\.nii)?\.[a-z][a-z0-9]{1,4}$", re.IGNORECASE)
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+|[^\W\d_]+")
 _CHANNEL = re.compile(r"(.+)_(\d{4})")
 
 
 def remove_extension(name: str) -> str:
     return _EXTENSION.sub("", name)
+
+
+def split_words(text: str) -> list[str]:
+    return [word.lower() for word in _WORD.findall(text)]
 
 
 def find_channels(paths: Iterable[str]) -> dict[str, int]:

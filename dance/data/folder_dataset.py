@@ -128,6 +128,7 @@ class MaskReader:
             self._numbers[page.path].add(page.number)
         self._codes = np.array(sorted({0, *index.mask_classes}))
         self._classes = np.array([index.mask_classes.get(code, 0) for code in self._codes], np.uint8)
+        self._background = int(self._codes[self._classes.argmin()])
 
     def read(self, page: Page | Slice) -> NDArray[np.uint8] | None:
         """Returns None for an image without a mask. Raises DanceError for a file that has changed."""
@@ -142,5 +143,5 @@ class MaskReader:
         with reading(path, "restore it, and start again"), allow_large_images(), ignore_flaws():
             for number, codes in read_masks(path, page.path, is_scan=isinstance(page, Slice)):
                 if number in self._numbers[page.path]:
-                    rows = np.searchsorted(self._codes, fit_mask(codes, self._fit))
+                    rows = np.searchsorted(self._codes, fit_mask(codes, self._fit, self._background))
                     self._spill.put((page.path, number), self._classes[rows])

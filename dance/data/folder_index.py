@@ -9,24 +9,23 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dance.data.case_files import find_channels
-from dance.data.class_names import sort_classes
 from dance.data.folder_layout import leave_out_masks
 from dance.data.folder_tree import Folder, describe_left_out, iterate_scans, scan_folder, select_files
-from dance.data.layout import Layout
+from dance.data.layout import NO_MASKS, Layout, match_files
 from dance.data.mask_files import MaskFinder
-from dance.data.mask_pixels import list_codes, number_codes, read_masks
+from dance.data.mask_survey import MaskSurvey
 from dance.data.notes import Notes
 from dance.data.pages import Page, allow_large_images
 from dance.data.picture_survey import PictureSurvey
-from dance.data.reading import track_progress
 from dance.data.scans.formats import ignore_flaws, is_volume
 from dance.data.scans.slices import CT, CT_WINDOW, Scan, Slice
 from dance.data.scans.survey import find_patients, list_slices, survey_scans
+from dance.data.side_files import find_icons, find_overlays
 from dance.data.site_layout import SiteFiles, arrange_files
-from dance.errors import DanceError, UnavailableError, needed_by
+from dance.errors import DanceError, needed_by
 
 HOUNSFIELD = "HU"
-_MANY_PICTURES = 10  # fewer among scans are a viewer's icons
+_MANY_PICTURES = 10  # fewer among scans are screenshots
 
 
 class IndexedImage(NamedTuple):
@@ -47,7 +46,7 @@ class FolderIndex:
         unit: "HU" for DICOM and NIfTI files of CT, and otherwise empty.
         patients: The patient of each file, where tags or the `Layout` tell.
         masks: The path of the mask of each file that has one.
-        mask_classes: The class of each value in the masks, but for the background's 0.
+        mask_classes: The class of each value in the masks, but for a background of 0.
     """
 
     train: Sequence[IndexedImage]
@@ -63,8 +62,8 @@ class FolderIndex:
 
     @property
     def class_names(self) -> list[str]:
-        """The classes that have training images, in order."""
-        return sort_classes({image.class_name for image in self.train} - {""})
+        """The classes that have training images, sorted as text."""
+        return sorted({image.class_name for image in self.train} - {""})
 
 
 @needed_by("dance.data.index_folder")
@@ -113,7 +112,6 @@ class FolderSurvey:
         self.pictures = PictureSurvey(value_range, self._notes)
         self._checked_pictures: set[str] = set()
         self._scans: dict[str, Scan] = {}
-        self._codes: dict[str, frozenset[int]] = {}  # of the masks that fit, by image
         with allow_large_images(), ignore_flaws():
             self._list_files(scan_folder(os.fspath(root)))
 
@@ -129,7 +127,8 @@ class FolderSurvey:
             train, test = self._list_images(files.train), self._list_images(files.test)
             if not train:
                 raise DanceError(f"{notes.root}: no image can be read; {self._notes.damaged[0]}")
-            masks = self._check_masks({image.page.path for image in (*train, *test)})
+            paths = {image.page.path for image in (*train, *test)}
+            masks, mask_classes = self.masks.read(paths, are_scans=bool(self._scans))
             is_ct = any(scan.modality == CT for scan in self._scans.values())
             value_range = (self._value_range or CT_WINDOW) if is_ct else self.pictures.find_range()
         _check_patients_are_apart(files, notes)
@@ -144,25 +143,39 @@ class FolderSurvey:
             unit=HOUNSFIELD if is_ct else "",
             patients=files.patients,
             masks=masks,
-            mask_classes=number_codes([self._codes[path] for path in masks]),
+            mask_classes=mask_classes,
         )
 
     def _list_files(self, tree: Folder) -> None:
         scans = set(iterate_scans(tree))
         paths = sorted([*tree.iterate_images(), *scans])
+        if self._layout.skip_files is not None:
+            skipped = match_files("--skip-files", self._layout.skip_files, paths, self._notes)
+            paths = self._leave_out(paths, skipped, "that --skip-files names")
         companions = _find_companions(tree, paths)
         finder = MaskFinder(self._notes, self._layout.mask_files, scans)
         masks = finder.find(paths, companions)
         others = sorted(set(paths).difference(masks, companions))
+        others = self._leave_out(others, find_icons(others, scans, self._notes), "with a viewer's icon")
+        if self._layout.mask_files != NO_MASKS:
+            overlays = find_overlays(others, self._notes, has_masks=bool(masks))
+            others = self._leave_out(
+                others, overlays, f"with an overlay, which --mask-files {NO_MASKS} keeps"
+            )
         images = self._choose_channel(self._choose_kind(others, scans))
         if not scans.isdisjoint(images):
-            modality, channel = self._layout.modality, self._layout.channel
-            self._scans = survey_scans(images, self._notes, modality=modality, channel=channel)
+            self._scans = survey_scans(images, self._notes, self._layout)
             images = list(self._scans)
         self._tree = select_files(tree, {*images, *companions.difference(masks)})
         if not images:
             self._refuse_empty_folder()
-        self._masks = finder.pair(images, masks)
+        finder.check_doubtful(set(images), others)
+        self.masks = MaskSurvey(finder.pair(images, masks), self._layout, self._notes)
+
+    def _leave_out(self, paths: Sequence[str], skipped: Sequence[str], reason: str) -> list[str]:
+        for path in skipped:
+            self._notes.skip(path, reason)
+        return sorted(set(paths).difference(skipped))
 
     def _choose_kind(self, paths: Sequence[str], scans: Collection[str]) -> list[str]:
         """Returns the pictures or the scans. Pictures beside scans are usually conversions of these."""
@@ -195,6 +208,8 @@ class FolderSurvey:
             text += f"; it holds {'; '.join(contents)}"
         if {".npz", ".npy"} & self._tree.count_left_out().keys():
             text += "; only dance train reads arrays"
+        if {".nrrd", ".mha", ".mhd", ".img", ".mgz"} & self._tree.count_left_out().keys():
+            text += "; if these are volumes, convert them to NIfTI, which keeps their units"
         raise DanceError(text)
 
     def _list_images(self, classes: Mapping[str, str]) -> list[IndexedImage]:
@@ -211,22 +226,6 @@ class FolderSurvey:
             for path, name in classes.items()
             for page in self.pictures.pages.get(path, ())
         ]
-
-    def _check_masks(self, images: Collection[str]) -> dict[str, str]:
-        """Returns the masks that can be read, and fit their images."""
-        new_images = [image for image in self._masks if image in images and image not in self._codes]
-        for image in track_progress(new_images, len(new_images), "checking masks", logs=True):
-            self._check_mask(image)
-        return {image: mask for image, mask in self._masks.items() if image in images}
-
-    def _check_mask(self, image: str) -> None:
-        try:
-            planes = read_masks(self._masks[image], image, is_scan=image in self._scans)
-            self._codes[image] = frozenset(code for _, codes in planes for code in list_codes(codes))
-        except UnavailableError:
-            raise
-        except Exception as error:  # the readers may raise any exception for a damaged file
-            self._notes.damaged.append(f"{self._masks.pop(image)}: not a mask of its image ({error})")
 
 
 def _find_companions(tree: Folder, paths: Sequence[str]) -> set[str]:
@@ -249,4 +248,5 @@ def _check_folders_have_masks(files: SiteFiles, masks: Collection[str], notes: N
     folders = {os.path.dirname(path) for path in masks}
     others = [path for path in files.train if os.path.dirname(path) not in folders]
     if masks and others:
-        notes.warnings.append(f"{notes.name_files(others)}: their folders have no masks, but are trained on")
+        text = "their folders have no masks, but are trained on; --skip-files leaves files out"
+        notes.warnings.append(f"{notes.name_files(others)}: {text}")

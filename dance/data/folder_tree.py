@@ -210,6 +210,15 @@ class _Scanner:
         return folder
 
 
+def is_dicom(path: str) -> bool:
+    with open(path, "rb") as file:
+        return _starts_dicom(file.read(_DICOM_PREAMBLE_NBYTES + len(_DICOM_MAGIC)))
+
+
+def _starts_dicom(header: bytes) -> bool:
+    return header[_DICOM_PREAMBLE_NBYTES:] == _DICOM_MAGIC or bool(_BARE_DICOM.match(header))
+
+
 def _is_hidden(name: str) -> bool:
     name = name.lower()
     return name.startswith(".") or name in _SYSTEM_NAMES or name.endswith(LEDGER)
@@ -234,7 +243,7 @@ def _detect_non_image_type(entry: os.DirEntry[str], image_suffixes: set[str]) ->
     try:
         with open(entry.path, "rb") as file:
             header = file.read(_DICOM_PREAMBLE_NBYTES + len(_DICOM_MAGIC))
-        if header[_DICOM_PREAMBLE_NBYTES:] == _DICOM_MAGIC or _BARE_DICOM.match(header):
+        if _starts_dicom(header):
             return ".dcm"
         if is_heic(header):
             return ".heic"

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import fnmatch
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, fields
+
+from dance.data.notes import Notes
+from dance.errors import DanceError
 
 NO_MASKS = "none"
 
@@ -26,6 +31,12 @@ class Layout:
     """Regular expression that finds the patient in a file's path, such as 'P[0-9]+'; or its first group."""
     mask_files: str | None = None
     """Pattern of the masks' paths, such as 'outlines/*' or '*_lesion.png'; 'none' keeps drawings."""
+    mask_background: int | None = None
+    """Value of the background, such as 255, in folders whose masks do not have 0 at their borders."""
+    binary_masks: bool = False
+    """Give all objects in the masks one class, as where their values number cells or glands."""
+    skip_files: str | None = None
+    """Patterns of the paths to leave out, such as 'previews/*' or '*_t1.nii|*_t2.nii'."""
     modality: str | None = None
     """Read only DICOM files with this code, such as CT or MR, and take NIfTI files for it."""
     channel: int | None = None
@@ -33,7 +44,7 @@ class Layout:
 
     def check(self) -> None:
         """Raises ValueError for an invalid option."""
-        for name, least in (("label_level", 1), ("channel", 0)):
+        for name, least in (("label_level", 1), ("channel", 0), ("mask_background", 0)):
             value = getattr(self, name)
             if value is not None and (type(value) is not int or value < least):
                 raise ValueError(f"--{name.replace('_', '-')}: expected at least {least}, got {value!r}")
@@ -58,3 +69,18 @@ class Layout:
 def copy_layout(settings: Layout) -> Layout:
     """Returns these fields alone, of settings that have more."""
     return Layout(**{field.name: getattr(settings, field.name) for field in fields(Layout)})
+
+
+def match_files(flag: str, patterns: str, paths: Sequence[str], notes: Notes) -> list[str]:
+    """Returns the paths whose ends match. Raises DanceError for a pattern that matches none of them."""
+    matches: set[str] = set()
+    for pattern in patterns.split("|"):
+        regex = re.compile(fnmatch.translate(f"*/{pattern}"), re.IGNORECASE)
+        own_matches = [path for path in paths if regex.match(f"/{notes.shorten(path)}")]
+        if paths and not own_matches:
+            raise DanceError(
+                f"{notes.root}: {flag} {pattern!r} matches no file; its paths are such as "
+                f"{notes.shorten(paths[-1])}, and * stands for any text"
+            )
+        matches.update(own_matches)
+    return sorted(matches)

@@ -6,7 +6,6 @@ alone: `with_mask` may hold photographs, and `sketches` drawings in black and wh
 
 from __future__ import annotations
 
-import fnmatch
 import os
 import re
 from collections import Counter, defaultdict
@@ -14,27 +13,30 @@ from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from dance.data.case_files import find_channels, remove_extension
-from dance.data.layout import NO_MASKS
-from dance.data.mask_pixels import looks_like_mask
+from dance.data.case_files import find_channels, remove_extension, split_words
+from dance.data.layout import NO_MASKS, match_files
+from dance.data.mask_pixels import lies_over, looks_like_mask
 from dance.data.notes import Notes
 from dance.data.reading import thin_out
 from dance.data.scans.formats import is_volume
+from dance.data.scans.slices import SERIES_MASK_REMEDY
 from dance.errors import DanceError
 
-_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+|[^\W\d_]+")
 _MASK_WORD = re.compile(
     r"\w*masks?|labels?|labelmaps?|lbl|seg(s|m|mentations?|mented|maps?)?|gts?|gtfine|\w*truths?|anno|\w*annot\w*"
-    r"|rois?|manual|contours?|trimaps?"
+    r"|msk|rois?|manual|contours?|trimaps?"
 )
 _NEUTRAL_WORD = re.compile(
     r"\w*images?|imgs?|im|imaging|pictures?|photos?|scans?|volumes?|vol|inputs?|originals?|raw|data|ground"
     r"|binary|jpe?g|png"
 )
+_DRAWING = re.compile(r"sketch|drawing|line.?art|\bedges?\b|silhouette|(train|test)[ab]/", re.IGNORECASE)
+_PAIRING_REMEDY = "name it like its image, or choose it with --mask-files"
 _MAX_JUDGED_GROUPS = 30
 _JUDGED_FILES = 3
 _TRIED_FILES = 30  # many masks are blank
 _MIN_GROUP_FILES = 3
+_MAX_SPLITS = 3
 _NEARLY_ALL = 0.9
 _STRICT_RULES = 4  # the first three keys, and the rule for sequences
 
@@ -53,7 +55,8 @@ class MaskFinder:
         self._notes = notes
         self._pattern = pattern
         self._scans = scans
-        self._pattern_words = set() if pattern in (None, NO_MASKS) else set(_split_words(pattern or ""))
+        self._doubtful: list[str] = []  # these look like masks, but are not named so
+        self._pattern_words = set() if pattern in (None, NO_MASKS) else set(split_words(pattern or ""))
 
     def find(self, paths: Sequence[str], companions: Collection[str]) -> list[str]:
         """Returns the masks. ``companions`` are known to be no images, so their pixels are not judged."""
@@ -78,11 +81,9 @@ class MaskFinder:
         has_images = len(named_groups) < len(groups) or not all(is_mask for _, is_mask in verdicts)
         if has_images:
             masks.update(path for group in named_groups for path in group)
-            doubtful = [path for group, is_mask in verdicts if is_mask for path in group]
-            if self._pattern is None:
-                self._report_doubtful(doubtful, sorted(set(paths) - masks - set(doubtful)))
-            else:  # such as those of a second annotator
-                masks.update(doubtful)
+            self._doubtful = [path for group, is_mask in verdicts if is_mask for path in group]
+            if self._pattern is not None:  # such as those of a second annotator
+                masks.update(path for path in self._doubtful if path not in self._scans)
         return sorted(masks)
 
     def pair(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, str]:
@@ -103,29 +104,23 @@ class MaskFinder:
             text = "several masks fit, so none is taken; join them, or choose with --mask-files"
             self._notes.warnings.append(f"{self._notes.name_files(ambiguous)}: {text}")
         paired_masks = set(pairs.values())
+        has_series = not masks_by_image and images[0] in self._scans and not is_volume(images[0])
         for mask in masks:
             if mask not in paired_masks:
-                self._notes.skip(mask, "with a mask that is paired with no image")
+                remedy = SERIES_MASK_REMEDY if has_series and mask in self._scans else _PAIRING_REMEDY
+                self._notes.skip(mask, f"with a mask that is paired with no image; {remedy}")
         return pairs
 
     def _match_pattern(self, paths: Sequence[str]) -> list[str]:
-        if self._pattern in (None, NO_MASKS) or not paths:
+        if self._pattern is None or self._pattern == NO_MASKS:
             return []
-        regex = re.compile(fnmatch.translate(f"*/{self._pattern}"), re.IGNORECASE)
-        matches = [path for path in paths if regex.match(f"/{self._notes.shorten(path)}")]
-        if not matches:
-            example = self._notes.shorten(paths[-1])
-            raise DanceError(
-                f"{self._notes.root}: --mask-files {self._pattern!r} matches no file; its paths are such as "
-                f"{example}, and * stands for any text"
-            )
-        return matches
+        return match_files("--mask-files", self._pattern, paths, self._notes)
 
     def _find_hint(self, path: str) -> str:
         """Returns what the files of one kind of mask share: a folder's name or a word. Empty for none."""
         *folders, name = self._notes.shorten(path).split(os.sep)
-        words = [word for word in _split_words(remove_extension(name)) if _MASK_WORD.fullmatch(word)]
-        hints = [folder for folder in folders if any(map(_MASK_WORD.fullmatch, _split_words(folder)))]
+        words = [word for word in split_words(remove_extension(name)) if _MASK_WORD.fullmatch(word)]
+        hints = [folder for folder in folders if any(map(_MASK_WORD.fullmatch, split_words(folder)))]
         return re.sub(r"\d+", "", "/".join([*hints, *words]))
 
     def _group_by_form(self, paths: Sequence[str]) -> list[list[str]]:
@@ -149,20 +144,36 @@ class MaskFinder:
             num_masks += 1
         return num_masks > 0
 
-    def _report_doubtful(self, paths: Sequence[str], images: Sequence[str]) -> None:
-        """These look like masks, but are not named so."""
+    def check_doubtful(self, chosen: Collection[str], candidates: Sequence[str]) -> None:
+        """Warns of chosen images that look like masks. Raises DanceError if they fit other candidates."""
+        paths = [path for path in self._doubtful if path in chosen]
         if not paths:
             return
         folder, name = os.path.split(self._notes.shorten(paths[0]))
         ending = re.search(r"[-_ ][^-_ ]*[^\W\d_][^-_ ]*\.[^.]+$", name)
         pattern = f"*{ending[0]}" if ending else re.sub(r"\d+", "*", os.path.join(folder, name))
         text = f"{self._notes.name_files(paths)} look like masks; if they are, pass --mask-files '{pattern}'"
-        masks_by_image, is_loose = self._match_names(images, paths)
-        stems = {remove_extension(image) for image in images}
-        num_extended = sum(re.sub(r"[-_ ][^-_ ]*$", "", path) in stems for path in paths)
-        if 2 * max(0 if is_loose else len(masks_by_image), num_extended) > len(paths):
-            raise DanceError(f"{self._notes.root}: {text}, and otherwise --mask-files {NO_MASKS}")
+        if self._fit_images(paths, sorted(set(candidates).difference(paths))):
+            raise DanceError(
+                f"{self._notes.root}: {text}, and otherwise --mask-files {NO_MASKS} or --skip-files"
+            )
         self._notes.warnings.append(text)
+
+    def _fit_images(self, paths: Sequence[str], images: Sequence[str]) -> bool:
+        """Drawings may be numbered like photographs too, so the pixels and the words must agree."""
+        masks_by_image, is_loose = self._match_names(images, paths)
+        pairs = {mask: image for image, own in masks_by_image.items() for mask in own}
+        has_case_folders = len({os.path.commonpath(pair) for pair in pairs.items()}) > _MAX_SPLITS
+        if is_loose and not has_case_folders:
+            pairs = {mask: image for mask, image in pairs.items() if image in self._scans}
+        images_by_stem = {remove_extension(image): image for image in images}
+        for path in paths:
+            if image := images_by_stem.get(re.sub(r"[-_ ][^-_ ]*$", "", path)):
+                pairs[path] = image
+        if 2 * len(pairs) <= len(paths) or _DRAWING.search(self._notes.shorten(paths[0])):
+            return False
+        tried = thin_out(list(pairs.items()), _JUDGED_FILES)
+        return any(image in self._scans or lies_over(mask, image) for mask, image in tried)
 
     def _match_names(self, images: Sequence[str], masks: Sequence[str]) -> tuple[dict[str, list[str]], bool]:
         """Takes the strictest rule that pairs about as many as any. Also returns whether it ignores words."""
@@ -181,7 +192,7 @@ class MaskFinder:
         """Returns whether the mask 0 and an image are left over, so that all pairs are off by one."""
         left_masks = set(masks).difference(*masks_by_image.values())
         has_zero = any(self._reduce_name(mask, has_channel=False).stem[-1:] == ("0",) for mask in left_masks)
-        return has_zero and len(masks_by_image) < len(images) == len(masks)
+        return has_zero and len(masks_by_image) < len(images) <= len(masks)
 
     def _reduce_name(self, path: str, *, has_channel: bool) -> _Name:
         *folders, name = self._notes.shorten(path).split(os.sep)
@@ -195,15 +206,11 @@ class MaskFinder:
     def _keep_words(self, text: str) -> tuple[str, ...]:
         return tuple(
             word.lstrip("0") or "0"
-            for word in _split_words(text)
+            for word in split_words(text)
             if not (
                 _MASK_WORD.fullmatch(word) or _NEUTRAL_WORD.fullmatch(word) or word in self._pattern_words
             )
         )
-
-
-def _split_words(text: str) -> list[str]:
-    return [word.lower() for word in _WORD.findall(text)]
 
 
 def _list_numbers(words: Sequence[str]) -> tuple[str, ...]:
@@ -217,6 +224,7 @@ _KEYS: tuple[Callable[[_Name], Hashable], ...] = (
     lambda name: (name.folders, _list_numbers(name.stem)),
     lambda name: _list_numbers((*" ".join(name.folders).split(), *name.stem)),
     lambda name: (name.folders[:1], _list_numbers(name.stem)[:1]),
+    lambda name: (_list_numbers(" ".join(name.folders).split()), _list_numbers(name.stem)[:1]),
     lambda name: _list_numbers(name.stem)[:1],
     lambda name: name.folders,
 )

@@ -6,17 +6,19 @@ A *code* is the value that a file stores for a class: a number, an index of its 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dance.data.folder_tree import is_dicom
 from dance.data.pages import Page, list_pages
 from dance.data.picture import Fit, contain, import_pillow
 from dance.data.reading import thin_out
 from dance.data.scans.formats import find_reader, is_volume
-from dance.data.scans.slices import Plane, View
+from dance.data.scans.slices import MAX_MASK_LEVELS, SERIES_MASK_REMEDY, Plane, Scan, View
 
 Codes = NDArray[np.int32]
 
@@ -24,6 +26,7 @@ _WHITE = 255
 _MAX_LEVELS = 16  # an image with more is a mask only if it is flat in patches, or black and white
 _MIN_FLAT_SHARE = 0.7
 _DARK = 32
+_MIN_DARK_BORDER = 0.25
 _MIN_BLURRED_LEVELS = 4
 _MAX_EDGE_FLATNESS = 0.2  # the share of an edge's pixels that equal their neighbours
 _MIN_EXTREME_SHARE = 0.9
@@ -47,15 +50,37 @@ def looks_like_mask(path: str, *, is_scan: bool) -> bool | None:
     """Judges a file by its pixels. Returns None for one that is blank, or cannot be read."""
     try:
         if is_scan:
-            scan = find_reader(path).describe(path, None, None)
-            planes = find_reader(path).read_planes(path, thin_out(scan.numbers, _SAMPLED_SLICES), 0)
-            values = np.nan_to_num(np.concatenate([plane.values for plane in planes]))
-        else:
-            with import_pillow().open(path) as file:
-                file.draft(None, (_SAMPLE_SIDE, _SAMPLE_SIDE))
-                values = _read_codes(file)
+            return judge_scan(find_reader(path).describe(path, None, None))
+        with import_pillow().open(path) as file:
+            file.draft(None, (_SAMPLE_SIDE, _SAMPLE_SIDE))
+            return _judge_pixels(_read_codes(file))
     except Exception:  # the survey names the cause
         return None
+
+
+def judge_scan(scan: Scan) -> bool | None:
+    """Like `looks_like_mask`, but raises for a damaged file. Low counts have few values, but are noisy."""
+    numbers = thin_out(scan.numbers, _SAMPLED_SLICES)
+    planes = find_reader(scan.path).read_planes(scan.path, numbers, scan.channel)
+    values = np.nan_to_num(np.concatenate([plane.values for plane in planes]))
+    is_flat = bool(np.mean(values[1:] == values[:-1]) > _MIN_FLAT_SHARE)
+    return is_flat and len(np.unique(values)) <= MAX_MASK_LEVELS and _judge_pixels(values)
+
+
+def lies_over(path: str, image_path: str) -> bool:
+    """Returns whether a picture has the size of another, and some black border, which paper has not."""
+    with suppress(Exception), import_pillow().open(path) as file, import_pillow().open(image_path) as image:
+        return file.size == image.size and bool(
+            np.mean(cut_border(_read_codes(file)) < _DARK) > _MIN_DARK_BORDER
+        )
+    return False
+
+
+def cut_border(codes: Codes) -> Codes:
+    return np.concatenate([codes[0], codes[-1], codes[:, 0], codes[:, -1]])
+
+
+def _judge_pixels(values: NDArray[Any]) -> bool | None:
     levels, counts = np.unique(values, return_counts=True)
     if len(levels) <= _MAX_LEVELS:
         return None if len(levels) == 1 else bool(values.size > _MAX_LEVELS * len(levels))
@@ -67,7 +92,8 @@ def looks_like_mask(path: str, *, is_scan: bool) -> bool | None:
 def read_masks(path: str, image_path: str, *, is_scan: bool) -> Iterator[tuple[int, Codes]]:
     """Yields each page or slice of an image by number, with its mask. Raises ValueError if they differ."""
     if is_volume(path) != is_volume(image_path):
-        raise ValueError("only one of the two is NIfTI; convert the other too")
+        remedy = SERIES_MASK_REMEDY if is_scan and is_volume(path) else "convert the other too"
+        raise ValueError(f"only one of the two is NIfTI; {remedy}")
     if is_volume(path):
         from dance.data.scans.nifti import read_mask_planes
 
@@ -82,14 +108,21 @@ def read_masks(path: str, image_path: str, *, is_scan: bool) -> Iterator[tuple[i
         numbers = [page.number for page in list_pages(image_path)]
         with import_pillow().open(image_path) as file:
             shape, view = (file.height, file.width), _find_exif_view(file)
-    pages = list_pages(path)
+    pages: Sequence[Page | Plane]
+    if is_dicom(path):
+        from dance.data.scans.dicom import read_mask_frames
+
+        pages = read_mask_frames(path)
+    else:
+        pages = list_pages(path)
     if len(pages) != len(numbers):
         raise ValueError(f"it has {len(pages)} pages, and its image {len(numbers)}")
-    for number, page in zip(numbers, pages, strict=True):
-        yield number, _turn_like_image(_read_mask_page(page), shape, view)
+    masks = (page if isinstance(page, Plane) else _read_mask_page(page) for page in pages)
+    for number, mask in zip(numbers, masks, strict=True):
+        yield number, _turn_like_image(mask, shape, view)
 
 
-def fit_mask(codes: Codes, fit: Fit) -> Codes:
+def fit_mask(codes: Codes, fit: Fit, background: int = 0) -> Codes:
     """Crops or pads as `fit_image` does, and takes the code at the centre of each new pixel."""
     if fit.size is None:
         return codes
@@ -100,7 +133,7 @@ def fit_mask(codes: Codes, fit: Fit) -> Codes:
         return np.asarray(ImageOps.fit(image, (fit.size, fit.size), Image.Resampling.NEAREST))
     inner = np.asarray(image.resize(contain(image.size, fit.size), Image.Resampling.NEAREST))
     margins = [((fit.size - side) // 2, (fit.size - side + 1) // 2) for side in inner.shape]
-    return np.pad(inner, margins)
+    return np.pad(inner, margins, constant_values=background)
 
 
 def list_codes(codes: Codes) -> list[int]:
@@ -109,8 +142,12 @@ def list_codes(codes: Codes) -> list[int]:
     return [int(code) for code in np.union1d(codes[:, 0], changes)]
 
 
-def number_codes(codes_by_file: Sequence[frozenset[int]]) -> dict[int, int]:
-    """Returns the class of each code but 0. Small codes are their own classes, and others count from 1."""
+def number_codes(codes_by_file: Sequence[frozenset[int]], background: int = 0) -> dict[int, int]:
+    """Returns the class of each code but a background of 0. Small ones are classes; others count from 1."""
+    if background:
+        others = sorted(frozenset().union(*codes_by_file) - {background}, key=lambda code: code or background)
+        are_objects = len(others) > _MAX_LEVELS
+        return {background: 0} | {code: 1 if are_objects else row for row, code in enumerate(others, 1)}
     codes = sorted(frozenset().union(*codes_by_file) - {0})
     is_binary = codes == [1, _WHITE] and not any({1, _WHITE} <= own_codes for own_codes in codes_by_file)
     small_codes = [code for code in codes if code != _WHITE]

@@ -19,6 +19,10 @@ _WORDS = "pat|patient|pt|pid|mrn|sub|subj|subject|case|participant|person|record
 _RECORD_NAME = re.compile(
     rf"(.*[-_ ])?({_WORDS})[-_ #]*\d+\w*|(p|id)[-_ ]*(0\d|\d\d\d)\d*|[1-9]\d{{5,}}|tcga[-_].*", re.IGNORECASE
 )
+_SERIAL_NAME = re.compile(r"[a-z]{0,3}[-_ ]?\d{3,}|(p|id)[-_ ]?\d+", re.IGNORECASE)
+_FINDING = re.compile(
+    r"benign|malignant|(ab)?normal|healthy|tumou?r|cancer|pos(itive)?|neg(ative)?", re.IGNORECASE
+)
 _PATIENT_HEADING = re.compile(rf"({_WORDS}) ?(id|no|nr|number|name|code)?")
 
 
@@ -65,8 +69,10 @@ def check_classes_are_no_patients(
     has_inner_classes = (
         2 <= len(inner_names) <= len(names) / 2 and are_alike and may_be_patients(names, len(classes))
     )
+    # Classes may well share subfolders such as left and right, so the names must tell too.
+    are_serial = len(names) > _MAX_CLASSES and all(map(_SERIAL_NAME.fullmatch, names))
     if (
-        has_inner_classes
+        (has_inner_classes and (are_serial or any(map(_FINDING.fullmatch, inner_names))))
         or sum(bool(_RECORD_NAME.fullmatch(name)) for name in names) >= max(_MIN_PATIENTS, len(names) / 20)
         or _have_one_patient_each(classes, patients)
         or _have_one_patient_each(classes, tables.find_column(_PATIENT_HEADING))
@@ -81,10 +87,10 @@ def check_classes_are_no_patients(
             f"{notes.root}: the classes would be {len(names):,} names such as {names[0]!r}, which look like "
             f"patients, and other sites would learn them{causes}; {', '.join(remedies)}, or drop --labels"
         )
-    if level and len(names) > _MAX_CLASSES:
+    if level and (has_inner_classes or len(names) > _MAX_CLASSES):
         notes.warnings.append(
             f"other sites learn the names of {len(names):,} classes, such as {names[0]!r}; if these are "
-            "patients, stop, and pass --label-column or --label-level"
+            f"patients, stop, and pass --label-column or --label-level {level + 1}"
         )
 
 

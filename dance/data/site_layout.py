@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from dance.data.case_files import TEST_FOLDERS
+from dance.data.case_files import TEST_FOLDERS, split_words
 from dance.data.class_names import clean_class_name, find_twin_spellings, match_spellings, unify_spellings
 from dance.data.folder_layout import TEST_NAMES, TRAIN_NAMES, ImageFiles, leave_out_masks, list_site_files
 from dance.data.folder_tree import Folder, describe_left_out, select_files
@@ -57,6 +57,7 @@ def arrange_files(
         check_classes_are_no_patients(files.train, patients, tables, files.left_out, notes)
     else:
         files = _split_files(tree, False)
+    files = _split_by_names(files, notes)
     train = {path: clean_class_name(name) for path, name in files.train.items()}
     test = {path: clean_class_name(name) for path, name in files.test.items()}
     if twins := find_twin_spellings(sorted(set(train.values()))):
@@ -79,6 +80,22 @@ def _split_files(tree: Folder, has_labels: bool) -> SiteFiles:
         train = {path: name for path, name in train.items() if path not in inner_tests}
         test |= inner_tests
     return SiteFiles(train, test, {}, files.left_out)
+
+
+def _split_by_names(files: SiteFiles, notes: Notes) -> SiteFiles:
+    """Without a test folder, testA_1.png is a test image if all others are named like train_1.png."""
+    train = {}
+    test = {}
+    for path, name in files.train.items():
+        words = set(split_words(notes.shorten(path)))
+        if not words.isdisjoint((*TRAIN_NAMES, "trainval")):
+            train[path] = name
+        elif not words.isdisjoint(TEST_NAMES):
+            test[path] = name
+        else:
+            return files
+    keeps_classes = set(test.values()) <= set(train.values())
+    return replace(files, train=train, test=test) if keeps_classes and not files.test else files
 
 
 def _name_classes(files: ImageFiles, split: int) -> dict[str, str]:

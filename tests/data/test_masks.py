@@ -32,6 +32,7 @@ LAYOUTS = [
     ("JPEGImages/{n}.png", "SegmentationClass/{n}.png"),
     ("ISIC_Input/ISIC_{n:07d}.png", "ISIC_GroundTruth/ISIC_{n:07d}_segmentation.png"),
     ("images/{n}_training.tif", "1st_manual/{n}_manual1.gif"),
+    ("CT/{half}/anon/i{odd:04d},0000b.png", "CT/{half}/Ground/liver_GT_{odd:03d}.png"),
     ("train/{n}.png", "trainannot/{n}.png"),
     ("images/{n}.png", "masks/{n}.jpg"),
 ]
@@ -42,6 +43,7 @@ def fill(root, image_path, mask_path):
         names = {
             "n": n,
             "half": n // 2,
+            "odd": n % 2,
             "kind": ("benign", "malignant")[n % 2],
             "word": "abcdefghijkl"[n] * 3,
         }
@@ -78,7 +80,9 @@ def test_masks_are_no_class(tmp_path):
     assert index_folder(tmp_path, labels=True).class_names == ["benign", "malignant"]
 
 
-@pytest.mark.parametrize("names", [("with_mask", "without_mask"), ("mask", "face"), ("band", "segmented")])
+@pytest.mark.parametrize(
+    "names", [("with_mask", "without_mask"), ("mask", "face"), ("band", "segmented"), ("overlay", "plain")]
+)
 def test_photographs_stay_whatever_their_folder_is_called(tmp_path, names):
     for n in range(COUNT):
         write_picture(tmp_path / names[n % 2] / f"{n // 2}.png", make_texture(n))
@@ -194,7 +198,9 @@ def test_volumes_have_their_masks_in_any_orientation(tmp_path, image_paths, mask
         mask = np.uint8(voxels > 0)
         forms = {"same": (mask, affine), "mirrored": (mask[::-1], abs(affine)), "unset": (mask, np.eye(4))}
         write_nifti(tmp_path / mask_path.format(n=n), *forms[mask_axes])
-    assert_masks_fit(index_folder(tmp_path), 9 * count, size=20)
+    index = index_folder(tmp_path)
+    assert_masks_fit(index, 9 * count, size=20)
+    assert "PatientID" not in str(index.warnings)
 
 
 def test_the_test_images_of_nnunet_are_not_trained_on(tmp_path):
@@ -230,3 +236,110 @@ def test_blurred_and_unusual_binary_masks_have_one_class(tmp_path, form):
     write_picture(tmp_path / "1.png", image)
     mask.save(tmp_path / ("1_mask.jpg" if form == "dark JPEG" else "1_mask.png"))
     assert_masks_fit(index_folder(tmp_path), 1, size=64)
+
+
+@pytest.mark.parametrize("levels", [(255, 0, 0), (255, 128, 0), (1, 0, 0)])
+def test_a_background_other_than_zero_needs_its_flag(tmp_path, levels):
+    image = np.pad(make_texture(0, shape=(20, 28)), 2)
+    classes = image // 86
+    write_picture(tmp_path / "1.png", image)
+    write_picture(tmp_path / "1_mask.png", np.uint8(levels)[classes])
+    index = index_folder(tmp_path)
+    assert (len(index.train), index.masks) == (1, {})
+    assert f"--mask-background {levels[0]}" in index.warnings[0]
+    index = index_folder(tmp_path, layout=Layout(mask_background=levels[0]))
+    expected = np.pad(classes.clip(max=len(set(levels)) - 1), ((4, 4), (0, 0)))
+    assert np.array_equal(read_masks(index, size=32, pad=True)[0], expected)
+    assert read_masks(index_folder(tmp_path, layout=Layout(mask_background=0)))[0, 0, 0] > 0
+    with pytest.raises(DanceError, match="--mask-background 7: no mask has"):
+        index_folder(tmp_path, layout=Layout(mask_background=7))
+
+
+def test_numbered_objects_can_be_one_class(tmp_path):
+    image = make_texture(0)
+    write_picture(tmp_path / "1.bmp", image)
+    write_picture(tmp_path / "1_anno.bmp", (image > 127) * (image // 32))
+    assert_masks_fit(index_folder(tmp_path, layout=Layout(binary_masks=True)), 1)
+
+
+@pytest.mark.parametrize("path", ["overlays/{n}.png", "scans/{n}_overlay.jpg", "MaskOverlay/{n}.png"])
+def test_overlays_are_not_trained_on(tmp_path, path):
+    fill(tmp_path, "scans/{n}.png", "masks/{n}.png")
+    fill(tmp_path, path, "masks/{n}.png")
+    index = index_folder(tmp_path)
+    assert_masks_fit(index)
+    assert "12 files with an overlay" in index.left_out[0]
+
+
+def test_a_flag_leaves_out_any_other_files(tmp_path):
+    for folder in ("images", "checked", "old"):
+        fill(tmp_path, folder + "/{n}.png", "masks/{n}.png")
+    assert "--skip-files" in index_folder(tmp_path).warnings[0]
+    assert_masks_fit(index_folder(tmp_path, layout=Layout(skip_files="checked/*|old/*")))
+    with pytest.raises(DanceError, match=r"--skip-files 'new/\*' matches no file"):
+        index_folder(tmp_path, layout=Layout(skip_files="old/*|new/*"))
+
+
+@pytest.mark.parametrize(
+    ("path", "paper", "side"),
+    [("pen/{}.png", 255, 32), ("photos/{}_sketch.png", 0, 32), ("signs/{}.png", 0, 40)],
+)
+def test_drawings_that_are_numbered_like_photographs_are_trained_on(tmp_path, path, paper, side):
+    for n in range(COUNT):
+        write_picture(tmp_path / f"photos/{n}.png", make_texture(n))
+        write_picture(tmp_path / path.format(n), np.uint8([paper, 255 - paper])[np.eye(side, k=n, dtype=int)])
+    assert len(index_folder(tmp_path).train) == 2 * COUNT
+
+
+def write_series(root, image_path, mask_path=None):
+    voxels = np.stack([make_texture(n, 2000) for n in range(COUNT)]).astype(np.int16) - 1000
+    tags = {"ImageOrientationPatient": [-1, 0, 0, 0, -1, 0]}
+    for n, pixels in enumerate(voxels):
+        write_dicom(root / image_path.format(n), pixels, **tags)
+        if mask_path:
+            tags_of_mask = {"RescaleSlope": 1, "RescaleIntercept": -1024, "SeriesInstanceUID": "1.2"}
+            write_dicom(root / mask_path.format(n), np.uint8(pixels > 0), **tags_of_mask)
+    return voxels
+
+
+@pytest.mark.parametrize("path", ["liver/IM{}", "SE1/IM{}", "SE3/IM{}", "SE2/IM10{}"])
+def test_dicom_masks_are_left_out_until_a_flag_names_them(tmp_path, path):
+    write_series(tmp_path, "SE2/IM{}", path)
+    index = index_folder(tmp_path)
+    assert {page.path for page, _ in index.train} == {f"{tmp_path}/SE2/IM{n}" for n in range(COUNT)}
+    assert "--mask-files" in index.left_out[0]
+    assert len(index_folder(tmp_path, layout=Layout(mask_files="none")).train) == 2 * COUNT
+    if not path.startswith("SE2"):
+        assert_masks_fit(index_folder(tmp_path, layout=Layout(mask_files=path.replace("IM{}", "*"))))
+
+
+def test_a_volume_of_few_values_is_not_trained_on(tmp_path):
+    for n in range(4):
+        voxels = np.stack([make_texture(n)] * 2, 2)
+        write_nifti(tmp_path / f"{n}.nii", voxels // 128 if n % 2 else voxels)
+    assert {Path(page.path).stem for page, _ in index_folder(tmp_path).train} == {"0", "2"}
+
+
+@pytest.mark.parametrize("name", ["mask.nii.gz", "masks/1.nii", "a.dcm", "masks/a.dcm"])
+def test_a_mask_of_a_whole_series_is_left_out_with_a_remedy(tmp_path, name):
+    masks = np.uint8(write_series(tmp_path, "images/{}.dcm") > 0)
+    if name.endswith(".dcm"):
+        write_dicom(tmp_path / name, masks, "SEG")
+    else:
+        write_nifti(tmp_path / name, masks.T)
+    index = index_folder(tmp_path)
+    assert (len(index.train), index.masks) == (COUNT, {})
+    assert "dcm2niix" in index.left_out[0]
+
+
+def test_unnamed_masks_in_the_folders_of_cases_are_refused(tmp_path):
+    fill(tmp_path, "IMD{n}/IMD{n}_Dermoscopic/IMD{n}.bmp", "IMD{n}/IMD{n}_lesion/IMD{n}_lesion.bmp")
+    with pytest.raises(DanceError, match=r"--mask-files '\*_lesion.bmp'"):
+        index_folder(tmp_path)
+
+
+def test_unnamed_masks_do_not_displace_their_scans(tmp_path):
+    for n, pixels in enumerate(write_series(tmp_path, "DICOM_anon/IMG-{}.dcm")):
+        write_picture(tmp_path / f"Ground/liver-{n}.png", pixels > 0)
+    with pytest.raises(DanceError, match="--mask-files"):
+        index_folder(tmp_path)

@@ -98,7 +98,7 @@ def test_a_file_without_a_preamble_and_a_syntax_is_read(tmp_path):
         ("dicomdirtests/DICOMDIR", "without a scan"),
         ("test-SR", "without a scan"),
         ("rtdose", "without a scan"),
-        ("liver_1frame", "without a scan"),
+        ("liver_1frame", "dcm2niix"),
         ("dicomdirtests/98892001/CT2N/6293", "localizer"),
         ("MR_truncated", "cut short"),
         ("JPGExtended", "needs a decoder"),
@@ -292,3 +292,88 @@ def test_folders_give_the_patients_of_anonymous_radiographs_of_a_survey(tmp_path
         path = tmp_path / f"{number % 12:03d}" / f"{number}"
         write_dicom(path, make_texture(number, 900), "CR", "ANON", SeriesDescription="Skeletal survey")
     assert hold_out(index_folder(tmp_path)).description.startswith("10 held out by patient")
+
+
+@pytest.mark.parametrize(
+    ("path", "side", "count", "suffix"),
+    [
+        ("Viewer/{}.png", 99, 30, ".dcm"),
+        ("b{}.gif", 16, 10, ".dcm"),
+        ("b{}.png", 99, 10, ".png"),
+        ("b{}.png", 16, 20, ".png"),
+    ],
+)
+def test_many_icons_do_not_displace_the_scans(tmp_path, path, side, count, suffix):
+    for number in range(20):
+        write_dicom(tmp_path / f"{number}.dcm", make_texture(number, 900))
+    for number in range(count):
+        write_picture(tmp_path / path.format(number), make_texture(number, shape=(side, side)))
+    assert {Path(page.path).suffix for page, _ in index_folder(tmp_path).train} == {suffix}
+
+
+def make_table(bits, entries):
+    table = pydicom.Dataset()
+    table.add_new("LUTDescriptor", "US", bits and [2048, 0, bits])
+    table.add_new("LUTData", "OW", bits and entries.tobytes())
+    return {"VOILUTSequence": [table]}
+
+
+@pytest.mark.parametrize(
+    "tags",
+    [
+        {"RescaleSlope": None, "RescaleIntercept": None},
+        {"RescaleIntercept": -1024, "WindowCenter": 0},
+        {"WindowCenter": 30000},
+        make_table(None, None),
+        make_table(8, np.uint16(np.arange(2048) // 8)),
+        make_table(8, np.uint8(np.arange(2048) // 8)),
+        make_table(16, np.uint16(np.arange(2048) * 2)),
+    ],
+)
+def test_flawed_windows_and_tables_keep_a_ramp(tmp_path, tags):
+    ramp = np.arange(2048, dtype=np.uint16).reshape(32, 64)
+    write_dicom(tmp_path / "1", ramp, "DX", **{"WindowCenter": 1024, "WindowWidth": 2048} | tags)
+    np.testing.assert_allclose(read_images(index_folder(tmp_path))[0, 0], ramp / 2047, atol=0.01)
+
+
+def test_an_aspect_ratio_stands_for_the_spacing(tmp_path):
+    write_dicom(tmp_path / "1", make_texture(0), "US", PixelAspectRatio=[2, 1])
+    assert read_images(index_folder(tmp_path)).shape == (1, 1, 64, 32)
+
+
+def test_unsigned_ct_without_an_intercept_gets_a_warning(tmp_path):
+    write_dicom(tmp_path / "1", make_texture(0, 2000))
+    assert "RescaleIntercept" in index_folder(tmp_path).warnings[0]
+
+
+def test_a_rounded_quaternion_turns_a_volume_as_the_exact_one(tmp_path):
+    images = []
+    for length in (1, 1.0000004):
+        volume = nibabel.Nifti1Image(np.dstack([make_texture(0)] * 2), None)
+        volume.header["qform_code"] = 1
+        volume.header["quatern_c"] = length
+        nibabel.save(volume, tmp_path / "1.nii")
+        images.append(read_images(index_folder(tmp_path)))
+    assert np.array_equal(*images)
+
+
+@pytest.mark.parametrize("name", ["1.nrrd", "1.mhd", "1.img"])
+def test_other_volumes_are_told_to_become_nifti(tmp_path, name):
+    (tmp_path / name).write_text("a volume")
+    with pytest.raises(DanceError, match="convert them to NIfTI"):
+        index_folder(tmp_path)
+
+
+def test_flat_banners_and_low_counts_do_not_make_masks_of_scans(tmp_path):
+    screen = np.zeros((200, 32), np.uint8)
+    screen[:80] = 90
+    screen[80:90] = np.arange(320).reshape(10, 32) % 256
+    write_dicom(tmp_path / "1", screen, "US")
+    write_dicom(tmp_path / "2", np.uint8(np.random.default_rng(0).poisson(2, (32, 32))), "NM")
+    assert len(index_folder(tmp_path).train) == 2
+
+
+def test_phantoms_alone_are_images(tmp_path):
+    write_dicom(tmp_path / "1", np.int16(-1000) * (make_texture(0) > 127))
+    index = index_folder(tmp_path)
+    assert (len(index.train), "look like masks" in index.warnings[0]) == (1, True)

@@ -9,7 +9,7 @@ import pytest
 from scan_files import make_texture, read_images, write_dicom, write_picture
 
 from dance.data import Layout, index_folder
-from dance.data.class_names import find_similar_classes, join_spellings
+from dance.data.class_names import find_similar_classes, join_spellings, sort_classes
 from dance.data.held_out import hold_out
 from dance.errors import DanceError
 
@@ -148,9 +148,10 @@ def test_a_large_val_is_preferred_to_a_poor_test_folder(tmp_path, test_folders):
     assert {Path(page.path).parts[-3] for page, _ in index_folder(tmp_path, labels=True).test} == {"val"}
 
 
-def test_numbered_classes_keep_their_numbers(tmp_path):
-    fill(tmp_path, map(str, range(12)), 1)
-    assert index_folder(tmp_path, labels=True).class_names == [str(number) for number in range(12)]
+def test_an_index_sorts_its_classes_as_text_and_a_run_by_value(tmp_path):
+    fill(tmp_path, ["1", "2", "10"], 1)
+    names = index_folder(tmp_path, labels=True).class_names
+    assert (names, sort_classes(names)) == (["1", "10", "2"], ["1", "2", "10"])
 
 
 @pytest.mark.parametrize(
@@ -228,3 +229,38 @@ def test_folders_within_numbered_classes_are_all_trained_on(tmp_path, inner):
     fill(tmp_path, [f"{name}/{folder}" for name in classes for folder in inner])
     index = index_folder(tmp_path, labels=True)
     assert (index.class_names, len(index.train)) == (classes, 40)
+
+
+@pytest.mark.parametrize(
+    "classes", [list("abcdefghijkl"), [f"grade{n}" for n in range(4)], list(map(str, range(12)))]
+)
+def test_classes_may_all_have_the_same_subfolders(tmp_path, classes):
+    fill(tmp_path, [f"{name}/{side}" for name in classes for side in ("left", "right")], 1)
+    index = index_folder(tmp_path, labels=True)
+    assert index.class_names == sorted(classes)
+    assert "--label-level 2" in index.warnings[0]
+
+
+def test_long_numbers_above_the_same_subfolders_are_patients(tmp_path):
+    fill(tmp_path, [f"{8863 + 7 * n}/{label}" for n in range(12) for label in "01"], 1)
+    with pytest.raises(DanceError, match="look like patients"):
+        index_folder(tmp_path, labels=True)
+
+
+@pytest.mark.parametrize(
+    ("train", "test"),
+    [
+        (["train_1", "train_2"], ["testA_1", "testB_1"]),
+        (["trainval-image/1"], ["test-image/1"]),
+        (["21_training"], ["01_test"]),
+        (["control_1", "test_1"], []),
+        (["train_1", "testis_1"], []),
+        (["train/train_1", "train/val_1"], ["val/train_2"]),
+    ],
+)
+def test_the_names_of_files_may_give_the_splits(tmp_path, train, test):
+    for name in (*train, *test):
+        write_picture(tmp_path / f"{name}.bmp", make_texture(0))
+    index = index_folder(tmp_path)
+    for images, names in ((index.train, train), (index.test, test)):
+        assert {page.path for page, _ in images} == {f"{tmp_path}/{name}.bmp" for name in names}

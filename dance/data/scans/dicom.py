@@ -15,9 +15,18 @@ from numpy.typing import NDArray
 from pydicom import uid
 from pydicom.dataelem import RawDataElement
 from pydicom.dataset import Dataset
-from pydicom.pixels import apply_color_lut, apply_modality_lut, apply_voi, get_decoder, iter_pixels
+from pydicom.pixels import apply_color_lut, apply_modality_lut, get_decoder, iter_pixels
 
-from dance.data.scans.slices import CT, Plane, Scan, SkippedScanError, View, Window, check_size
+from dance.data.scans.slices import (
+    CT,
+    SERIES_MASK_REMEDY,
+    Plane,
+    Scan,
+    SkippedScanError,
+    View,
+    Window,
+    check_size,
+)
 
 _PIXEL_TAGS = (0x7FE00010, 0x7FE00008, 0x7FE00009)  # integers, floats and doubles
 _HEADER_TAGS = [
@@ -26,10 +35,14 @@ _HEADER_TAGS = [
     *map(pydicom.tag.Tag, ("PatientID", "StudyInstanceUID", "SeriesInstanceUID", "InstanceNumber")),
     *map(pydicom.tag.Tag, ("Rows", "Columns", "NumberOfFrames", "SamplesPerPixel", "BitsAllocated")),
     *map(pydicom.tag.Tag, ("BitsStored", "PhotometricInterpretation", "BurnedInAnnotation")),
+    *map(pydicom.tag.Tag, ("PixelRepresentation", "RescaleIntercept")),
 ]
 _DEFERRED_NBYTES = 1024
 _START_NBYTES = 1 << 15
-_DERIVED_MODALITIES = ("SEG", "RTDOSE", "SR", "PR", "KO", "DOC", "REG")
+_PROBED_NBYTES = 1 << 13
+_MAX_MASK_BYTES = 32  # different ones
+_MIN_MASK_RATIO = 20  # values for each byte of a compressed mask
+_DERIVED_MODALITIES = ("RTDOSE", "SR", "PR", "KO", "DOC", "REG")
 _VOLUME_MODALITIES = ("MR", "PT", "NM")  # their values have no common scale
 _CINE_MODALITIES = ("US", "XA", "RF", "ES", "IVUS")
 _MAX_CINE_FRAMES = 16
@@ -38,6 +51,7 @@ _SCREENSHOT = re.compile(r"SCREEN ?SAVE|DOSE|PROTOCOL")
 _SECONDARY_CAPTURE = "1.2.840.10008.5.1.4.1.1.7"
 _LOSSLESS_JPEG = (uid.JPEGLossless, uid.JPEGLosslessSV1, uid.JPEGLSLossless, uid.JPEGLSNearLossless)
 _BURNED_IN = "a generator can learn burned-in text, such as names; look for it, and erase it first"
+_NO_INTERCEPT = "this CT lacks RescaleIntercept, so its values may be no Hounsfield units; export it again"
 _SUPERIOR = 2  # DICOM's axes point to the left, to the back and to the head
 
 
@@ -60,6 +74,11 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
         numbers = [index * num_frames // _MAX_CINE_FRAMES for index in range(_MAX_CINE_FRAMES)]
     # Ultrasound often shows names without declaring it.
     may_show_text = is_capture or own_modality == "US" or header.get("BurnedInAnnotation") == "YES"
+    warnings = [_BURNED_IN] if may_show_text else []
+    has_units = header.get("PixelRepresentation") or _parse_numbers(header, "RescaleIntercept")
+    if own_modality == CT and num_frames == 1 and not has_units:
+        warnings.append(_NO_INTERCEPT)
+    is_decoded = _has_all_pixels(path, header, num_pixels * num_frames)
     series = str(header.get("SeriesInstanceUID") or os.path.dirname(path))
     return Scan(
         path=path,
@@ -71,8 +90,9 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
         series=series if own_modality in _VOLUME_MODALITIES and not has_colour else "",
         position=_parse_number(header, "InstanceNumber") or 0.0,
         has_colour=has_colour,
-        is_decoded=_has_all_pixels(path, header, num_pixels * num_frames),
-        warnings=(_BURNED_IN,) if may_show_text else (),
+        may_be_mask=_may_be_mask(path, header, num_pixels * num_frames, is_decoded),
+        is_decoded=is_decoded,
+        warnings=tuple(warnings),
     )
 
 
@@ -102,8 +122,10 @@ def _check_is_scan(header: Dataset, modality: str) -> None:
     has_pixels = any(tag in header for tag in _PIXEL_TAGS)
     if not has_pixels and (not kind or "Image Storage" in kind.name):
         raise ValueError("it has no pixels, or is cut short")
+    if modality in ("SEG", "RTSTRUCT"):
+        raise SkippedScanError(f"with a DICOM segmentation, which is not read; {SERIES_MASK_REMEDY}")
     if not has_pixels or modality in _DERIVED_MODALITIES:
-        raise SkippedScanError("without a scan, such as an index, a report, a dose or a segmentation")
+        raise SkippedScanError("without a scan, such as an index, a report or a dose")
     image_type = str(header.get("ImageType", "")).upper()
     # A radiograph's description may well be "skeletal survey".
     description = header.get("SeriesDescription", "") if modality in (CT, *_VOLUME_MODALITIES) else ""
@@ -144,6 +166,26 @@ def _has_all_pixels(path: str, header: Dataset, num_values: int) -> bool:
     return True
 
 
+def _may_be_mask(path: str, header: Dataset, num_values: int, is_plain: bool) -> bool:
+    """The middle rows of a mask have few values, and a compressed one is tiny."""
+    nbytes = os.path.getsize(path)
+    if not is_plain:
+        return nbytes < _PROBED_NBYTES + num_values / _MIN_MASK_RATIO
+    pixel_nbytes = num_values * header.BitsAllocated // 8
+    with open(path, "rb", buffering=0) as file:
+        file.seek(nbytes - pixel_nbytes // 2)
+        return len(set(file.read(_PROBED_NBYTES))) <= _MAX_MASK_BYTES
+
+
+def read_mask_frames(path: str) -> list[Plane]:
+    """Returns the stored values, since a mask often inherits the rescaling of its image."""
+    if describe(path, None, None).has_colour:
+        raise ValueError("it has colours; save it as PNG")
+    dataset = _open(path)
+    frames = enumerate(iter_pixels(dataset))
+    return [Plane(stored.astype(np.int32), _find_view(dataset, number)) for number, stored in frames]
+
+
 def read_planes(path: str, numbers: Sequence[int], channel: int) -> Iterator[Plane]:
     dataset = _open(path)
     for number, stored in zip(numbers, iter_pixels(dataset, indices=numbers), strict=True):
@@ -164,7 +206,7 @@ def _to_bytes(colours: NDArray[Any], bits: int) -> NDArray[np.uint8]:
 
 
 def _scale_grey(dataset: Dataset, frame: int, stored: NDArray[Any]) -> tuple[NDArray[Any], Window | None]:
-    values = apply_modality_lut(stored, _find_group(dataset, frame, "PixelValueTransformationSequence"))
+    values = _rescale(stored, _find_group(dataset, frame, "PixelValueTransformationSequence"))
     window = None
     is_ct = dataset.get("Modality") == CT
     if not is_ct and dataset.get("Modality") not in _VOLUME_MODALITIES:
@@ -178,17 +220,38 @@ def _scale_grey(dataset: Dataset, frame: int, stored: NDArray[Any]) -> tuple[NDA
     return values, window
 
 
+def _rescale(stored: NDArray[Any], group: Dataset) -> NDArray[Any]:
+    """pydicom fails on empty tags, and ignores an intercept without a slope."""
+    if group.get("ModalityLUTSequence"):
+        return apply_modality_lut(stored, group)
+    slope = _parse_number(group, "RescaleSlope") or 1.0
+    intercept = _parse_number(group, "RescaleIntercept") or 0.0
+    return stored if (slope, intercept) == (1, 0) else stored * slope + intercept
+
+
+def _look_up(values: NDArray[Any], table: Dataset) -> tuple[NDArray[Any], Window]:
+    """pydicom's indices overflow in tables of 8 bits, and some tables declare more bits than they use."""
+    count, first, _ = table.LUTDescriptor
+    entries = table.LUTData
+    if isinstance(entries, bytes):
+        word = ">u2" if table.original_encoding[1] is False else "<u2"
+        entries = np.frombuffer(entries, "u1" if len(entries) == count else word)
+    rows = np.rint(values).astype(np.int64) - first
+    bits = max(8, int(np.max(entries)).bit_length())
+    return np.take(entries, rows, mode="clip"), (0.0, 2.0**bits - 1)
+
+
 def _apply_own_window(
     dataset: Dataset, frame: int, values: NDArray[Any]
 ) -> tuple[NDArray[Any], Window | None]:
     """Returns the values after the file's first lookup table, if it has one, and their window."""
     group = _find_group(dataset, frame, "FrameVOILUTSequence")
-    if group.get("VOILUTSequence"):
-        bits = group.VOILUTSequence[0].LUTDescriptor[2]
-        return apply_voi(np.rint(values).astype(np.int64), dataset), (0.0, 2.0**bits - 1)
+    for table in group.get("VOILUTSequence") or []:
+        if table.get("LUTDescriptor") and table.get("LUTData"):
+            return _look_up(values, table)
     centre = _parse_number(group, "WindowCenter")
     width = _parse_number(group, "WindowWidth")
-    if centre is None or width is None or width <= 1:
+    if centre is None or width is None or width <= 1 or not (abs(values - centre) <= width / 2).any():
         return values, (0.0, 255.0) if values.dtype == np.uint8 and dataset.BitsStored == 8 else None
     if group.get("VOILUTFunction") == "SIGMOID":
         return np.tanh(2 * (values - centre) / width), (-1.0, 1.0)
@@ -220,6 +283,7 @@ def _parse_number(dataset: Dataset, name: str) -> float | None:
 
 def _find_view(dataset: Dataset, frame: int) -> View:
     spacing = _parse_numbers(_find_group(dataset, frame, "PixelMeasuresSequence"), "PixelSpacing")
+    spacing = spacing or _parse_numbers(dataset, "PixelAspectRatio")
     aspect = spacing[0] / spacing[1] if len(spacing) == 2 and min(spacing) > 0 else 1.0
     group = _find_group(dataset, frame, "PlaneOrientationSequence")
     cosines = _parse_numbers(group, "ImageOrientationPatient")

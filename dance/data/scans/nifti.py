@@ -17,8 +17,10 @@ from nibabel.orientations import apply_orientation, io_orientation
 from numpy.typing import NDArray
 
 from dance.base.read_text import read_text
+from dance.data.reading import thin_out
 from dance.data.scans.slices import (
     CT,
+    MAX_MASK_LEVELS,
     Plane,
     Scan,
     SkippedScanError,
@@ -34,6 +36,17 @@ _AIR = (-1100, -850)  # Hounsfield units
 _MIN_AIR_SHARE = 0.01
 _MAX_CT_WHITE = 3100
 _FAT = -100
+_PROBED_SLICES = 8
+
+
+class _RoundedHeader(nibabel.Nifti1Header):
+    """Some programs round the quaternion of the orientation more than nibabel allows."""
+
+    quaternion_threshold = np.float32(1e-4)
+
+
+class _RoundedImage(nibabel.Nifti1Image):
+    header_class = _RoundedHeader
 
 
 @dataclass(frozen=True)
@@ -93,6 +106,7 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
         num_pixels=volume.stored[0].size,
         window=(black, white),
         channel=own_channel,
+        may_be_mask=len(np.unique(np.concatenate(thin_out(samples, _PROBED_SLICES)))) <= MAX_MASK_LEVELS,
         warnings=tuple(warnings),
     )
 
@@ -124,7 +138,10 @@ def read_mask_planes(path: str, image_path: str) -> Iterator[Plane]:
 
 
 def _open(path: str) -> nibabel.Nifti1Image:
-    image = nibabel.load(path)
+    try:
+        image = nibabel.load(path)
+    except ValueError:
+        image = _RoundedImage.from_filename(path)
     if not isinstance(image, nibabel.Nifti1Image) or image.get_data_dtype().kind not in "iuf":
         raise SkippedScanError("with colours, complex numbers or surfaces instead of a grey volume")
     height, width, depth = _get_shape(image)

@@ -20,6 +20,8 @@ Window = tuple[float, float]
 CT = "CT"
 CT_WINDOW = (-1000.0, 1000.0)  # from air to dense bone, in Hounsfield units
 MAX_VOXELS = 2**30
+MAX_MASK_LEVELS = 128  # as an atlas has
+SERIES_MASK_REMEDY = "convert the series to NIfTI with dcm2niix, and give it a NIfTI mask, in a new folder"
 _MAX_MEASURED_VALUES = 10_000  # of one slice
 _BLACK_PERCENTILE = 0.1
 _WHITE_PERCENTILE = 99.5
@@ -56,6 +58,7 @@ class Scan:
     window: Window | None = None
     channel: int = 0
     has_colour: bool = False
+    may_be_mask: bool = False  # by a cheap test, which spares the others their decoding
     is_decoded: bool = True  # if not, its pixels may yet prove to be damaged
     warnings: tuple[str, ...] = ()
 

@@ -10,24 +10,27 @@ from dataclasses import replace
 import numpy as np
 
 from dance.data.images import format_count
+from dance.data.layout import NO_MASKS, Layout
+from dance.data.mask_pixels import judge_scan
 from dance.data.notes import Notes
 from dance.data.patients import may_be_patients
 from dance.data.reading import thin_out, track_progress
-from dance.data.scans.formats import find_reader, ignore_flaws
+from dance.data.scans.formats import find_reader, ignore_flaws, is_volume
 from dance.data.scans.slices import CT, Scan, SkippedScanError, Slice, measure_window, sample_values
 from dance.errors import DanceError
 
+_UNNAMED_MASK = f"with the pixels of a mask; name masks with --mask-files, or pass --mask-files {NO_MASKS}"
 _MEASURED_SLICES = 7  # of a series
 _MAX_CHECKED_PIXELS = 2**26  # compressed files beyond these are first decoded when training starts
 
 
-def survey_scans(
-    paths: Sequence[str], notes: Notes, *, modality: str | None, channel: int | None
-) -> dict[str, Scan]:
+def survey_scans(paths: Sequence[str], notes: Notes, layout: Layout) -> dict[str, Scan]:
     """Returns the scans that can be trained on, by path. Raises DanceError if CT is mixed with others."""
     survey = _Survey(notes)
     with ignore_flaws():
-        survey.describe(paths, modality and modality.upper(), channel)
+        survey.describe(paths, layout.modality and layout.modality.upper(), layout.channel)
+        if layout.mask_files != NO_MASKS:
+            survey.leave_out_masks()
         _check_modalities(survey.scans, notes)
         survey.check_compressed_files()
         survey.measure_series()
@@ -47,6 +50,8 @@ def list_slices(scan: Scan) -> list[Slice]:
 
 def find_patients(scans: Mapping[str, Scan], notes: Notes) -> dict[str, str]:
     """Returns the patient of each DICOM file. Anonymizers may leave all with one PatientID, or with none."""
+    if all(map(is_volume, scans)):
+        return {}
     has_one_id = len({scan.patient for scan in scans.values()}) == 1
     folders = {name for path in scans for name in notes.shorten(path).split("/")[:-1][:1]}
     if has_one_id and may_be_patients(folders, len(scans)):
@@ -85,6 +90,24 @@ class _Survey:
             reader = find_reader(path)
             with self._trying(path):
                 self.scans[path] = reader.describe(path, channel, modality)
+
+    def leave_out_masks(self) -> None:
+        """Judges each file, since the name of a scan seldom tells."""
+        scans = [scan for scan in self.scans.values() if scan.may_be_mask and not scan.has_colour]
+        reasons = {}
+        for scan in track_progress(scans, len(scans), "looking for masks", logs=True):
+            with self._trying(scan.path):
+                is_mask = judge_scan(scan)
+                if is_mask is not False:
+                    reasons[scan.path] = _UNNAMED_MASK if is_mask else "with a blank slice"
+        if len(reasons) == len(self.scans):  # as those of a phantom
+            self._notes.warnings.append(
+                "all scans look like masks, but are trained on, as there are no others"
+            )
+            return
+        for path, reason in reasons.items():
+            del self.scans[path]
+            self._notes.skip(path, reason)
 
     def check_compressed_files(self) -> None:
         scans = [scan for scan in self.scans.values() if not scan.is_decoded]

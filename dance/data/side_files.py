@@ -1,0 +1,54 @@
+"""Finds pictures that are neither images nor masks: overlays of both, and the icons of a viewer for scans."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+
+from dance.data.case_files import remove_extension, split_words
+from dance.data.notes import Notes
+from dance.data.picture import import_pillow
+
+_OVERLAY_WORDS = {"overlay", "overlays", "overlaid", "overlayed"}
+_IMAGE_WORDS = {"image", "images", "img", "imgs"}
+_VIEWER_WORDS = {"ico", "icon", "icons", "logo", "logos", "pdi", "viewer"}  # IHE_PDI has a disc's web pages
+_MAX_ICON_SIDE = 64
+_MAX_ICONS = 100  # more are rather small conversions of the scans
+
+
+def find_overlays(paths: Sequence[str], notes: Notes, *, has_masks: bool) -> list[str]:
+    """Without masks, an overlay must be named exactly like its image, since it may also be a class."""
+    words = {path: split_words(remove_extension(notes.shorten(path))) for path in paths}
+    overlays = [path for path in paths if not _OVERLAY_WORDS.isdisjoint(words[path])]
+    if len(overlays) in (0, len(paths)):
+        return []
+    ignored = _OVERLAY_WORDS | _IMAGE_WORDS
+    names = {path: tuple(word for word in words[path] if word not in ignored) for path in paths}
+    image_names = {names[path] for path in names.keys() - overlays}
+    return [path for path in overlays if has_masks or names[path] in image_names]
+
+
+def find_icons(paths: Sequence[str], scans: Collection[str], notes: Notes) -> list[str]:
+    """Returns the pictures beside scans that have a viewer's words in their paths, or are few and tiny."""
+    stems = {_get_stem(path) for path in paths if path in scans}
+    if not stems:
+        return []
+    pictures = [path for path in paths if path not in scans]
+    are_few = len(pictures) < min(len(scans), _MAX_ICONS)
+    return [
+        path
+        for path in pictures
+        if not _VIEWER_WORDS.isdisjoint(split_words(notes.shorten(path)))
+        or (are_few and _get_stem(path) not in stems and _is_tiny(path))
+    ]
+
+
+def _get_stem(path: str) -> str:
+    return remove_extension(os.path.basename(path))
+
+
+def _is_tiny(path: str) -> bool:
+    with suppress(Exception), import_pillow().open(path) as file:  # the survey names a damaged file
+        return bool(max(file.size) <= _MAX_ICON_SIDE)
+    return False
