@@ -91,7 +91,10 @@ def test_a_resume_notices_other_images_and_settings_and_keeps_its_range(here):
 
     def resume(folder, white=4095, **changes):
         return resume_site(
-            replace(config, **changes), info, "a", index_folder(folder, value_range=(0, white))
+            replace(config, folders=(folder,), **changes),
+            info,
+            "a",
+            index_folder(folder, value_range=(0, white)),
         )
 
     assert resume("moved")[1] == []
@@ -103,6 +106,28 @@ def test_a_resume_notices_other_images_and_settings_and_keeps_its_range(here):
     assert (index.value_range, "0 to 4095" in warning) == ((0, 4095), True)
     fill("moved/more", 3, 4095)
     assert "from 12 files to 15" in resume("moved")[1][0]
+    for number in range(8):
+        Path(f"moved/{number}.png").unlink()
+    assert "from 12 files to 7" in resume("moved")[1][0]
+    Path("knee").rename("chest")
+    assert "other images" in resume("chest")[1][0]
+
+
+def test_the_page_names_an_image_that_it_cannot_show(here):
+    write_dicom("a/1.dcm", make_texture(0), "US", PhotometricInterpretation="PALETTE COLOR")
+    assert "1.dcm: not a readable scan" in (fit("a", dry_run=True) / "private/images.html").read_text()
+
+
+def test_each_site_keeps_the_background_of_its_masks(here):
+    image = np.pad(make_texture(0), 1)
+    for site, mask in (("a", image > 127), ("b", image <= 127)):
+        write_picture(f"{site}/1.png", image)
+        write_picture(f"{site}/1_mask.png", mask)
+    config = FitConfig(folders=("a", "b"), masks=True)
+    with pytest.raises(ValueError, match="--mask-background 255"):
+        read_folders(config, "ab", None)
+    folders = read_folders(replace(config, mask_background=255), "ab", None)
+    assert [folder.index.mask_classes for folder in folders] == [{255: 1}, {0: 1, 255: 0}]
 
 
 def test_a_sites_generator_refuses_a_class_that_the_site_lacks(tmp_path):

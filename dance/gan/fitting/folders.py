@@ -63,10 +63,13 @@ def read_folders(config: FitConfig, names: Sequence[str], earlier_run: RunInfo |
             "--image-range: DICOM and NIfTI files do not take it; CT has --ct-window LOW HIGH, and other "
             "scans are scaled by their own values"
         )
+    for path, folder in zip(config.folders, folders, strict=True):
+        if config.masks and folder.survey.masks.doubt:
+            raise ValueError(f"--masks: in {path} {folder.survey.masks.doubt}")
     if config.masks and folders and not any(folder.index.mask_classes for folder in folders):
         raise ValueError(
             f"--masks: no image in {', '.join(config.folders)} has a mask with an object; --dry-run shows "
-            "what was left out, and --mask-files names masks"
+            "what was left out if you drop --masks, and --mask-files names masks"
         )
     for path, folder in zip(config.folders, folders, strict=True):
         for text in folder.index.left_out:

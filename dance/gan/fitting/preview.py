@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dance.base.files import explain_write_errors, write_file
+from dance.data.class_names import sort_classes
 from dance.data.folder_dataset import ImageReader, MaskReader
 from dance.data.folder_index import HOUNSFIELD, FolderIndex, IndexedImage
 from dance.data.held_out import Split, group_by_patient, hold_out
@@ -72,12 +73,13 @@ def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
         ", one for each volume" if unit == "volume" else unit.removeprefix("patient")
     )
     damaged = [text for text in folder.survey.damaged[:_MAX_ROWS] if text not in index.left_out]
+    tiles, failures = _draw_tiles(config, folder, _choose_images(split.train))
     return SiteView(
         name=folder.name,
         facts=_list_facts(index, split, patients if has_patients else None),
         classes=_count_classes(index, split, list(groups.values()) if has_patients else None)[:_MAX_ROWS],
-        tiles=_draw_tiles(config, folder, _choose_images(split.train)),
-        warnings=index.warnings,
+        tiles=tiles,
+        warnings=[*index.warnings, *dict.fromkeys(failures)],
         left_out=[*index.left_out, *damaged],
         shared=_list_shared(config, folder),
     )
@@ -114,11 +116,13 @@ def _list_facts(index: FolderIndex, split: Split, patients: str | None) -> dict[
         num_masked = sum(image.page.path in index.masks for image in images)
         num_classes = len(set(index.mask_classes.values()) - {0})
         facts["masks"] = f"for {num_masked:,} images; classes besides the background: {num_classes}"
+        if num_classes > 1:
+            facts["masks"] += "; --binary-masks joins them"
     return facts
 
 
 def _list_classes(names: Sequence[str]) -> str:
-    return f"{len(names):,}: {', '.join(names[:_NUM_TILES])}" + (
+    return f"{len(names):,}: {', '.join(sort_classes(names)[:_NUM_TILES])}" + (
         " and more" if len(names) > _NUM_TILES else ""
     )
 
@@ -140,7 +144,7 @@ def _count_classes(
     )
     return [
         _ClassRow(name, train[name], held_out[name], None if patients is None else num_patients[name])
-        for name in index.class_names
+        for name in sort_classes(index.class_names)
     ]
 
 
@@ -179,16 +183,21 @@ def _choose_images(images: Sequence[IndexedImage]) -> list[IndexedImage]:
     return sorted(chosen, key=lambda image: image.class_name)
 
 
-def _draw_tiles(config: FitConfig, folder: SiteFolder, images: Sequence[IndexedImage]) -> list[_Tile]:
+def _draw_tiles(
+    config: FitConfig, folder: SiteFolder, images: Sequence[IndexedImage]
+) -> tuple[list[_Tile], list[str]]:
+    """Also returns the errors of files whose damage shows only when they are decoded."""
     index = folder.index
     fit = Fit(size=config.image_size, channels=index.channels, value_range=index.value_range, pad=config.pad)
     pages = [image.page for image in images]
     reader, mask_reader = ImageReader(pages, fit), MaskReader(pages, index, fit)
     tiles = []
+    failures = []
     for page, class_name in images:
         try:
             values = reader.read(page)
-        except DanceError:  # the site names the file before its first step
+        except DanceError as error:
+            failures.append(str(error))
             continue
         pixels = (127.5 * (values + 1)).repeat(3 // values.shape[2], 2)
         mask = mask_reader.read(page)
@@ -197,7 +206,7 @@ def _draw_tiles(config: FitConfig, folder: SiteFolder, images: Sequence[IndexedI
             f", {page.number + 1}" if page.number else ""
         )
         tiles.append(_Tile(_encode(pixels), overlay, file, class_name))
-    return tiles
+    return tiles, failures
 
 
 def _lay_mask(pixels: NDArray[np.float32], mask: NDArray[np.uint8]) -> NDArray[np.float32]:

@@ -15,6 +15,7 @@ from dance.data.folder_index import FolderIndex
 from dance.data.layout import copy_layout
 from dance.data.reading import reading
 from dance.gan.fitting.config import PRIVATE, FitConfig, name_flag
+from dance.gan.fitting.folders import name_sites
 from dance.gan.styled.runs import RunInfo
 
 _SETTINGS = ("mirror", "turn", "batch_size", "masks")
@@ -27,6 +28,7 @@ class _Record:
     num_files: int
     digests: list[str]
     settings: dict[str, object]
+    folder: str = ""
 
 
 def digest_files(index: FolderIndex) -> frozenset[str]:
@@ -41,14 +43,17 @@ def digest_files(index: FolderIndex) -> frozenset[str]:
 
 
 def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Collection[str]) -> list[str]:
-    """Returns warnings of what has changed. Raises ValueError if most of the site's images are others."""
+    """Returns warnings of what has changed. Raises ValueError for another folder with other images."""
     path = _locate(config, info, name)
     if not path.exists():
         return []
     with reading(path, "remove it"):
         record = _Record(**json.loads(path.read_bytes()))
     num_kept = sum(digest in digests for digest in record.digests)
-    if 2 * num_kept < len(record.digests) and not config.new_images:
+    last_digest = max(record.digests, default="")
+    num_sampled = sum(digest <= last_digest for digest in digests)
+    are_others = 2 * num_kept < max(1, min(len(record.digests), num_sampled))  # a part of them is not
+    if are_others and record.folder != _find_folder(config, name) and not config.new_images:
         raise ValueError(
             f"the run in {config.out} was trained on other images of {name}; choose another --out for a new "
             "generator, or pass --new-images to continue this one with them"
@@ -58,7 +63,9 @@ def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Co
         for setting, value in _list_settings(config).items()
         if record.settings.get(setting, value) != value
     ]
-    if num_kept < len(record.digests) or record.num_files != len(digests):
+    if are_others and not config.new_images:
+        warnings.append("the run was trained on other images in this folder; for a new one, change --out")
+    elif num_kept < len(record.digests) or record.num_files != len(digests):
         warnings.append(
             f"the images have changed, from {record.num_files:,} files to {len(digests):,}; without a test "
             "folder, the scores may now use former training images"
@@ -67,8 +74,16 @@ def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Co
 
 
 def write_record(config: FitConfig, info: RunInfo, name: str, digests: Collection[str]) -> None:
-    record = _Record(len(digests), sorted(digests)[:_KEPT_DIGESTS], _list_settings(config))
+    record = _Record(
+        len(digests), sorted(digests)[:_KEPT_DIGESTS], _list_settings(config), _find_folder(config, name)
+    )
     write_file(_locate(config, info, name), json.dumps(asdict(record)).encode())
+
+
+def _find_folder(config: FitConfig, name: str) -> str:
+    """An invited site has one folder, and takes its name from the invitation."""
+    row = name_sites(config.folders).index(name) if len(config.folders) > 1 else 0
+    return os.path.abspath(config.folders[row])
 
 
 def _list_settings(config: FitConfig) -> dict[str, object]:
