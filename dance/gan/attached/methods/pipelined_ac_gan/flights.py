@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from dance.gan.attached.methods.pipelined_ac_gan.epoch_end import Demand
 from dance.gan.attached.methods.pipelined_ac_gan.messages import StepReport
 
 
@@ -32,11 +33,9 @@ class Lane:
     has_orders: bool = False  # whether it had batches left in that report, and had not left its loop
     is_open: bool = True  # until it is told that the epoch has ended
 
-    def postpone_end(self, end_step: int) -> int:
-        """Returns ``end_step``, or a later one if samples on their way have skipped steps beyond it."""
-        if not self.has_orders:
-            return end_step
-        return max([end_step, *(flight.step + 1 for flight in self.flights if flight.has_samples)])
+    def describe_demand(self, *, has_length: bool, is_slow: bool) -> Demand:
+        ends = [flight.step + 1 for flight in self.flights if flight.has_samples and self.has_orders]
+        return Demand(self.end_step, has_length, is_slow, self.last_step + 1, max(ends, default=0))
 
 
 class Flights:

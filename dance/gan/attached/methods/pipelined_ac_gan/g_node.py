@@ -22,6 +22,7 @@ from dance.gan.attached.diagnostics.habits import warn_about_unused_loader
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.turns import TurnOrder
 from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.methods.pipelined_ac_gan.epoch_end import find_end_step
 from dance.gan.attached.methods.pipelined_ac_gan.flights import Flight, Flights
 from dance.gan.attached.methods.pipelined_ac_gan.generator import (
     Attendees,
@@ -255,25 +256,19 @@ class PipelinedGNode(Role):
                 self._deliver_samples(calls, position)
 
     def _find_end_step(self) -> int | None:
-        """Returns the step from which no site needs batches. Those that a slow site has left do not count."""
-        until_step = self._epochs.until_step
-        if until_step is None:
+        planned_end = self._epochs.until_step
+        if planned_end is None:  # the epoch has ended for other sites
             return self._end_step
-        end_step = self._first_step
-        for site, lane in self._flights.lanes.items():
-            if not lane.has_reported:  # it is just returning
-                continue
-            limits = [] if lane.end_step is None else [lane.end_step]
-            if self._options.extra_steps and self._epochs.loader_lengths[site]:
-                limits.append(until_step)
-            elif self._options.extra_steps and lane.has_had_samples and self._tuner.is_slow(site):
-                limits.append(max(until_step, lane.last_step + 1))
-            if not limits:
-                return None
-            end_step = max(end_step, min(limits))
-            if self._options.extra_steps:
-                end_step = lane.postpone_end(end_step)
-        return end_step
+        skips_steps = self._options.extra_steps > 0
+        demands = [
+            lane.describe_demand(
+                has_length=bool(self._epochs.loader_lengths.get(site)),
+                is_slow=skips_steps and lane.has_had_samples and self._tuner.is_slow(site),
+            )
+            for site, lane in self._flights.lanes.items()
+            if lane.has_reported  # any other is just returning
+        ]
+        return find_end_step(demands, self._first_step, planned_end, skips_steps=skips_steps)
 
     def _deliver_samples(self, calls: Mapping[int, Call | None], position: int) -> None:
         parts_slow_sites = self._options.independent_samples and not self._options.is_lock_step
