@@ -45,6 +45,7 @@ from dance.gan.attached.loop import Loop
 from dance.gan.attached.methods import make_spec
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.saving.resumption import Stateful
+from dance.gan.attached.saving.old_states import convert_gan_state
 from dance.gan.attached.state import GanState, capture_state, check_state, restore_state
 from dance.gan.attached.step_watch import StepWatch
 
@@ -522,6 +523,7 @@ class AttachedGan:
                 continue.
         """
         self._ensure_between_epochs("load_state_dict")
+        state = convert_gan_state(state)
         check_state(state, self._spec, self._layout, self.rank)
         restore_state(cast(GanState, state), self._role, self._loop)
 

@@ -29,8 +29,8 @@ class GanState(TypedDict):
     sectors: SectorState  # missing in states from before `AttachedGan.randn` existed
     random: RandomState
     role: ModelState
-    batch_counts: dict[str, int]  # missing before version 0.6
-    method: dict[str, object]  # missing before version 0.7
+    batch_counts: dict[str, int]
+    method: dict[str, object]
 
 
 def capture_state(role: Role, loop: Loop, layout: str, rank: int) -> GanState:
@@ -57,16 +57,16 @@ def check_state(state: Mapping[str, Any], spec: MethodSpec, layout: str, rank: i
                 f"attach: the state has {name} {state.get(name)!r}, expected {value!r}; load what "
                 "gan.state_dict() returned at this rank, with the same layout"
             )
-    check_can_continue(spec, state.get("method", {}).get("name"))
+    check_can_continue(spec, state["method"].get("name"))
 
 
 def restore_state(state: GanState, role: Role, loop: Loop) -> None:
     """Loads a checked state. A rank that has joined a run in progress cannot move ahead of that run."""
-    log_method_change(state.get("method", {}), role.choice)
+    log_method_change(state["method"], role.choice)
     if "sectors" in state:
         role.sectors.load_state_dict(state["sectors"])
     role.load_state_dict(deepcopy(state["role"]))
-    loop.batch_counts.load_state_dict(state.get("batch_counts", {}))
+    loop.batch_counts.load_state_dict(state["batch_counts"])
     set_random_state(state["random"], role.models.device)
     # `run_epoch` is the epoch of the other ranks when this one joined them; it skips earlier epochs.
     if role.has_joined:

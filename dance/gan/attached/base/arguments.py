@@ -32,8 +32,6 @@ from dance.gan.attached.base.sector_marks import SectorKind
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
 _COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
 _T = TypeVar("_T")
-# Checkpoints of earlier versions lack these settings.
-LATER_SETTINGS = {"method": "auto", "batch_norm": "auto", "without": "", "pipeline": None, "patience_s": None}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -240,8 +240,8 @@ class Role:
         """Returns the part of `state_dict` that a run keeps even if it cannot resume exactly."""
         return {}
 
-    def load_rules(self, state: Mapping[str, object], *, is_of_0_9: bool) -> None:
-        """Loads that part. A pipeline of version 0.9 had no rules that part the sites' batches."""
+    def load_rules(self, state: Mapping[str, object]) -> None:
+        """Loads that part."""
 
     def state_dict(self) -> ModelState:
         """Returns the state of the networks. Subclasses add the state of their communication."""

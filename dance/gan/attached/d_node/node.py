@@ -69,8 +69,8 @@ class DNodeState(ModelState):
     """The saved state of a `DNode`."""
 
     gossip: GossipState | None
-    mean: MeanState | None  # missing before version 0.6
-    norms: NormState | None  # missing before version 0.7
+    mean: MeanState | None
+    norms: NormState | None
     generator: GeneratorState
 
 
@@ -471,8 +471,8 @@ class DNode(Role):
         )
         self._generator.load_state_dict(site_state["generator"])
         if not self.has_joined:
-            self.sharing.load_states(site_state["gossip"], site_state.get("mean"))
-            self.sharing.norms.load_state_dict(site_state.get("norms"))
+            self.sharing.load_states(site_state["gossip"], site_state["mean"])
+            self.sharing.norms.load_state_dict(site_state["norms"])
 
     def stats(self) -> RankStats:
         return self._links.stats(self._nodes)

@@ -21,7 +21,7 @@ class JoiningState(TypedDict):
 
     joins_calls: bool
     has_joined_calls: bool
-    is_pinned: bool  # missing before version 0.11
+    is_pinned: bool
 
 
 class Joining:
@@ -40,7 +40,7 @@ class Joining:
         self.is_on = True
         self.has_succeeded = False
         self.is_pinned = False
-        """Whether no rule parts the sites: the generator needs them all, or version 0.9 began the run."""
+        """Whether no rule parts the sites: the generator needs them all, or the run began without rules."""
 
     def decide(self, inputs_by_site: Sequence[Sequence[Tensor]], runs_alone: Callable[[], bool]) -> None:
         """Applies the rules of ``batch_norm`` to the training calls of several sites."""
@@ -115,7 +115,7 @@ class Joining:
         """Resumes from ``state``; without one, as a new run begins."""
         self.is_on = state is None or state["joins_calls"]
         self.has_succeeded = state is not None and state["has_joined_calls"]
-        self.is_pinned = state is not None and state.get("is_pinned", False)
+        self.is_pinned = state is not None and state["is_pinned"]
         if self._is_declared or (self.has_batch_norm and self._setting == "all-sites"):
             self.is_on = True
         elif not self.is_on:

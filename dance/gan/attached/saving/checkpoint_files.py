@@ -22,6 +22,7 @@ from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.modes import Hyperparameters
 from dance.gan.attached.base.rng import RandomState
 from dance.gan.attached.base.role import LOG, Position
+from dance.gan.attached.saving.old_states import convert_checkpoint
 from dance.gan.attached.saving.script_settings import ScriptSettings
 from dance.gan.noise.sectors import SectorState
 
@@ -137,7 +138,7 @@ class CheckpointFiles:
             return None
         if manifest.get("version") != _VERSION:
             raise DanceError(f"attach: {folder} has version {manifest.get('version')!r}; upgrade dance")
-        fields = unpack(bytearray(data))
+        fields = convert_checkpoint(unpack(bytearray(data)))
         position = Position(**fields.pop("position"))
         if fields.get("script") is not None:
             fields["script"] = ScriptSettings(**fields["script"])

@@ -26,7 +26,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from dance.base.packing import pack
 from dance.distributed.optimizer_states import save_state
 from dance.errors import DanceError
-from dance.gan.attached.base.arguments import LATER_SETTINGS, unwrap_optimizer
+from dance.gan.attached.base.arguments import unwrap_optimizer
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.loaders import BatchCounts
 from dance.gan.attached.base.model_set import ModelSet, ModelState
@@ -114,8 +114,7 @@ class Checkpoints:
             self._constants.mark(checkpoint.constant_buffers)
         self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units
-        saved_settings = {**LATER_SETTINGS, **checkpoint.settings}
-        if self._are_same_settings(saved_settings, self._settings):
+        if self._are_same_settings(checkpoint.settings, self._settings):
             self.exact_nodes = checkpoint.exact_nodes
 
     def _record_position(self, position: Position) -> None:
@@ -137,11 +136,9 @@ class Checkpoints:
         elif checkpoint.offsets is not None and role.norm.layers:
             role.norm.load_offsets(checkpoint.offsets)
         settings = checkpoint.settings
-        has_same_rules = (
-            settings.get("pipeline") is not None and settings["batch_norm"] == role.choice.batch_norm
-        )
+        has_same_rules = settings["pipeline"] is not None and settings["batch_norm"] == role.choice.batch_norm
         if has_same_rules and not is_exact:
-            role.load_rules(checkpoint.role, is_of_0_9="patience_s" not in settings)
+            role.load_rules(checkpoint.role)
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")

@@ -34,7 +34,7 @@ class GossipState(TypedDict):
     sites: list[int]  # the ring
     knows_copies: bool
     node: Mapping[str, object]  # the state dict of the `GossipNode`
-    moving: list[int]  # those of `FrozenWeights`; older states lack them
+    moving: list[int]  # those of `FrozenWeights`
 
 
 class DiscriminatorGossip:
@@ -222,7 +222,7 @@ class DiscriminatorGossip:
             node.theta.copy_(state["theta"])
             node.load_state_dict(state["node"])
             self._knows_copies = state["knows_copies"]
-            self._frozen.add_moving(state.get("moving", ()))
+            self._frozen.add_moving(state["moving"])
         else:  # other neighbours: the first packets are then uncompressed
             node.theta.copy_(weights.flatten(self._models.trained_parameters()))
             self._knows_copies = False

@@ -21,7 +21,7 @@ class LocalTrainingState(TypedDict):
     """The saved state of `LocalTraining`."""
 
     drift: Tensor | None
-    batch_norm: NormState | None  # missing before version 0.7
+    batch_norm: NormState | None
 
 
 class LocalTraining:
@@ -87,6 +87,6 @@ class LocalTraining:
     def load_state_dict(self, state: LocalTrainingState) -> None:
         if self.drift is not None and state["drift"] is not None:
             self.drift.per_step.copy_(state["drift"])
-        norm_state = state.get("batch_norm")
+        norm_state = state["batch_norm"]
         if norm_state is not None and self._norm.layers:
             self._norm.load_state_dict(norm_state)

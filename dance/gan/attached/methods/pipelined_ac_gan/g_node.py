@@ -397,8 +397,8 @@ class PipelinedGNode(Role):
     def save_rules(self) -> dict[str, object]:
         return self.generator.save_rules()
 
-    def load_rules(self, state: Mapping[str, object], *, is_of_0_9: bool) -> None:
-        self.generator.load_rules(state, is_of_0_9=is_of_0_9)
+    def load_rules(self, state: Mapping[str, object]) -> None:
+        self.generator.load_rules(state)
 
     def state_dict(self) -> PipelinedGNodeState:
         return {**super().state_dict(), **self.generator.state_dict()}

@@ -57,9 +57,9 @@ class Attendees:
 
 class LookAheadState(TypedDict):
     joining: JoiningState
-    velocity: list[Tensor]  # these two are missing in the states of other methods
+    velocity: list[Tensor]  # these three are missing in the states of other methods
     overflow: float
-    rhythm: tuple[int, int]  # the period and the age; missing before version 0.10
+    rhythm: tuple[int, int]  # the period and the age
 
 
 class LookAheadGenerator:
@@ -267,10 +267,9 @@ class LookAheadGenerator:
     def save_rules(self) -> dict[str, object]:
         return {"joining": self._served.forward_passes.joining.state_dict()}
 
-    def load_rules(self, state: Mapping[str, object], *, is_of_0_9: bool) -> None:
+    def load_rules(self, state: Mapping[str, object]) -> None:
         joining = self._served.forward_passes.joining
         joining.load_state_dict(cast("JoiningState | None", state.get("joining")))
-        joining.is_pinned |= is_of_0_9
 
     def state_dict(self) -> LookAheadState:
         return {
@@ -281,7 +280,7 @@ class LookAheadGenerator:
         }
 
     def load_state_dict(self, state: LookAheadState) -> None:
-        self.load_rules(state, is_of_0_9="velocity" in state and "rhythm" not in state)
+        self.load_rules(state)
         for tensor, saved_tensor in zip(self._velocity, state.get("velocity", ()), strict=False):
             tensor.copy_(saved_tensor)
         self._overflow = state.get("overflow", 0.0)

@@ -134,8 +134,8 @@ class PipelinedMainSite(PipelinedDNode):
     def save_rules(self) -> dict[str, object]:
         return self._g_node.generator.save_rules()
 
-    def load_rules(self, state: Mapping[str, object], *, is_of_0_9: bool) -> None:
-        self._g_node.generator.load_rules(state, is_of_0_9=is_of_0_9)
+    def load_rules(self, state: Mapping[str, object]) -> None:
+        self._g_node.generator.load_rules(state)
 
     def state_dict(self) -> PipelinedMainSiteState:
         return {**super().state_dict(), **self._g_node.generator.state_dict()}
