@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary, ref
 
 from torch.optim import Optimizer
 
+from dance.distributed.scaled_rates import RESTORERS
 from dance.step_hooks import register_inner_post_hook, register_inner_pre_hook
 
 # These add weight decay to the gradient, unless a group says otherwise. Others subtract lr * decay.
@@ -44,6 +45,7 @@ class RateScale:
             self.optimizers.append(optimizer)
         if optimizer not in _HOOKS:
             _HOOKS[optimizer] = _Hooks(optimizer)
+            RESTORERS[optimizer] = _HOOKS[optimizer].restore_settings
         _HOOKS[optimizer].scale = ref(self)
 
     def close(self) -> None:
@@ -51,6 +53,7 @@ class RateScale:
         for optimizer in self.optimizers:
             if optimizer in _HOOKS and _HOOKS[optimizer].scale() is self:
                 _HOOKS.pop(optimizer).remove()
+                del RESTORERS[optimizer]
 
     def factor(self, optimizer: Optimizer) -> float:
         """Returns the factor of the learning rate of ``optimizer``."""
@@ -62,13 +65,6 @@ class RateScale:
 
     def __reduce__(self) -> tuple[object, ...]:
         return RateScale, (self._learners, self.optimizers)  # copies of optimizers have no hooks
-
-
-def restore_rates(optimizers: Iterable[Optimizer]) -> None:
-    """Undoes the scaling that a step has left behind, because an error or a signal has interrupted it."""
-    for optimizer in optimizers:
-        if optimizer in _HOOKS:
-            _HOOKS[optimizer].restore_settings()
 
 
 class _ScaledSetting(NamedTuple):

@@ -78,7 +78,7 @@ class RoleBuilder:
 
     def load_checkpoint(self, folder: str | os.PathLike[str]) -> None:
         """Opens ``folder``, and loads this rank's networks from its newest checkpoint, if there is one."""
-        from dance.gan.attached.saving.checkpoints import Checkpoints  # it loads local SGD
+        from dance.gan.attached.saving.checkpoints import Checkpoints  # only runs with a folder need it
 
         files = CheckpointFiles(folder, self.rank)
         models = self._select_trained_models()

@@ -44,8 +44,8 @@ from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.methods import make_spec
 from dance.gan.attached.methods.spec import MethodSpec
-from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.attached.saving.old_states import convert_gan_state
+from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.attached.state import GanState, capture_state, check_state, restore_state
 from dance.gan.attached.step_watch import StepWatch
 

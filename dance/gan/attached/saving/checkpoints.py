@@ -25,6 +25,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.packing import pack
 from dance.distributed.optimizer_states import save_state
+from dance.distributed.scaled_rates import restore_rates
 from dance.errors import DanceError
 from dance.gan.attached.base.arguments import unwrap_optimizer
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
@@ -39,7 +40,6 @@ from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFil
 from dance.gan.attached.saving.lr_schedulers import advance_scheduler, find_schedulers
 from dance.gan.attached.saving.resumption import Resumption, Stateful
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
-from dance.local_sgd.learning_rate import restore_rates
 
 __all__ = ["Checkpoints", "Stateful"]
 
