@@ -6,7 +6,7 @@ import difflib
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from itertools import combinations
@@ -70,12 +70,20 @@ def find_similar_classes(sites: Sequence[Collection[str]]) -> list[tuple[str, st
     ]
 
 
-def unify_spellings(labels: Collection[str]) -> list[str]:
+def unify_spellings(cells: Mapping[str, str]) -> dict[str, str]:
     """Gives the cells of a table such as 0.5 and 0,5, or `ill` and `Ill.`, their commonest form."""
     spellings: dict[str, str] = {}
-    for label, _ in Counter(labels).most_common():
-        spellings.setdefault(_make_key(label), label)
-    return [spellings[_make_key(label)] for label in labels]
+    for cell, _ in Counter(cells.values()).most_common():
+        spellings.setdefault(_make_key(cell), _spell_plainly(cell))
+    return {path: spellings[_make_key(cell)] for path, cell in cells.items()}
+
+
+def _spell_plainly(cell: str) -> str:
+    """Gives a number ASCII digits and no exponent, so that it is sorted by value."""
+    text = unicodedata.normalize("NFKC", cell)
+    if not _NUMBER.fullmatch(text):
+        return cell
+    return f"{Decimal(_make_key(text)):f}" if "e" in text.lower() else text
 
 
 def find_twin_spellings(names: Iterable[str]) -> list[str]:

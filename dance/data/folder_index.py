@@ -124,6 +124,7 @@ class FolderSurvey:
         patients = find_patients(self._scans, notes)
         files = arrange_files(self._tree, self._layout, has_labels, patients, notes)
         with allow_large_images(), ignore_flaws():
+            self._finder.check_doubtful(files.train, self._candidates)
             train, test = self._list_images(files.train), self._list_images(files.test)
             if not train:
                 raise DanceError(f"{notes.root}: no image can be read; {self._notes.damaged[0]}")
@@ -153,8 +154,8 @@ class FolderSurvey:
             skipped = match_files("--skip-files", self._layout.skip_files, paths, self._notes)
             paths = self._leave_out(paths, skipped, "that --skip-files names")
         companions = _find_companions(tree, paths)
-        finder = MaskFinder(self._notes, self._layout.mask_files, scans)
-        masks = finder.find(paths, companions)
+        self._finder = MaskFinder(self._notes, self._layout.mask_files, scans)
+        masks = self._finder.find(paths, companions)
         others = sorted(set(paths).difference(masks, companions))
         others = self._leave_out(others, find_icons(others, scans, self._notes), "with a viewer's icon")
         if self._layout.mask_files != NO_MASKS:
@@ -169,8 +170,8 @@ class FolderSurvey:
         self._tree = select_files(tree, {*images, *companions.difference(masks)})
         if not images:
             self._refuse_empty_folder()
-        finder.check_doubtful(set(images), others)
-        self.masks = MaskSurvey(finder.pair(images, masks), self._layout, self._notes)
+        self._candidates = others
+        self.masks = MaskSurvey(self._finder.pair(images, masks), self._layout, self._notes)
 
     def _leave_out(self, paths: Sequence[str], skipped: Sequence[str], reason: str) -> list[str]:
         for path in skipped:

@@ -144,16 +144,18 @@ class MaskFinder:
             num_masks += 1
         return num_masks > 0
 
-    def check_doubtful(self, chosen: Collection[str], candidates: Sequence[str]) -> None:
-        """Warns of chosen images that look like masks. Raises DanceError if they fit other candidates."""
-        paths = [path for path in self._doubtful if path in chosen]
+    def check_doubtful(self, classes: Mapping[str, str], candidates: Sequence[str]) -> None:
+        """Warns of training images that look like masks. Raises DanceError if they fit other candidates."""
+        paths = [path for path in self._doubtful if path in classes]
         if not paths:
             return
         folder, name = os.path.split(self._notes.shorten(paths[0]))
         ending = re.search(r"[-_ ][^-_ ]*[^\W\d_][^-_ ]*\.[^.]+$", name)
         pattern = f"*{ending[0]}" if ending else re.sub(r"\d+", "*", os.path.join(folder, name))
         text = f"{self._notes.name_files(paths)} look like masks; if they are, pass --mask-files '{pattern}'"
-        if self._fit_images(paths, sorted(set(candidates).difference(paths))):
+        other_classes = {classes[path] for path in classes.keys() - paths}
+        are_a_class = bool(other_classes) and other_classes.isdisjoint(classes[path] for path in paths)
+        if not are_a_class and self._fit_images(paths, sorted(set(candidates).difference(paths))):
             raise DanceError(
                 f"{self._notes.root}: {text}, and otherwise --mask-files {NO_MASKS} or --skip-files"
             )

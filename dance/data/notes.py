@@ -19,7 +19,7 @@ class Notes:
         self._paths_by_reason: defaultdict[str, list[str]] = defaultdict(list)
 
     def skip(self, path: str, reason: str) -> None:
-        """``reason`` continues "3 files", as "with a localizer" does."""
+        """``reason`` continues "3 files", as "with a localizer" does. A remedy follows a semicolon."""
         self._paths_by_reason[reason].append(path)
 
     def shorten(self, path: str) -> str:
@@ -31,10 +31,11 @@ class Notes:
         return self.shorten(paths[0]) + others
 
     def list_left_out(self) -> list[str]:
-        texts = [
-            f"{format_count(len(paths), 'file')} {reason} (such as {self.shorten(paths[0])})"
-            for reason, paths in self._paths_by_reason.items()
-        ]
+        texts = []
+        for text, paths in self._paths_by_reason.items():
+            reason, separator, remedy = text.partition("; ")
+            count = format_count(len(paths), "file")
+            texts.append(f"{count} {reason} (such as {self.shorten(paths[0])}){separator}{remedy}")
         texts += self.damaged[:_MAX_NAMED_FAILURES]
         if len(self.damaged) > _MAX_NAMED_FAILURES:
             texts.append(format_count(len(self.damaged) - _MAX_NAMED_FAILURES, "more damaged image"))

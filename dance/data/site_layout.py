@@ -45,7 +45,7 @@ def arrange_files(
         patients = match_patients(paths, layout.patient_pattern, notes)
     tables = Tables(tree.path, paths, patients)
     if layout.patient_column is not None:
-        patients = tables.read_column("--patient-column", layout.patient_column)
+        patients = unify_spellings(tables.read_column("--patient-column", layout.patient_column))
         _check_all_have_patients(paths, patients, notes)
     if has_labels and layout.label_level is not None:
         files = _label_by_level(tree, layout.label_level, notes)
@@ -163,7 +163,7 @@ def _label_by_level(tree: Folder, level: int, notes: Notes) -> SiteFiles:
 
 
 def _label_by_column(files: SiteFiles, classes: Mapping[str, str], notes: Notes) -> SiteFiles:
-    classes = dict(zip(classes, unify_spellings(classes.values()), strict=True))
+    classes = unify_spellings(classes)
     try:  # a named column may well have grades such as 0.5
         check_classes(notes.root, {name for name in classes.values() if not FRACTION.fullmatch(name)})
     except ValueError as error:

@@ -343,3 +343,11 @@ def test_unnamed_masks_do_not_displace_their_scans(tmp_path):
         write_picture(tmp_path / f"Ground/liver-{n}.png", pixels > 0)
     with pytest.raises(DanceError, match="--mask-files"):
         index_folder(tmp_path)
+
+
+def test_shapes_on_black_may_be_a_class_of_their_own(tmp_path):
+    fill(tmp_path, "photos/{n}.png", "shapes/{n}.png")
+    index = index_folder(tmp_path, labels=True)
+    assert (index.class_names, "look like masks" in index.warnings[0]) == (["photos", "shapes"], True)
+    with pytest.raises(DanceError, match="look like masks"):
+        index_folder(tmp_path)

@@ -264,3 +264,11 @@ def test_the_names_of_files_may_give_the_splits(tmp_path, train, test):
     index = index_folder(tmp_path)
     for images, names in ((index.train, train), (index.test, test)):
         assert {page.path for page, _ in images} == {f"{tmp_path}/{name}.bmp" for name in names}
+
+
+def test_the_spelling_of_a_number_changes_neither_class_nor_patient(tmp_path):
+    fill(tmp_path, ["."], 2)
+    rows = [("0.png", "47", "1E+01"), ("1.png", "\uff147", "\uff12")]
+    write_table(tmp_path / "a.csv", ("file", "record", "dx"), *rows)
+    index = index_folder(tmp_path, labels=True, layout=Layout(label_column="dx", patient_column="record"))
+    assert (index.class_names, set(index.patients.values())) == (["10", "2"], {"47"})
