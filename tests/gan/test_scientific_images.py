@@ -95,8 +95,8 @@ def test_mostly_empty_images_keep_the_samples_compressed(side, every):
 
 
 def test_a_region_of_fill_values_does_not_set_the_rounding():
-    batches = [scans() for _ in range(8)]
-    batches[2][:, :, :16] = -9999
+    batches = [scans() for _ in range(2)]
+    batches[0][:, :, :16] = -9999
     assert allow(batches) == allow([scans()])
 
 

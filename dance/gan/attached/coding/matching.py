@@ -119,8 +119,9 @@ class _RealImages:
 
         Where most images are empty, those values are the content. The samples then have such a range too.
         """
-        _, usual_widths, usual_centers = map(_find_medians, zip(*self._recent, strict=True))
+        usual_widths = _find_medians([widths for _, widths, _ in self._recent])
         excesses = [max(map(truediv, widths, usual_widths)) for _, widths, _ in self._recent]
+        _, _, usual_centers = self._recent[excesses.index(min(excesses))]
         limit = max(_OUTLIER_RATIO, min(excesses))
         if max(excesses) <= limit:
             self._sample_ranges.clear()
