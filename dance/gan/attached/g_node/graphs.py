@@ -105,7 +105,7 @@ class Graph:
             return self
         if self._version is None:
             return None
-        if self._buffers.first_values:  # each pass has its own copies
+        if self._buffers.first_values or self._buffers.shared_copies:  # each pass needs its own values
             return self
         return (repr(self._modes), self._num_writes, *self._version.list_addresses())
 
