@@ -1,4 +1,4 @@
-"""Converts the states of earlier releases as they are loaded, so that the roles know only the present form."""
+"""Converts the states of earlier releases on loading, so that the roles know only the present form."""
 
 from __future__ import annotations
 
