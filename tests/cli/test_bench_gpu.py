@@ -377,7 +377,7 @@ def test_the_notebook_writes_a_whole_page_although_a_check_fails(tmp_path, monke
 
     monkeypatch.setitem(sys.modules, "IPython.display", mock.Mock())
     monkeypatch.setenv("DANCE_DATA", "")
-    exec(fit_cell, names | {"run": (run := mock.Mock())})  # tests/gan/test_fit.py trains on the simulated GPU
+    exec(fit_cell, names | {"run": (run := mock.Mock())})  # test_fit.py trains on the simulated GPU
     assert parse(FitConfig, "dance fit", "", list(run.call_args.args[4:])).device == "cuda"
 
     printed = capsys.readouterr().out

@@ -38,11 +38,11 @@ for version in ${VERSIONS:-2.6 newest}; do
       line="python -m pytest -q -p no:cacheprovider $(printf "$root/tests/%s " distributed/test_hierarchy.py local_sgd/test_local_sgd_sites.py \
         distributed/test_members.py::test_killed_nodes_are_named_and_return any_program/test_compress_all.py \
         distributed/test_broken_groups.py::test_freeing_a_group_does_not_wait_for_a_partly_sent_message \
-        distributed/test_dead_peers.py any_program/test_undo.py any_program/test_background_errors.py gan/test_attach_one_site.py \
+        distributed/test_dead_peers.py any_program/test_undo.py any_program/test_background_errors.py gan/attached/test_attach_one_site.py \
         distributed/test_members.py::test_a_member_that_is_closed_while_it_moves_to_a_new_store_has_left base/test_launch.py \
         sites/test_commands.py::test_a_synchronous_run_survives_a_site_that_then_catches_up \
-        synchronous/test_world.py batch_norm/test_all_sites_norm.py gan/test_attach_synchronous.py gan/test_plain_ac_gan.py \
-        gan/test_pipeline_generators.py gan/test_critic.py gan/test_independent_samples.py)"  # the first two have cases with FSDP2
+        synchronous/test_world.py batch_norm/test_all_sites_norm.py gan/attached/test_attach_synchronous.py gan/test_plain_ac_gan.py \
+        gan/attached/test_pipeline_generators.py gan/fitting/test_critic.py gan/attached/test_independent_samples.py)"  # the first two have cases with FSDP2
     elif [[ $name == fsdp* && $version == 2.[678] ]]; then
       echo "  skipped $name: FSDP2 takes other collectives from torch 2.9 on" && continue
     else

@@ -3,7 +3,7 @@
 With the small batches of a site, the fixed cost of each operator matters more than the arithmetic. So real
 images and samples share their passes, the heads are matrix products, and all spectral norms come at once.
 
-Oracle: the losses of `Discriminator`. Test: tests/gan/test_critic.py.
+Oracle: the losses of `Discriminator`. Test: tests/gan/fitting/test_critic.py.
 """
 
 from __future__ import annotations

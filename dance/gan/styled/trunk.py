@@ -3,7 +3,7 @@
 Autograd would need two forward passes for that. With small batches, a convolution on a CPU spends much of its
 time on bringing the weights into oneDNN's layout, so that is done once.
 
-Oracle: `FrozenResNet.extract_early_maps`. Test: tests/gan/test_critic.py.
+Oracle: `FrozenResNet.extract_early_maps`. Test: tests/gan/fitting/test_critic.py.
 """
 
 from __future__ import annotations

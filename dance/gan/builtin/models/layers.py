@@ -21,7 +21,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
 # Power iterations. The estimate is up to 6 % too small for freshly initialized weights, and exact to 0.1 %
-# once one singular value dominates (tests/gan/test_gan_models.py).
+# once one singular value dominates (tests/gan/builtin/test_gan_models.py).
 _POWER_ITERATIONS = 16
 _START_SEED = 0x5EED
 _MIN_MAP_SIDE = 4

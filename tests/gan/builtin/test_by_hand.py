@@ -333,7 +333,7 @@ def test_a_plan_takes_only_settings_that_reach_the_nodes(house: Path, tmp_path: 
 def test_the_tutorial_works_as_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     blocks = re.findall(r"```sh\n(.*?)```", (root / "docs/train/by_hand.md").read_text(), re.S)
     lines = [line.partition("#")[0].strip() for block in blocks for line in block.splitlines()]
     commands = [line for line in lines if line.startswith(("dance ", "python "))]

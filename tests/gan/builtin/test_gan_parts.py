@@ -225,7 +225,7 @@ def test_own_data_and_models_from_python(tmp_path: Path) -> None:
 def test_own_data_and_models_reach_local_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same weights as in one process: data and functions arrived as they are."""
     here = Path(__file__).parent
-    monkeypatch.setenv("PYTHONPATH", f"{here}{os.pathsep}{here.parent / 'support'}")
+    monkeypatch.setenv("PYTHONPATH", f"{here}{os.pathsep}{here.parents[1] / 'support'}")
     config = replace(CONFIG, partition="iid", d_nodes=1, rounds=2, simulate=False, out=str(tmp_path / "real"))
     models = Models(generator=linear_generator)
     run(config, data=Squares(), models=models)

@@ -93,7 +93,7 @@ def list_fields(hint):
 
 
 def test_the_list_has_exactly_the_fields_of_the_messages():
-    page = (Path(__file__).parents[2] / "docs" / "own_gan.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "own_gan.md").read_text()
     section = page.partition("## What others see")[2].partition("\n## ")[0]
     assert [start for start in ROWS if f"\n| {start}" not in section.replace("**", "")] == []
     records = re.findall(r"(\w+)\(([\w ]+)\)", " ".join(ROWS.values()))

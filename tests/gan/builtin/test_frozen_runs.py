@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 
 from frozen_runs import RUNS, short_run
 
-FROZEN = json.loads((Path(__file__).parents[1] / "golden" / "runs.json").read_text())
+FROZEN = json.loads((Path(__file__).parents[2] / "golden" / "runs.json").read_text())
 
 pytestmark = [pytest.mark.released, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 

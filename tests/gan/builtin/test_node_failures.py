@@ -143,7 +143,7 @@ def test_a_spoilt_model_is_replaced_by_that_of_a_peer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here = Path(__file__).parent
-    monkeypatch.setenv("PYTHONPATH", f"{here}{os.pathsep}{here.parent / 'support'}")
+    monkeypatch.setenv("PYTHONPATH", f"{here}{os.pathsep}{here.parents[1] / 'support'}")
     monkeypatch.setenv(SEEN, str(tmp_path / "seen"))
     # D-Nodes of md-gan have models of their own, so a peer's can be told from this node's.
     spoilt = ("--algorithm", "md-gan", "--discriminator", "test_node_failures:Spoilt", "--outlier", "10000")

@@ -29,7 +29,7 @@ from dance.gan.common.trained import TrainedGenerator
 Image = pytest.importorskip("PIL.Image")
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
-RELEASED = sorted((Path(__file__).parents[1] / "released").glob("*/runs/*"))
+RELEASED = sorted((Path(__file__).parents[2] / "released").glob("*/runs/*"))
 TINY = RunConfig(
     layout="model-parallel",
     d_nodes=2,
@@ -227,7 +227,7 @@ def test_points_are_no_pictures(tmp_path: Path) -> None:
 def test_the_manual_opens_the_generator_of_a_default_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    text = (Path(__file__).parents[2] / "docs/train/runs.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/train/runs.md").read_text()
     section = text.partition("## Use the generator")[2].partition("\n## ")[0]
     blocks = re.findall(r"```python\n(.*?)```", section, re.S)
     assert len(blocks) == 2
