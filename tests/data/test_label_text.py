@@ -12,7 +12,9 @@ from scan_files import write_picture
 import dance.data
 from dance import cli
 from dance.data.label_text import keep_spellings
+from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator, run
+from dance.gan.builtin.nodes.node_data import run_data
 
 
 def write_table(folder, labels):
@@ -110,3 +112,26 @@ def write_folders(folder, labels):
 def test_folders_spell_their_classes_as_tables_do_and_keep_their_numbers(tmp_path):
     write_folders(tmp_path, ["a\u00a0b", "e\u0301rable", "pin "] * 4)
     assert dance.data.load(tmp_path).class_names == ("a b", "érable", "pin ")
+
+
+@pytest.mark.medium
+def test_nodes_with_folders_and_with_a_table_number_their_classes_alike(tmp_path):
+    photos, labels = tmp_path / "photos", ["e\u0301rable", "pin", "pin"] * 4
+    write_folders(photos / "node-1", labels)
+    write_table(photos / "node-2", labels)
+    write_folders(photos / "test", labels)
+    settings = {"d_nodes": 2, "batch_size": 4, "evaluate_every": 0, "out": str(tmp_path / "run")}
+    config = RunConfig(
+        data=str(photos), partition="folders", simulate=True, conditional=True, rounds=2, **settings
+    )
+    data = run_data(config)
+    for part in (*data.parts, data.real):
+        assert part.class_names == ("pin", "érable")
+        assert part.labels.bincount().tolist() == [8, 4]
+    run(config)
+    assert cli.main(["train", "--resume", config.out, "--rounds", "3"]) == 0
+    assert load_generator(config.out).class_names == ("pin", "érable")
+
+    write_table(photos / "node-2", ["sapin", "pin"] * 6)
+    with pytest.raises(DanceError, match="not those of node-1"):
+        run_data(config)

@@ -285,20 +285,17 @@ def _load_folders(
     classes: tuple[str, ...] = ()
     if config.conditional and not config.spec.private:
         folders, classes = _unify_classes(folders, gather)
+
+    # All nodes exchange their infos before any of them raises, so that none waits for a failed one.
+    all_infos = _exchange_infos(config, folders, local_nodes, gather, has_failed=read_error is not None)
+    _raise_read_errors(config, root, all_infos, read_error)
+    infos = all_infos[first_id:]
+    if config.conditional and len({info.classes_digest for info in infos}) > 1:
+        folders = _sort_classes(folders)
+        infos = _exchange_infos(config, folders, local_nodes, gather, has_failed=False)[first_id:]
     local_data = {
         number: data for number, data in folders.nodes.items() if first_id + number - 1 in local_nodes
     }
-
-    # All nodes exchange their infos before any of them raises, so that none waits for a failed one.
-    rows = []
-    for node in local_nodes:
-        info = _make_info(config, local_data.get(node - first_id + 1), has_failed=read_error is not None)
-        rows.append(info.to_tensor())
-    if gather is not None:
-        rows = list(gather(rows[0]))
-    all_infos = [FolderInfo.from_tensor(row) for row in rows]
-    _raise_read_errors(config, root, all_infos, read_error)
-    infos = all_infos[first_id:]
     test_data = folders.public if 0 in local_nodes else None
     _check_folders(config, root, infos, test_data, from_datasets=folders.from_datasets)
 
@@ -309,6 +306,39 @@ def _load_folders(
     return RunData(
         parts=parts, real=test_data, num_classes=infos[0].num_classes, lines=tuple(lines), folders=folders
     )
+
+
+def _exchange_infos(
+    config: RunConfig,
+    folders: Folders,
+    local_nodes: Sequence[int],
+    gather: Gather | None,
+    *,
+    has_failed: bool,
+) -> list[FolderInfo]:
+    """Returns the infos of all nodes, by node id."""
+    rows = []
+    for node in local_nodes:
+        data = folders.nodes.get(node - first_d_node(config) + 1)
+        rows.append(_make_info(config, data, has_failed=has_failed).to_tensor())
+    if gather is not None:
+        rows = list(gather(rows[0]))
+    return [FolderInfo.from_tensor(row) for row in rows]
+
+
+def _sort_classes(folders: Folders) -> Folders:
+    """Numbers the classes by name, so that nodes with equal names agree without sending them.
+
+    Folders are sorted before their accents are composed, and the labels of a table afterwards.
+    """
+
+    def sort(data: ImageData) -> ImageData:
+        if data.labels is None or not data.class_names:
+            return data
+        return renumber_classes(data, tuple(sorted(data.class_names)))
+
+    nodes = {number: sort(data) for number, data in folders.nodes.items()}
+    return replace(folders, nodes=nodes, public=None if folders.public is None else sort(folders.public))
 
 
 def _make_info(config: RunConfig, data: ImageData | None, *, has_failed: bool) -> FolderInfo:
