@@ -56,6 +56,8 @@ MOVED_MODULES = {
     "dance.gan.augment": "dance.gan.builtin.nodes.augment",
     "dance.gan.auto.forecast": "dance.gan.builtin.algorithms.acgan.controller",
     "dance.gan.auto": "dance.gan.builtin.algorithms.acgan",
+    "dance.gan.builtin.output.fitted": "dance.gan.styled.site_images",
+    "dance.gan.builtin.output.sampling": "dance.gan.sampling",
     "dance.gan.builtin.metrics.copies": "dance.gan.common.copies",
     "dance.gan.builtin.metrics.judge": "dance.gan.common.judge",
     "dance.gan.builtin.models.pretrained": "dance.gan.common.pretrained",

@@ -16,7 +16,7 @@ from typing import Any, Literal
 from dance.base.launch import EXIT_INTERRUPTED, interrupt_on_stop_signals
 from dance.base.site_names import add_site_names
 from dance.base.write_text import escape_invisible, make_stdout_lenient
-from dance.cli import evaluate, gans, measuring, patches, run, sample, sites
+from dance.cli import evaluate, fit, measuring, patches, run, sample, sites
 from dance.cli.dispatch import EXIT_BAD_ARGUMENTS, EXIT_FAILURE, Command, NoConfig, dispatch
 from dance.cli.parsing import merge_repeats, parse
 from dance.errors import DanceError, remedy
@@ -93,6 +93,18 @@ def _shows_traceback() -> bool:
     return os.environ.get("DANCE_TRACEBACK", "") not in ("", "0")
 
 
+def _run_train(arguments: list[str]) -> int:
+    from dance.cli import gans
+
+    return gans.train(arguments)
+
+
+def _run_compare(arguments: list[str]) -> int:
+    from dance.cli import gans
+
+    return gans.compare(arguments)
+
+
 def _run_race(arguments: list[str]) -> int:
     from dance.cli import race
 
@@ -143,7 +155,7 @@ examples:
 
 def _collect_config_classes() -> dict[str, type[Any]]:
     """Returns the dataclass that defines the flags of each command, for shell completion."""
-    from dance.cli import bench, by_hand, calibrate, calibrate_gan, codecs, data
+    from dance.cli import bench, by_hand, calibrate, calibrate_gan, codecs, data, gans
     from dance.cli.race import RaceConfig
     from dance.gan.builtin.compare import command
 
@@ -181,34 +193,37 @@ def _collect_config_classes() -> dict[str, type[Any]]:
 
 
 # The headings of `dance --help`.
-_GANS = "train image generators where the images are"
-_PROGRAMS = "compress any torch.distributed program"
-_CODECS = "choose a codec or a training method"
+_MAIN = "start here"
+_IMAGES = "get images and score them"
 _SITES = "connect sites behind NAT"
-_CHECKPOINTS = "send checkpoints"
+_CODECS = "choose a codec"
 _SETUP = "set up"
+_OTHER_TRAFFIC = "compress other programs and checkpoints"
+_OTHER_TRAINING = "other ways to train"
 
 COMMANDS = {
-    "fit": Command("train one generator on the image folders of several sites", gans.fit, _GANS),
-    "train": Command("train with the least traffic, privately, or by other algorithms", gans.train, _GANS),
-    "by-hand": Command("train offline, by exchanging files", _run_by_hand, _GANS),
-    "sample": Command("generate images with a trained generator", sample.sample, _GANS),
-    "evaluate": Command("score generators by DINOv2, and test for copies", evaluate.evaluate, _GANS),
-    "compare": Command("train several algorithms and compare their results", gans.compare, _GANS),
-    "data": Command("list or download data sets; show privacy budgets", _run_data, _GANS),
-    "run": Command("run any command with compressed collectives", run.run, _PROGRAMS),
+    "fit": Command("train one generator on the image folders of several sites", fit.fit, _MAIN),
+    "sample": Command("generate images with a trained generator", sample.sample, _MAIN),
+    "bench": Command("benchmark the codecs on this machine", measuring.run_bench, _MAIN),
+    "data": Command("list or download data sets; show privacy budgets", _run_data, _IMAGES),
+    "evaluate": Command("score generators by DINOv2, and test for copies", evaluate.evaluate, _IMAGES),
+    "invite": Command("write invitations for a hub and its sites", sites.invite, _SITES),
+    "join": Command("run a torch.distributed program with an invitation", sites.join, _SITES),
     "codecs": Command(
         "compare the size and error of codecs, also on your tensors", measuring.compare_codecs, _CODECS
     ),
-    "bench": Command("benchmark the codecs on this machine", measuring.run_bench, _CODECS),
     "calibrate": Command(
         "find the best codec for each bandwidth on this machine", measuring.run_calibration, _CODECS
     ),
-    "race": Command("simulate training strategies over a slow link", _run_race, _CODECS),
-    "invite": Command("write invitations for a hub and its sites", sites.invite, _SITES),
-    "join": Command("run a torch.distributed program with an invitation", sites.join, _SITES),
-    "diff": Command("write a lossless patch between two checkpoints", patches.diff, _CHECKPOINTS),
-    "patch": Command("restore a checkpoint from an older one and a patch", patches.patch, _CHECKPOINTS),
     "info": Command("show the version, CPU features and GPU support", measuring.show_info, _SETUP),
     "completion": Command("complete commands and flags in your shell", _print_completion, _SETUP),
+    "run": Command("run any command with compressed collectives", run.run, _OTHER_TRAFFIC),
+    "diff": Command("write a lossless patch between two checkpoints", patches.diff, _OTHER_TRAFFIC),
+    "patch": Command("restore a checkpoint from an older one and a patch", patches.patch, _OTHER_TRAFFIC),
+    "train": Command(
+        "train with the least traffic, privately, or by other algorithms", _run_train, _OTHER_TRAINING
+    ),
+    "by-hand": Command("train offline, by exchanging files", _run_by_hand, _OTHER_TRAINING),
+    "compare": Command("train several algorithms and compare their results", _run_compare, _OTHER_TRAINING),
+    "race": Command("simulate training strategies over a slow link", _run_race, _OTHER_TRAINING),
 }

@@ -16,9 +16,9 @@ EXIT_BAD_ARGUMENTS = 2
 _ALIASES = {"offline": "by-hand"}  # They work, but no help lists them.
 _EXAMPLES = """
 examples:
-  dance info
-  dance bench --codec int8 sign --numel 1Mi
-  dance train --rounds 200 --d-nodes 4 --out runs/first"""
+  dance fit barcelona raabin bccd --out run
+  dance sample run -n 1000 --out drawn
+  dance bench --codec int8 sign --numel 1Mi"""
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,6 @@ from typing import Any, NoReturn, TypeVar
 
 from dance.base.write_text import escape_invisible
 from dance.cli.flags import Flag, add_flag, get_default, get_nested_prefix, iterate_flags, suggest_closest
-from dance.cli.help import format_help
 
 Config = TypeVar("Config")
 
@@ -89,6 +88,8 @@ def exit_with_help(config_class: type[Any], program: str, description: str, argu
     for word, next_word in pairwise([*arguments, ""]):
         name, _, topic = word.partition("=")
         if name in ("-h", "--help"):
+            from dance.cli.help import format_help  # loads the settings of `dance train`
+
             print(format_help(config_class, program, description, topic or next_word), end="")
             raise SystemExit(0)
 

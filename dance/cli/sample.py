@@ -62,7 +62,7 @@ examples:
     config = parse(SampleConfig, "dance sample", description, merge_repeats(arguments, ("--classes",)))
     if config.number < 1:
         raise ValueError(f"--number: expected at least 1, got {config.number}")
-    from dance.gan.builtin.output.sampling import check_free
+    from dance.gan.sampling import check_free
     from dance.gan.styled.pairs import PAIRS
     from dance.gan.styled.runs import read_info
 
@@ -87,8 +87,8 @@ examples:
 
 
 def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path) -> _Drawn:
-    from dance.gan.builtin.output.sampling import write_sample
-    from dance.gan.builtin.output.trained import load_generator
+    from dance.gan.loading import load_generator
+    from dance.gan.sampling import write_sample
 
     generator = load_generator(config.run, site=config.site)
     classes = [_parse_class(text, generator.class_names) for text in config.classes]

@@ -5,6 +5,7 @@
     builtin    `run` and `dance train`: an engine of its own, with further algorithms; it gets only repairs
 
 The last two do not load each other. All share `common`, `noise` and `skew`.
+`loading` opens the generator of a saved run, and `sampling` writes its images.
 The *skew* says how much of the differences between the nodes' updates
 persists, which is a sign of non-IID data. A *count sketch* is the short random projection of a vector from
 which the skew is computed.
@@ -36,12 +37,12 @@ if TYPE_CHECKING:
     from dance.gan.builtin.config.settings import GossipganConfig as GossipganConfig
     from dance.gan.builtin.config.settings import MdganConfig as MdganConfig
     from dance.gan.builtin.output.judging import evaluate as evaluate
-    from dance.gan.builtin.output.trained import load_generator as load_generator
     from dance.gan.builtin.runner.engine import Result as Result
     from dance.gan.builtin.runner.engine import run as run
     from dance.gan.common.trained import TrainedGenerator as TrainedGenerator
     from dance.gan.fitting.config import FitConfig as FitConfig
     from dance.gan.fitting.launching import fit as fit
+    from dance.gan.loading import load_generator as load_generator
 
 __all__ = [
     "AcganConfig",
@@ -90,7 +91,7 @@ _LAZY_MODULES = {
     "attach": "attached",
     "evaluate": "builtin.output.judging",
     "fit": "fitting.launching",
-    "load_generator": "builtin.output.trained",
+    "load_generator": "loading",
     "run": "builtin.runner.engine",
 }
 

@@ -31,6 +31,15 @@ def test_an_old_path_hides_no_function_of_its_name(old: str) -> None:
     assert callable(getattr(import_module(f"dance.gan.{package}"), name))
 
 
+@pytest.mark.parametrize("old", ["trained", "output.trained", "builtin.output.trained"])
+def test_load_generator_keeps_its_old_paths(old: str) -> None:
+    assert import_module(f"dance.gan.{old}").load_generator is dance.gan.load_generator
+
+
+def test_a_module_may_move_twice() -> None:
+    assert import_module("dance.gan.output.sampling") is import_module("dance.gan.sampling")
+
+
 LOAD_SETTINGS = """
 import io, torch
 from dance.gan import RunConfig

@@ -13,9 +13,9 @@ import numpy as np
 from PIL import Image
 
 from dance.base.files import write_file
-from dance.gan.builtin.output.sampling import encode_image, to_pixel_values, write_image
 from dance.gan.common.trained import TrainedGenerator
 from dance.gan.fitting.findings import name_mask_class
+from dance.gan.sampling import encode_image, to_pixel_values, write_image
 from dance.gan.styled.pairs import PairBlock, Pairs
 
 

@@ -18,9 +18,9 @@ from dance.errors import DanceError
 from dance.gan.builtin.output import report
 from dance.gan.builtin.output.progress import Progress, megabytes
 from dance.gan.builtin.output.report import RunWriter
-from dance.gan.builtin.output.sampling import write_sample
 from dance.gan.common import pictures
 from dance.gan.common.trained import TrainedGenerator
+from dance.gan.sampling import write_sample
 
 Image = pytest.importorskip("PIL.Image")
 

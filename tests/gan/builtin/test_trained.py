@@ -23,8 +23,8 @@ from dance import cli
 from dance.data import Fit, ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.builtin.output.sampling import png, to_pixel_values, write_sample
 from dance.gan.common.trained import TrainedGenerator
+from dance.gan.sampling import png, to_pixel_values, write_sample
 
 Image = pytest.importorskip("PIL.Image")
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]

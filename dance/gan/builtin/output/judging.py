@@ -29,14 +29,14 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import check_device
 from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.fitted import find_folders, load_site_images
-from dance.gan.builtin.output.trained import load_generator
+from dance.gan.builtin.output.trained import load_trained
 from dance.gan.common.judge import Judge, Judgement
 from dance.gan.common.pictures import are_points, rows_png
 from dance.gan.common.pretrained import DINOV2
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import ABOUT, PROGRAM, TrainedGenerator
-from dance.gan.styled.runs import read_info
+from dance.gan.styled.runs import load_fitted, read_info
+from dance.gan.styled.site_images import find_folders, load_site_images
 
 Source = str | Path | TrainedGenerator | Tensor
 _NUM_PREVIEWS = 16  # images of each row in the sheet
@@ -134,7 +134,7 @@ def evaluate(
     for name, source in _name_sources(sources).items():
         if isinstance(source, (str, Path)) and (info := read_info(Path(source).expanduser())):
             fitted_runs[name] = (Path(source).expanduser(), info)
-            candidates[name] = load_generator(source, site=site)
+            candidates[name] = load_fitted(*fitted_runs[name], site)
             continue
         candidates[name], run_config = _open_source(source, fit)
         if run_config is not None:
@@ -239,13 +239,13 @@ def _open_source(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, R
         raise DanceError(f"{path} does not exist; give a run's folder, a {PROGRAM}, or generated images")
     round_folder = checkpoint.latest(path, 0) if path.is_dir() else None
     if round_folder is not None:
-        generator = load_generator(path)
+        generator = load_trained(path)
         return generator, checkpoint.config_of(round_folder, checkpoint.load(round_folder, 0))
     program = path / PROGRAM if path.is_dir() else path.with_suffix(".pt2")
     if program.is_file() and (path.is_dir() or path.suffix in (".pt2", ".safetensors")):
         return _load_exported(program), None
     if (path / "config.json").exists() or (path / "checkpoints").exists():
-        return load_generator(path), None  # which says why the run has no generator
+        return load_trained(path), None  # which says why the run has no generator
     try:
         return load(path, fit).images, None
     except UnclearRangeError as error:

@@ -1,4 +1,4 @@
-"""Loads the generator of a saved run.
+"""Loads the generator of a saved run of `dance train`.
 
 Node 0 of a run holds its generator. A mixture has one expert per node, and its `Choice` selects one by the
 last column of noise.
@@ -9,8 +9,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
@@ -29,7 +30,6 @@ from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.progress import say
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator, export
-from dance.gan.styled.runs import load_fitted, read_info
 
 # Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
 RELATIVE = "relative_choice"
@@ -83,41 +83,15 @@ def _high_depth_range(config: RunConfig) -> tuple[float, float] | None:
 
 
 @plain_torch()
-def load_generator(
-    run: str | Path,
+def load_trained(
+    folder: Path,
     *,
     raw: bool = False,
     models: Models | None = None,
     image_shape: Sequence[int] | None = None,
     site: str | None = None,
 ) -> TrainedGenerator:
-    """Loads the generator from a run's newest checkpoint.
-
-    Args:
-        run: The folder of a run, or of one of its rounds (RUN/checkpoints/round-00000500).
-        raw: Without the moving average of its weights; for distilled experts, their mixture.
-        models: The custom networks that `dance.gan.run` was given.
-        image_shape: (channels, height, width), only for a run of dance 0.1 whose data is gone.
-        site: In a run of `dance fit`, the site whose images to draw; None: all sites equally.
-
-    Returns:
-        The generator, on the CPU and in eval mode.
-
-    Raises:
-        DanceError: The folder holds no generator, or a damaged one.
-
-    Example::
-
-        images = load_generator("runs/first").sample(1000, seed=1)
-    """
-    folder = Path(run).expanduser()
-    info = read_info(folder)
-    if info is not None:
-        if raw:
-            raise ValueError(
-                f"{folder} is a run of `dance fit`, which gives only the moving average; drop raw"
-            )
-        return load_fitted(folder, info, site)
+    """Does the work of `dance.gan.load_generator` for a run of `dance train`."""
     round_folder = _find_newest_round(folder)
     if site is not None:
         raise ValueError(f"--site: {folder} is a run of `dance train`, which has no styles; drop it")
@@ -218,7 +192,7 @@ def _infer_old_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, 
 def export_run(folder: Path, models: Models | None = None) -> None:
     """Exports the generator of a finished run into its folder; a failure is only reported."""
     try:
-        export(load_generator(folder, models=models), folder)
+        export(load_trained(folder, models=models), folder)
     except (Exception, KeyboardInterrupt) as error:  # networks that torch.export refuses, or a full disk
         say(f"{folder / PROGRAM} is not written: {describe_error(error)}")
 
@@ -226,3 +200,12 @@ def export_run(folder: Path, models: Models | None = None) -> None:
 def describe_error(error: BaseException) -> str:
     """Returns the error of any library as one line."""
     return f"{type(error).__name__}: {error}".strip(": ").splitlines()[0]
+
+
+if not TYPE_CHECKING:  # a type checker that saw this would accept any attribute name
+
+    def __getattr__(name: str) -> object:
+        """Keeps the import path that `load_generator` had until version 0.11."""
+        if name == "load_generator":
+            return import_module("dance.gan.loading").load_generator
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

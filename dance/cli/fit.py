@@ -1,0 +1,31 @@
+"""`dance fit`. Modules that need torch are imported after parsing, so that `--help` is fast."""
+
+from __future__ import annotations
+
+from dance.cli.parsing import find_explicit_settings, parse
+from dance.gan.fitting.config import FitConfig
+
+
+def fit(arguments: list[str]) -> int:
+    description = """Train one generator on the images of several sites, which keep them. It learns a style
+for each site, and each site scores it. The --out folder receives samples.png, report.html and the generator.
+Ctrl-C saves the run, and the same command resumes it. With invitations the hub decides the settings.
+`dance train` is the better choice for the least traffic, for private or offline runs, and for baselines.
+
+examples:
+  dance fit scans --labels --dry-run                    # see how a folder is read
+  dance fit barcelona raabin bccd --out run             # all sites on this machine
+  dance fit --invitation hub.invitation --out run       # or at a hub,
+  dance fit photos --invitation clinic-a.invitation     # and at each site
+  dance sample run -n 100 --site raabin --out drawn"""
+    config = parse(FitConfig, "dance fit", description, arguments)
+    config.check()
+    if config.invitation is not None:
+        from dance.sites import running
+
+        running.before_torch()
+    from dance.gan.fitting import launching
+
+    flags = find_explicit_settings(arguments) & vars(config).keys()
+    launching.fit(config.folders, **{name: getattr(config, name) for name in flags})
+    return 0
