@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from os.path import expanduser, isfile  # isfile is False for a text that is longer than any file name
 from typing import TypeVar
 
-from dance.bandwidth.readers import read_trace
 from dance.bandwidth.trace import Trace, is_synthetic, parse_trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT, parse_mbps, parse_seconds
 from dance.base.read_text import add_error_context, read_text
@@ -100,6 +99,8 @@ def parse_link(text: str) -> Link:
         case [float(up_mbps), float(down_mbps)]:
             return Link(rate_mbps=up_mbps, down_mbps=down_mbps, delay_s=delay_s)
     if isfile(expanduser(rates)):
+        from dance.bandwidth.readers import read_trace
+
         with add_error_context("", f" (a file of links for nodes is given as @{rates})"):
             return Link(trace=read_trace(rates), delay_s=delay_s)
     raise ValueError(

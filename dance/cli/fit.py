@@ -1,4 +1,4 @@
-"""`dance fit`. Modules that need torch are imported after parsing, so that `--help` is fast."""
+"""The command `dance fit`, whose work is in `dance.gan.fitting`."""
 
 from __future__ import annotations
 

@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 from dance.data.arrays import collect_arrays
 from dance.data.pickled import load_pickled
 from dance.data.pixel_lines import has_rows
-from dance.data.pixel_table import read_pixel_table
 from dance.data.pixels import StoredArray, wrap_array
 from dance.data.reading import reading
 from dance.errors import DanceError
@@ -97,6 +96,8 @@ def _has_arrays(file: Path) -> bool:
 
 def _open_file(path: Path, takes_runner_up: bool) -> dict[str, StoredArray]:
     """Chooses the reader by the file's first bytes or its extension, and returns the arrays by name."""
+    from dance.data.pixel_table import read_pixel_table  # large, and `dance fit` never needs it
+
     suffix = path.suffix.lower()
     with open(path, "rb") as file:
         magic = file.read(_MAGIC_NBYTES)
