@@ -78,7 +78,9 @@ def run(example: Path, *more: str) -> list[str]:
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.stem)
 @pytest.mark.sampled(6)
-def test_it_runs(example: Path, tmp_path: Path) -> None:
+def test_it_runs(example: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if example.stem == "points_sites":  # it writes into the current folder
+        monkeypatch.chdir(tmp_path)
     if example.stem.startswith("fsdp") and tuple(map(int, version("torch").split(".")[:2])) < (2, 9):
         pytest.skip("this torch has no custom collectives in FSDP")
     more = {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -14,9 +13,8 @@ from dance.cli import main
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def test_the_script_of_the_manual_trains_at_invited_sites(sites: Sites) -> None:  # noqa: F811
-    page = (Path(__file__).parents[2] / "docs" / "own_gan.md").read_text()
-    Path("train.py").write_text(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0])
+def test_the_shortest_example_trains_at_invited_sites(sites: Sites) -> None:  # noqa: F811
+    Path("train.py").write_text((Path(__file__).parents[2] / "examples" / "points_sites.py").read_text())
     main(["invite", sites.address, "a", "b"])
     for name in ("a", "b", "hub"):
         sites.start(name, "join", f"{name}.invitation", "train.py")

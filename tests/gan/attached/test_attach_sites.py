@@ -427,8 +427,8 @@ def test_on_simulated_gpus_with_nccl_as_the_default_backend():
 
 
 def test_rank_0_says_why_it_lacks_a_variable_of_the_loop(tmp_path):
-    page = (Path(__file__).parents[3] / "docs" / "own_gan.md").read_text()
-    script = page.split("```")[1].removeprefix("python").replace(", main_has_data=True", "")
+    example = Path(__file__).parents[3] / "examples" / "points_sites.py"
+    script = example.read_text().replace(", main_has_data=True", "")
     (tmp_path / "train.py").write_text(script + "print(fake.mean())")
     command = [
         sys.executable,
