@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 from dance.gan.attached import AttachedGan
@@ -23,11 +24,26 @@ _MAX_SEGMENTER_STEPS = 1200
 _MAX_SAMPLES = 1000  # for each site
 _MAX_MASK_CLASSES = 256
 _AREA_WEIGHT = 20.0
+_CONTRAST_WEIGHT = 10.0
+_SURROUNDING_CELLS = 8  # per side
 _LEAST_AREA = 1e-4  # the root has no slope at 0
 
 
 def count_segmenter_steps(config: FitConfig) -> int:
     return min(config.steps, _MAX_SEGMENTER_STEPS)
+
+
+def measure_contrasts(images: Tensor, masks: Tensor) -> Tensor:
+    """Returns the colour within each soft mask, minus that around it: (n, masks, channels)."""
+    blurred = F.interpolate(
+        F.adaptive_avg_pool2d(masks, _SURROUNDING_CELLS), masks.shape[2:], mode="bilinear"
+    )
+    inside = masks.flatten(2)
+    around = (blurred * (1 - masks)).flatten(2)
+    pixels = images.flatten(2).mT
+    area = inside.sum(2, keepdim=True)
+    background = F.normalize(around, p=1, dim=2) @ pixels
+    return torch.div(inside @ pixels - area * background, area + 1)  # an empty mask gives 0
 
 
 class Annotator:
@@ -42,17 +58,19 @@ class Annotator:
         self._areas = areas if config.share_scores else [None] * len(areas)
 
     def compute_generator_loss(self, real: Tensor, fake: Tensor) -> Tensor:
-        """Small lesions fade from the samples, unless these must show as much of them as real images."""
+        """Small lesions fade from the samples, unless they must be as large and as distinct as real ones."""
         with torch.no_grad():
-            real_sizes = self._rank_sizes(real)
-        return _AREA_WEIGHT * (self._rank_sizes(fake) - real_sizes).abs().mean()
+            real_sizes, real_contrasts = self._rank_objects(real)
+        sizes, contrasts = self._rank_objects(fake)
+        size_loss = F.l1_loss(sizes, real_sizes)
+        return _AREA_WEIGHT * size_loss + _CONTRAST_WEIGHT * F.l1_loss(contrasts, real_contrasts)
 
-    def _rank_sizes(self, images: Tensor) -> Tensor:
-        """Returns the roots of each class's area, and of the area in doubt, each sorted over the batch."""
+    def _rank_objects(self, images: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the roots of the classes' areas and of that in doubt, and the contrasts, each sorted."""
         shares = self.segmenter(images).softmax(1)
         areas = torch.cat([shares[:, 1:], 1 - shares.amax(1, keepdim=True)], 1).mean((2, 3))
-        sizes: Tensor = (areas + _LEAST_AREA).sqrt().sort(0).values
-        return sizes
+        sizes = (areas + _LEAST_AREA).sqrt()
+        return sizes.sort(0).values, measure_contrasts(images, shares[:, 1:].detach()).sort(0).values
 
     def answer(self, samples: Tensor | None) -> object:
         """Returns the masks of samples; without any, the real area of each class."""

@@ -28,7 +28,7 @@ Answer = Mapping[bool, tuple[list[float | None], list[float | None], list[int]]]
 
 def _count_classifier_steps(config: FitConfig) -> int:
     """This keeps the cost of all students below a fifth of the run's."""
-    return max(1, min(config.steps // 2, _MAX_CLASSIFIER_STEPS))
+    return max(1, min(config.steps // 3, _MAX_CLASSIFIER_STEPS))
 
 
 class School:

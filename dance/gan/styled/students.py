@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
+from dance.gan.common.muon import Muon
+
 _WIDTHS = (16, 32, 48)  # each halves the side
 _MAX_SIDES = {False: 64, True: 128}  # of a classifier's images, and of a segmenter's
 _BATCH_SIZES = {False: 16, True: 8}
-_RATE = 5e-3
+_RATE = 3e-3
+_BETAS = (0.9, 0.99)
 _WARM_SHARE = 0.1
 _MAX_SHIFT = 1 / 16  # of the side
 _CONTRAST_SPREADS = (0.2, 0.1)  # of a whole image, and of each channel
@@ -141,27 +144,33 @@ class Student(nn.Module):
 def train_student(
     examples: Examples, num_classes: int, steps: int, symmetry: Symmetry, device: torch.device
 ) -> Student:
-    """Returns a frozen network. All classes are equally frequent, as are masks with and without an object."""
-    student = Student(examples.images.shape[1], num_classes, segments=examples.segments)
-    student.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
-    optimizer = torch.optim.AdamW(student.parameters(), _RATE)
+    """Returns a frozen network."""
+    student = Student(examples.images.shape[1], num_classes, segments=examples.segments).to(device)
+    for _ in step_student(student, examples, steps, symmetry):
+        pass
+    return student.requires_grad_(False)
+
+
+@torch.enable_grad()  # type: ignore[no-untyped-call]
+def step_student(student: Student, examples: Examples, steps: int, symmetry: Symmetry) -> Iterator[None]:
+    """Yields after each step. All classes are equally frequent, as are masks with and without an object."""
+    student.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    device = next(student.parameters()).device
+    optimizer = Muon(student.parameters(), _RATE, _BETAS)  # in so few steps, Adam learns much less
     groups = examples.targets.flatten(1).any(1).long() if examples.segments else examples.targets
     counts = groups.bincount()
     if examples.segments:  # but a few empty masks stay few
         counts[0] = counts.max()
     weights = 1 / counts[groups]
-    with torch.enable_grad():
-        for step in range(steps):
-            share = (step + 0.5) / steps
-            optimizer.param_groups[0]["lr"] = _RATE * min(
-                share / _WARM_SHARE, (1 - share) / (1 - _WARM_SHARE)
-            )
-            rows = torch.multinomial(weights, _BATCH_SIZES[examples.segments], replacement=True)
-            images, targets = _augment(from_bytes(examples.images[rows]), examples.targets[rows], symmetry)
-            optimizer.zero_grad()
-            _compute_loss(student(images.to(device)), targets.long().to(device)).backward()  # type: ignore[no-untyped-call]
-            optimizer.step()
-    return student.requires_grad_(False)
+    for step in range(steps):
+        share = (step + 0.5) / steps
+        optimizer.param_groups[0]["lr"] = _RATE * min(share / _WARM_SHARE, (1 - share) / (1 - _WARM_SHARE))
+        rows = torch.multinomial(weights, _BATCH_SIZES[examples.segments], replacement=True)
+        images, targets = _augment(from_bytes(examples.images[rows]), examples.targets[rows], symmetry)
+        optimizer.zero_grad()
+        _compute_loss(student(images.to(device)), targets.long().to(device)).backward()  # type: ignore[no-untyped-call]
+        optimizer.step()
+        yield
 
 
 def _augment(images: Tensor, targets: Tensor, symmetry: Symmetry) -> tuple[Tensor, Tensor]:
