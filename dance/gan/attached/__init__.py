@@ -31,7 +31,7 @@ Terms:
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Literal, get_args
 
@@ -86,6 +86,7 @@ def attach(
     await_hub: bool = False,
     fill_links: bool = False,
     independent_samples: bool = False,
+    check_inputs: Callable[..., object] | None = None,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -147,6 +148,8 @@ def attach(
         independent_samples: With a pipeline, declares that a sample depends only on its own row of the
             generator's inputs, and that a pass changes no weight. Rank 0 then runs the batches of all sites
             as one, which is faster. dance does not check the claim. Rank 0's value counts.
+        check_inputs: With a pipeline, rank 0 calls it before each pass of training, with a site's rank and
+            then that site's inputs. If it raises an error, the pass is left out, and that site raises it.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -201,6 +204,7 @@ def attach(
         patience_s=patience_s,
         fill_links=bool(fill_links),
         independent_samples=bool(independent_samples),
+        check_inputs=check_inputs,
         await_hub=bool(await_hub),
         has_checkpoints=checkpoints is not None,
     )

@@ -52,6 +52,8 @@ def write_card(
         f"Generator: run {info.number:08x} ({run.resolve().name}) of dance fit, at step {generator.round:,}.",
         f"Drawn by dance {dance.__version__}, in the style of: {', '.join(names)}.",
     ]
+    if info.parent is not None:
+        lines += [f"It has started from run {info.parent.number:08x}, whose sites have contributed too."]
     lines += [f"{note[0].upper()}{note[1:]}." for note in notes]
     lines += ["", *(_list_scores(run, info, generator.round) or ["No site has scored this generator."])]
     write_file(out / CARD, "".join(f"{escape_invisible(line)}\n" for line in lines).encode())

@@ -57,7 +57,9 @@ class FitConfig(Layout):
     share_scores: bool = True
     """Tell the others the scores of this machine's sites."""
     new_images: bool = False
-    """Resume a run although a site has lost most of its images."""
+    """Resume a run from another folder with other images."""
+    start_from: str | None = None
+    """At the hub, an earlier run whose generator a new one inherits. Sites and classes may come and go."""
 
     def check(self) -> None:
         """Raises ValueError for an invalid setting."""

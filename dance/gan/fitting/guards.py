@@ -15,6 +15,7 @@ _MAX_RATIO = 30.0  # of a sample's feedback to its site's usual norm
 _FIRST_NORM = 1.0  # more than sound feedback has
 _MEMORY_STEPS = 20
 _LEAST_NORM = 1e-4
+_MAX_NOISE = 10.0  # in standard deviations
 
 
 def keep_hyperparameters(optimizer: Optimizer) -> None:
@@ -26,6 +27,19 @@ def keep_hyperparameters(optimizer: Optimizer) -> None:
             group.update(own_group)
 
     optimizer.register_step_pre_hook(restore)
+
+
+def check_order(info: RunInfo, count: int, rank: int, noise: Tensor, sites: Tensor, labels: Tensor) -> None:
+    """Raises ValueError unless a site orders ``count`` samples in its own style."""
+    shapes = (noise.shape, sites.shape, labels.shape)
+    if shapes == ((count, Generator.noise_size), (count,), (count,)):
+        are_classes = (labels >= 0) & (labels < max(1, len(info.class_names)))
+        if (are_classes & (sites == rank - 1) & (noise.abs().amax(1) < _MAX_NOISE)).all():
+            return
+    raise ValueError(
+        f"{info.sites[rank - 1].name} has ordered other samples than {count} of its own style; "
+        "install the same version at all sites"
+    )
 
 
 class FeedbackLimit:
@@ -63,6 +77,7 @@ class LimitedGenerator(Generator):
         self._limit = limit
 
     def forward(self, noise: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:
+        sites = sites.clamp(0, self.num_sites - 1)  # a wrong index for scores would end a GPU's context
         images = super().forward(noise, sites, labels)
         if images.requires_grad:
             images.register_hook(partial(self._limit.clip, sites))  # type: ignore[no-untyped-call]

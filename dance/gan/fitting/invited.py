@@ -26,6 +26,8 @@ def run_invited(config: FitConfig, path: Path, flags: Collection[str]) -> bool:
     party = invitation.read(path)
     if not party.is_hub and not config.folders:
         raise ValueError("a site needs the folder of its images, as in: dance fit photos --invitation FILE")
+    if not party.is_hub and config.start_from is not None:
+        raise ValueError("--start-from: only the hub has a generator; pass the flag there, and drop it here")
     job = _FitJob(config, party.name, flags)
     make_folder(Path(config.out))
     with lock_folder(Path(config.out), uuid.uuid4().hex) if party.is_hub else nullcontext():

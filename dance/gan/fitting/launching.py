@@ -37,6 +37,8 @@ def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Pat
     paths = [folders] if isinstance(folders, (str, Path)) else folders
     config = FitConfig(folders=tuple(map(os.path.expanduser, paths)), **settings)
     config = replace(config, out=os.path.expanduser(config.out), device=str(config.device))
+    if config.start_from is not None:
+        config = replace(config, start_from=os.path.expanduser(config.start_from))
     config.check()
     config = replace(config, ct_window=(float(config.ct_window[0]), float(config.ct_window[1])))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:

@@ -43,7 +43,8 @@ def run_locally(config: FitConfig) -> bool:
     run_names = names if earlier_run is None else [site.name for site in earlier_run.sites]
     if sorted(run_names) != sorted(names):
         raise ValueError(
-            f"the run in {config.out} has the sites {', '.join(run_names)}; give those, or another --out"
+            f"the run in {config.out} has the sites {', '.join(run_names)}; give those, or another --out. "
+            "With --start-from, the new run inherits this one's generator"
         )
     folders = read_folders(config, names, earlier_run)
     shown_folders = [_resume(config, earlier_run, folder) if earlier_run else folder for folder in folders]

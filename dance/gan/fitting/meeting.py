@@ -17,13 +17,21 @@ from dance.data.class_names import find_similar_classes, join_spellings, sort_cl
 from dance.data.layout import copy_layout
 from dance.distributed.members import Members
 from dance.errors import PeerError
+from dance.gan.fitting.inheriting import describe_parent
 from dance.gan.fitting.preparing import Work, find_earlier_run
 from dance.gan.fitting.terminal import say
-from dance.gan.styled.runs import DESCRIPTION, MAX_CLASSES, RunInfo, SiteInfo, write_folders
+from dance.gan.styled.runs import DESCRIPTION, MAX_CLASSES, RunInfo, SiteInfo, read_info, write_folders
 
 _WAIT_S = 600.0
 _POLL_S = 0.2
 _AVERAGE_STEPS = 500
+
+
+class _RunInProgressError(PeerError):
+    def __init__(self) -> None:
+        super().__init__(
+            "the sites are in a run that this folder lacks; give its --out, or restart all sites"
+        )
 
 
 def describe_run(work: Work, members: Members) -> RunInfo:
@@ -31,25 +39,39 @@ def describe_run(work: Work, members: Members) -> RunInfo:
     config = work.config
     info = find_earlier_run(config)
     if info is None:
-        sites = _join_classes(_read_sites(work, members))
-        folders = [] if config.invitation else [os.path.abspath(folder) for folder in config.folders]
-        info = RunInfo(
-            number=secrets.randbits(32),
-            image_size=config.image_size,
-            pad=config.pad,
-            sites=sites,
-            folders=folders,
-            average_steps=_AVERAGE_STEPS,
-            classes=sort_classes({name for site in sites for name in site.class_names}),
-            teaches_classes=config.labels,
-            layout=copy_layout(config) if folders else None,
-        )
-        write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
+        try:
+            info = _begin_run(work, members)
+        except _RunInProgressError:
+            info = read_info(Path(config.out))  # this hub has begun it, and was lost before it saved
+            if info is None:
+                raise
     elif config.invitation is None:  # a distant site may be away when a run resumes
         _read_sites(work, members)
     write_folders(Path(config.out), info)
     members.notes().set("fit/0", info.to_json())
     _await_conversions(members)
+    return info
+
+
+def _begin_run(work: Work, members: Members) -> RunInfo:
+    config = work.config
+    if _are_sites_in_run(members):
+        raise _RunInProgressError
+    sites = _join_classes(_read_sites(work, members))
+    folders = [] if config.invitation else [os.path.abspath(folder) for folder in config.folders]
+    info = RunInfo(
+        number=secrets.randbits(32),
+        image_size=config.image_size,
+        pad=config.pad,
+        sites=sites,
+        folders=folders,
+        average_steps=_AVERAGE_STEPS,
+        classes=sort_classes({name for site in sites for name in site.class_names}),
+        teaches_classes=config.labels,
+        layout=copy_layout(config) if folders else None,
+        parent=describe_parent(config),
+    )
+    write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
     return info
 
 
@@ -125,6 +147,11 @@ def _join_classes(sites: list[SiteInfo]) -> list[SiteInfo]:
     return [replace(site, class_names=names) for site, names in zip(sites, spellings, strict=True)]
 
 
+def _are_sites_in_run(members: Members) -> bool:
+    """A restarted store knows no group, but sites ask for one only after a hub has described its run."""
+    return bool(members.training() or members.waiting())
+
+
 def _await_conversions(members: Members) -> None:
     notes = members.notes()
     try:
@@ -146,9 +173,7 @@ def _read_note(members: Members, rank: int) -> str:
             raise PeerError("the hub was lost before the first step; start this site again") from error
         if text:
             return text
-        if members.node == 0 and members.training():
-            raise PeerError(
-                "the sites are in a run that this folder lacks; give its --out, or restart all sites"
-            )
+        if members.node == 0 and _are_sites_in_run(members):
+            raise _RunInProgressError
         time.sleep(_POLL_S)
     raise PeerError(f"node {rank} has not come within {_WAIT_S:g} s; start all sites again")

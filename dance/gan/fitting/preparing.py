@@ -18,6 +18,7 @@ from dance.gan.common.pretrained import DIGESTS, DINOV2, RESNET18, locate, resne
 from dance.gan.common.pretrained import WEIGHTS as NETWORK_FILE
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import keep_range
+from dance.gan.fitting.inheriting import check_resumed_parent, describe_parent
 from dance.gan.fitting.records import compare_with_record, digest_files
 from dance.gan.fitting.terminal import say
 from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
@@ -76,7 +77,9 @@ def resume_site(
     spellings = match_spellings(index.class_names, info.class_names) | spellings
     new_classes = [class_name for class_name in index.class_names if class_name not in spellings]
     if new_classes:
-        raise ValueError(f"the run lacks {name}'s classes {new_classes}; remove them, or start another run")
+        raise ValueError(
+            f"the run lacks {name}'s classes {new_classes}; remove them, or begin a new run with --start-from"
+        )
     train, test = (
         [image._replace(class_name=spellings.get(image.class_name, image.class_name)) for image in images]
         for images in (index.train, index.test)
@@ -96,7 +99,9 @@ def find_earlier_run(config: FitConfig) -> RunInfo | None:
     if info is None:
         if (out / "config.json").exists() or any(out.glob("generator.*")):
             raise ValueError(f"--out: {out} holds another kind of run; choose another")
+        describe_parent(config)  # refuses a wrong folder before any process starts
         return None
+    check_resumed_parent(config, info)
     for flag, earlier, present in (
         ("--image-size", info.image_size, config.image_size),
         ("--pad", info.pad, config.pad),

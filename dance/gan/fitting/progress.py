@@ -105,6 +105,8 @@ class Progress:
 
     def end_epoch(self) -> None:
         step = self._gan.step
+        if step == 1 < self._config.steps:  # it says little about the speed
+            return
         if self._site is None:
             self._save(self._out)
         self._print_line()

@@ -14,6 +14,7 @@ import torch
 
 from dance.base.launch import EXIT_INTERRUPTED, EXIT_PEERS_LOST, interrupt_on_stop_signals
 from dance.base.threads import count_usable_cores, use_torch_threads
+from dance.data.class_names import sort_classes
 from dance.data.held_out import Split, hold_out
 from dance.distributed.members import Members
 from dance.errors import DanceError, PeerError
@@ -81,7 +82,7 @@ def _describe_site(work: Work, name: str) -> SiteInfo:
     return SiteInfo(
         name=name,
         channels=index.channels,
-        class_names=index.class_names,
+        class_names=sort_classes(index.class_names),
         value_range=None if index.value_range is None else list(index.value_range),
         holds_out=num_held_out > 0,
         unit=index.unit,
@@ -101,7 +102,7 @@ def _open_site(work: Work, info: RunInfo, name: str, device: torch.device) -> Si
     split = Split(train, held_out, split.description)
     if split.held_out and not info.sites[info.find_site(name)].holds_out:  # as the run began
         split = Split(index.train, [], "none held out")
-    classes = f" of {', '.join(index.class_names)}" if index.class_names else ""
+    classes = f" of {', '.join(sort_classes(index.class_names))}" if index.class_names else ""
     say(f"{name}: {len(split.train):,} training images{classes}; {split.description}")
     return Site(work, info, name, index, split, device)
 

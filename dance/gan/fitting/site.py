@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections import defaultdict
 from collections.abc import Sequence
 
@@ -63,6 +64,7 @@ class Site:
         self._chances = weigh_classes_evenly(class_names) if info.teaches_classes else None
         # A hub that knew the order could count the images by their labels.
         self._rng = np.random.default_rng(None if config.invitation else [config.seed, info.find_site(name)])
+        self._noise_rng = torch.Generator().manual_seed(secrets.randbits(63)) if config.invitation else None
         self.number = info.find_site(name)
         self.symmetry = Symmetry(config.mirror, config.turn)
         self._config = config
@@ -89,10 +91,16 @@ class Site:
             image = image.flip(2)
         return image.rot90(int(self._rng.integers(4)), (1, 2)) if self._config.turn else image
 
-    def make_inputs(self, batch: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
+    def make_order(self, batch: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
+        """As `make_inputs`, with noise from which a distant hub cannot infer any other random number."""
+        return self.make_inputs(batch, self._noise_rng)
+
+    def make_inputs(
+        self, batch: Sequence[Tensor], rng: torch.Generator | None = None
+    ) -> tuple[Tensor, Tensor, Tensor]:
         """Returns the generator's arguments for a batch of images and labels."""
         _, labels = batch
-        noise = torch.randn(len(labels), Generator.noise_size).to(labels.device)
+        noise = torch.randn(len(labels), Generator.noise_size, generator=rng).to(labels.device)
         return noise, torch.full_like(labels, self.number), labels
 
     def read_examples(self, *, masks: bool, held_out: bool) -> Examples | None:

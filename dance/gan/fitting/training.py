@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import secrets
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -15,7 +16,9 @@ from dance.distributed.members import Members
 from dance.gan.attached import attach
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.guards import FeedbackLimit, LimitedGenerator, keep_hyperparameters
+from dance.gan.fitting.guards import FeedbackLimit, LimitedGenerator, check_order, keep_hyperparameters
+from dance.gan.fitting.inheriting import inherit
+from dance.gan.fitting.preparing import find_earlier_run
 from dance.gan.fitting.progress import Progress
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.terminal import say
@@ -24,7 +27,7 @@ from dance.gan.styled.runs import RunInfo
 
 _RATE = 2e-3
 _BETAS = (0.0, 0.99)
-_FIRST_EPOCH_STEPS = 10  # only a hub that has saved can return
+_FIRST_EPOCH_ENDS = (1, 10)  # only a hub that has saved can return
 _EPOCH_STEPS = 100
 _EXTRA_STEPS = 8
 
@@ -41,6 +44,8 @@ def train(
     torch.manual_seed(config.seed)
     limit = FeedbackLimit(len(info.sites), device)
     generator = LimitedGenerator(info, limit).to(device)
+    if site is None and config.start_from is not None and find_earlier_run(config) is None:
+        inherit(generator, info, Path(config.start_from))
     average = copy.deepcopy(generator).requires_grad_(False)
     discriminator = Discriminator(info.channels, info.image_size, len(info.sites), len(info.class_names))
     teacher = Teacher(info.image_size, len(info.class_names)) if info.teaches_classes else None
@@ -61,6 +66,7 @@ def train(
         extra_steps=0 if is_local else _EXTRA_STEPS,
         fill_links=True,
         independent_samples=True,
+        check_inputs=None if is_local else partial(check_order, info, config.batch_size),
         members=members,
         checkpoints=Path(config.out, "checkpoints", f"{info.number:08x}"),
         await_hub=not is_local,
@@ -74,7 +80,7 @@ def train(
         g_optimizer.register_step_post_hook(lambda *_: progress.end_step())  # it runs at the hub
         while gan.step < config.steps:
             loader = site.make_loader(_count_epoch_steps(gan.step, config.steps)) if site else None
-            for (real, labels), fake in gan.samples(loader, inputs=site.make_inputs if site else list):
+            for (real, labels), fake in gan.samples(loader, inputs=site.make_order if site else list):
                 _, sites, _ = gan.inputs
                 loss = critic.step(gan.match(real, rounding="nearest"), fake, sites, labels)
                 if annotator is not None:
@@ -89,8 +95,8 @@ def train(
 
 
 def _count_epoch_steps(step: int, total_steps: int) -> int:
-    steps = _EPOCH_STEPS - step % _EPOCH_STEPS if step else _FIRST_EPOCH_STEPS
-    return min(steps, total_steps - step)
+    ends = (*_FIRST_EPOCH_ENDS, (step // _EPOCH_STEPS + 1) * _EPOCH_STEPS, total_steps)
+    return min(end for end in ends if end > step) - step
 
 
 @torch.no_grad()

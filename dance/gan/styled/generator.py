@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from itertools import pairwise
 
 import torch
@@ -134,3 +135,32 @@ def encode_conditions(sites: Tensor, labels: Tensor | None, num_sites: int, num_
             raise ValueError(f"this network has {num_classes} classes; pass the labels after the sites")
         rows = torch.cat([rows, labels[:, None] == torch.arange(num_classes, device=sites.device)], 1)
     return _STYLE_GAIN * rows
+
+
+def transfer_weights(
+    old: Generator, new: Generator, sites: Sequence[int | None], classes: Sequence[int | None]
+) -> None:
+    """Copies a generator to one of the same size. The lists have the old number of each site and class."""
+    state = old.state_dict()
+    for name, module in old.named_modules():
+        if isinstance(module, _StyledNorm):
+            sizes = [_STYLE_NOISE_SIZE, old.num_sites, old.num_classes]
+            noise_rows, site_rows, class_rows = torch.split(state[f"{name}.weight"], sizes)
+            site_rows = _take_rows(site_rows, sites)
+            if old.num_classes and not classes:  # each image has had one of these rows
+                site_rows = site_rows + class_rows.mean(0)
+            state[f"{name}.weight"] = torch.cat([noise_rows, site_rows, _take_rows(class_rows, classes)])
+    state["tints"] = _take_rows(state["tints"], sites)
+    channels = new.tints.shape[1]
+    if channels != old.tints.shape[1]:  # either way it begins in grey
+        state["tints"] = state["tints"].mean(1, keepdim=True).expand_as(new.tints)
+        grey_weight = torch.unflatten(state["last.weight"], 0, (-1, 4)).mean(0)
+        state["last.weight"] = grey_weight.repeat(channels, 1, 1, 1)
+    new.load_state_dict(state)
+
+
+def _take_rows(rows: Tensor, numbers: Sequence[int | None]) -> Tensor:
+    """None gets the mean of the rows that are taken, so that nothing remains of the others."""
+    kept_rows = rows[[number for number in numbers if number is not None]]
+    mean = kept_rows.sum(0, keepdim=True) / max(len(kept_rows), 1)
+    return torch.cat([rows, mean])[[-1 if number is None else number for number in numbers]]

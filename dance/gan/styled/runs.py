@@ -57,6 +57,14 @@ class SiteInfo:
                 raise ValueError(f"the fault is in its {part}")
 
 
+@dataclass(frozen=True)
+class Parent:
+    """The generator from which a run has started."""
+
+    number: int  # of its run
+    step: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class RunInfo:
     number: int  # random; it keeps a site's checkpoints of different runs apart
@@ -68,6 +76,7 @@ class RunInfo:
     classes: list[str] | None = None  # in the order of their numbers; version 0.11 sorted them as text
     teaches_classes: bool = False  # by a `Teacher`, and by batches in which all classes are equally frequent
     layout: Layout | None = None  # of the folders
+    parent: Parent | None = None
 
     @property
     def channels(self) -> int:
@@ -96,7 +105,8 @@ class RunInfo:
             raise DanceError("a later version of dance has made this run; upgrade dance")
         sites = [SiteInfo(**site) for site in values["sites"]]
         layout = Layout(**values["layout"]) if values.get("layout") else None
-        return RunInfo(**values | {"sites": sites, "layout": layout})
+        parent = Parent(**values["parent"]) if values.get("parent") else None
+        return RunInfo(**values | {"sites": sites, "layout": layout, "parent": parent})
 
 
 def read_info(folder: Path) -> RunInfo | None:
@@ -177,6 +187,12 @@ def draw_for_site(
 
 
 def load_fitted(folder: Path, info: RunInfo, site: str | None = None) -> TrainedGenerator:
+    net, step = load_network(folder, info)
+    return wrap_generator(net, info, step, site).eval()
+
+
+def load_network(folder: Path, info: RunInfo) -> tuple[Generator, int]:
+    """Returns the moving average, and its step."""
     from safetensors import safe_open
 
     if not (folder / WEIGHTS).exists():
@@ -188,5 +204,4 @@ def load_fitted(folder: Path, info: RunInfo, site: str | None = None) -> Trained
         safe_open(folder / WEIGHTS, "pt") as file,
     ):
         net.load_state_dict({name: file.get_tensor(name) for name in net.state_dict()})
-        step = int(file.metadata()["round"])
-    return wrap_generator(net, info, step, site).eval()
+        return net, int(file.metadata()["round"])

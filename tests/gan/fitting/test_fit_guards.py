@@ -12,7 +12,7 @@ import torch
 
 from benchmarks.gpu.fit import COLOURS, write_discs
 from dance.gan import Scores, SiteScores, fit
-from dance.gan.fitting.guards import FeedbackLimit, LimitedGenerator, keep_hyperparameters
+from dance.gan.fitting.guards import FeedbackLimit, LimitedGenerator, check_order, keep_hyperparameters
 from dance.gan.fitting.order import Order, weigh_classes_evenly
 from dance.gan.fitting.report import Report
 from dance.gan.styled.runs import RunInfo, SiteInfo, read_info, write_folders
@@ -39,6 +39,17 @@ def test_only_huge_feedback_is_clipped_also_in_a_copy_of_the_generator():
     assert limit.take_clipped_sites() == []
     own, other = send([1e6, 0.5])
     assert (own < 30, other, limit.take_clipped_sites()) == (True, pytest.approx(0.5), [0])
+
+
+@pytest.mark.parametrize(
+    ("count", "noise", "site", "label"),
+    [(3, 0.0, 1, 0), (2, 1e9, 1, 0), (2, math.nan, 1, 0), (2, 0.0, 0, 0), (2, 0.0, 1, 1)],
+)
+def test_a_site_orders_only_a_batch_of_its_own_style(count, noise, site, label):
+    check_order(RUN, 2, 2, torch.randn(2, 64), torch.tensor([1, 1]), torch.tensor([0, 0]))
+    inputs = torch.full((count, 64), noise), torch.full((count,), site), torch.full((count,), label)
+    with pytest.raises(ValueError, match="b has ordered"):
+        check_order(RUN, 2, 2, *inputs)
 
 
 def test_the_hub_keeps_its_rate():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -51,6 +51,7 @@ class Options:
     patience_s: float | None = None
     fill_links: bool = False
     independent_samples: bool = False
+    check_inputs: Callable[..., object] | None = None
     await_hub: bool = False
     has_checkpoints: bool = False
 
@@ -346,7 +347,7 @@ def check_pipeline_options(options: Options) -> None:
     patience_s = options.patience_s
     if patience_s is not None and not (type(patience_s) in (int, float) and 0 < patience_s < math.inf):
         raise ValueError(f"attach: expected patience_s to be a number of seconds above 0, got {patience_s!r}")
-    for name in ("recompute", "patience_s", "fill_links", "independent_samples"):
+    for name in ("recompute", "patience_s", "fill_links", "independent_samples", "check_inputs"):
         value = getattr(options, name)
         if value and options.choice.pipeline is None:
             raise ValueError(

@@ -134,19 +134,25 @@ class GanRecovery(Recovery):
 
     def check_restart(self, roster: Roster, saved_step: int) -> None:
         """Raises ValueError at a rank 0 that would give a run in progress an untrained generator."""
-        run_step = max(status["gan_step"] for status in roster.statuses.values())
-        if self._options.outlives_hub and self.members.node == MAIN_RANK and saved_step == 0 < run_step:
+        is_hub = self._options.outlives_hub and self.members.node == MAIN_RANK
+        if is_hub and saved_step == 0 and self._needs_checkpoint(roster):
+            run_step = max(status["gan_step"] for status in roster.statuses.values())
             raise ValueError(
                 f"attach: the sites are at step {run_step}, but rank 0 has no checkpoint, and only it saves "
                 "the generator; give rank 0 its folder, or start all ranks anew with empty ones"
             )
+
+    def _needs_checkpoint(self, roster: Roster) -> bool:
+        """No script can save before its first update, so sites that await rank 0 do without that one."""
+        dispensable_steps = 1 if self._options.await_hub else 0
+        return any(status["gan_step"] > dispensable_steps for status in roster.statuses.values())
 
     def _await_hub(self, roster: Roster) -> None:
         """Waits a while in a group without rank 0. Raises PeerError when the nodes change."""
         if MAIN_RANK in roster.nodes:
             return
         words = self._read_hub_note()
-        if "unsaved" in words and any(status["gan_step"] for status in roster.statuses.values()):
+        if "unsaved" in words and self._needs_checkpoint(roster):
             LOG.warning("dance.gan: rank 0 is gone before its first checkpoint, so it cannot return")
             return
         if "quit" in words and not self._options.await_hub:

@@ -105,11 +105,13 @@ class Encoder:
         encoding = self._samples[shape].encode(images, allowance, bits, seed)
         if encoding is not None:
             return encoding
-        self._notices.log_once(
-            "raw",
-            f"some samples for node {self._peer} travel uncompressed, since they have NaN or lie thousands "
-            "of rounding steps from its real images; check the generator's range, or raise max_error",
-        )
+        if self._samples[shape].is_coarsest or not images.isfinite().all():  # otherwise the steps will adapt
+            self._notices.log_once(
+                "raw",
+                f"some samples for node {self._peer} travel uncompressed, since they have NaN or lie "
+                "thousands of rounding steps from its real images; check the generator's range, or raise "
+                "max_error",
+            )
         return encode_all([Leaf(images, packets.kind, None, 0)])[0]
 
 

@@ -87,6 +87,7 @@ class LookAheadGenerator:
         self._outer_variables = self._served.forward_passes.outer_variables
         self._notices = Notices()
         self._recomputes = options.recompute
+        self._check_inputs = options.check_inputs
         self._spans_epochs = False  # whether the next update has feedback of an earlier epoch
         self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
         self._period = 1  # the steps between the last two updates
@@ -117,13 +118,23 @@ class LookAheadGenerator:
         keeps_rhythm = self._age < self._period
         updates_ahead = (self._age + steps_ahead) // self._period if keeps_rhythm else 0
         self._velocity += map(torch.zeros_like, self._list_weights()[len(self._velocity) :])  # of a new group
+        sites = list(calls)
+        calls = {site: call for site, call in calls.items() if self._admits(site, call)}
         padding = self._pad(calls, other_sites)
         with self._outer_variables.watch_pass(), self.memory.measure_flight(steps_ahead):
             results = self._served.forward({**calls, **padding}, slow_sites, self._velocity, updates_ahead)
         for site in padding:
             self._served.free_graph(site, _PADDING)
         self._last_calls.update({site: call for site, call in calls.items() if results[site] is not None})
-        return {site: results[site] for site in calls}
+        return {site: results.get(site) for site in sites}
+
+    def _admits(self, site: int, call: Call) -> bool:
+        with self.failures.catch(site, "check of inputs"):
+            if self._check_inputs is not None:
+                args, kwargs = call.inputs
+                self._check_inputs(site, *args, **kwargs)
+            return True
+        return False
 
     def _pad(self, calls: Mapping[int, Call], other_sites: Iterable[int]) -> dict[int, Call]:
         """Repeats the last inputs of ``other_sites``, so that BatchNorm sees all sites in every pass."""
