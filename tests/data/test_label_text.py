@@ -135,3 +135,13 @@ def test_nodes_with_folders_and_with_a_table_number_their_classes_alike(tmp_path
     write_table(photos / "node-2", ["sapin", "pin"] * 6)
     with pytest.raises(DanceError, match="not those of node-1"):
         run_data(config)
+
+
+@pytest.mark.parametrize("writers", [(write_folders, write_table), (write_table, write_folders)])
+def test_the_test_images_number_their_classes_as_the_nodes_do(writers, tmp_path):
+    for write, folder in zip(writers, ["node-1", "test"], strict=True):
+        write(tmp_path / folder, ["e\u0301rable", "pin", "pin"] * 4)
+    settings = {"d_nodes": 1, "batch_size": 4, "simulate": True, "conditional": True}
+    data = run_data(RunConfig(data=str(tmp_path), partition="folders", **settings))
+    assert data.real.class_names == data.parts[0].class_names
+    assert data.real.labels.bincount().tolist() == data.parts[0].labels.bincount().tolist()

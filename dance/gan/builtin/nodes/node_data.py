@@ -8,6 +8,7 @@ one (`config.spec.private`) promises differential privacy, so even the metadata 
 from __future__ import annotations
 
 import os
+import unicodedata
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -297,6 +298,8 @@ def _load_folders(
         number: data for number, data in folders.nodes.items() if first_id + number - 1 in local_nodes
     }
     test_data = folders.public if 0 in local_nodes else None
+    if config.conditional and test_data is not None:
+        test_data = _adopt_class_order(test_data, infos[0])
     _check_folders(config, root, infos, test_data, from_datasets=folders.from_datasets)
 
     parts = [_make_part(local_data.get(number), info, classes) for number, info in enumerate(infos, start=1)]
@@ -339,6 +342,18 @@ def _sort_classes(folders: Folders) -> Folders:
 
     nodes = {number: sort(data) for number, data in folders.nodes.items()}
     return replace(folders, nodes=nodes, public=None if folders.public is None else sort(folders.public))
+
+
+def _adopt_class_order(test_data: ImageData, node: FolderInfo) -> ImageData:
+    """Numbers the test images' classes like a node's, whose order is that of a table or of folders."""
+    if test_data.labels is None or FolderInfo.from_data(test_data).classes_digest == node.classes_digest:
+        return test_data
+    names = test_data.class_names
+    for order in (sorted(names), sorted(names, key=partial(unicodedata.normalize, "NFD"))):
+        info = FolderInfo.from_data(replace(test_data, class_names=tuple(order)))
+        if info.classes_digest == node.classes_digest:
+            return renumber_classes(test_data, tuple(order))
+    return test_data
 
 
 def _make_info(config: RunConfig, data: ImageData | None, *, has_failed: bool) -> FolderInfo:
