@@ -68,7 +68,7 @@ def _flags(command: str) -> dict[str, list[str]]:
     from dance.cli import main
     from dance.cli.flags import add_flag, iterate_flags
 
-    with mock.patch("dance.cli.parsing.format_help", return_value="") as asked, suppress(SystemExit):
+    with mock.patch("dance.cli.help.format_help", return_value="") as asked, suppress(SystemExit):
         main([*command.split(), "--help"])
     found: dict[str, list[str]] = {"--help": []}
     for flag in iterate_flags(asked.call_args.args[0]):
