@@ -49,7 +49,7 @@ WAYS = {
     "batch 2": Way(batch_size=2, step_factor=1.5),
     "batch 8": Way(batch_size=8, step_factor=0.6),
     "gossip 2": Way({"every": 2}),
-    "no gossip": Way({"every": 10**6}),
+    "lag 0, no gossip": Way({"pipeline": 0, "every": 10**6}),
     "lag 0": Way({"pipeline": 0}),
     "lag 2": Way({"pipeline": 2}),
 }

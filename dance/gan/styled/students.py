@@ -151,7 +151,7 @@ def train_student(
     return student.requires_grad_(False)
 
 
-@torch.enable_grad()  # type: ignore[no-untyped-call]
+@torch.enable_grad()
 def step_student(student: Student, examples: Examples, steps: int, symmetry: Symmetry) -> Iterator[None]:
     """Yields after each step. All classes are equally frequent, as are masks with and without an object."""
     student.to(memory_format=torch.channels_last)  # type: ignore[call-overload]

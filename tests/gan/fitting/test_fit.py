@@ -17,6 +17,7 @@ import simulated_gpu
 import torch
 from PIL import Image
 from processes import HANGS_S, run_ranks, wait_for
+from scan_files import make_texture, write_nifti
 
 from benchmarks.gpu.fit import COLOURS, write_discs
 from benchmarks.sites import behind_nat
@@ -236,7 +237,7 @@ import atexit, sys
 sys.path.append("{simulated_gpu.ROOT}/tests/support")
 import simulated_gpu
 simulated_gpu.start(simulated_gpu.build())
-atexit.register(lambda: print("GPU", simulated_gpu.host_waits() > 0, simulated_gpu.faults()[:3]))
+atexit.register(lambda: print(f"GPU {{simulated_gpu.host_waits() > 0}} {{simulated_gpu.faults()[:3]}}"))
 """
 
 
@@ -249,6 +250,35 @@ def test_the_check_for_gpus_passes_on_a_simulated_one(tmp_path):
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=4 * HANGS_S)
     assert result.returncode == 0, result.stdout + result.stderr
     assert result.stdout.count("GPU True []") == 3, result.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("device", "size"), [("cuda", 32), ("cpu", 256)])
+def test_scans_with_classes_and_masks_train_from_an_earlier_run(tmp_path, device, size):
+    environment = dict(os.environ)
+    if device == "cuda":
+        simulated_gpu.require()
+        (tmp_path / "sitecustomize.py").write_text(ON_GPU)
+        environment["PYTHONPATH"] = f"{tmp_path}:{simulated_gpu.ROOT}"
+    for number in range(12):
+        voxels = np.stack([make_texture([number, depth], 900) for depth in range(8)], 2)
+        folder = tmp_path / "ward" / ("benign", "malignant")[number % 2]
+        write_nifti(folder / f"case{number}.nii", voxels)
+        write_nifti(
+            folder / f"case{number}_mask.nii",
+            np.pad(voxels[8:24, 8:24] > 450, [[8], [8], [0]]).astype(np.uint8),
+        )
+    flags = f"--steps 3 --batch-size 2 --image-size {size} --device {device}"
+    for run_flags in ("--out old --no-evaluate", "--out new --start-from old --labels --masks"):
+        command = [sys.executable, *f"-m dance fit ward {flags} {run_flags}".split()]
+        result = subprocess.run(
+            command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=2 * HANGS_S
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.count("GPU True []") == 2 * (device == "cuda"), result.stdout
+    assert result.stdout.count("from samples alone") == 2, result.stdout
+    assert main(["sample", f"{tmp_path}/new", "-n", "3", "--out", f"{tmp_path}/pairs.npz"]) == 0
+    assert np.load(tmp_path / "pairs.npz")["masks"].shape == (3, size, size)
 
 
 class InvitedFit(behind_nat.Run):

@@ -21,6 +21,7 @@ from sklearn.metrics import f1_score, recall_score
 
 from dance.cli import main
 from dance.gan import fit, load_generator
+from dance.gan.fitting.annotating import measure_contrasts
 from dance.gan.fitting.findings import Area, ClassScores, Lesson
 from dance.gan.fitting.lessons import read_lessons
 from dance.gan.fitting.pair_files import write_pairs
@@ -74,6 +75,15 @@ def test_a_lesson_says_what_follows(score, words):
         words
         in Lesson("x", False, [ClassScores("a", score, 0.8, 9), ClassScores("b", 0.8, 0.8, 9)]).conclude()
     )
+
+
+def test_the_contrast_of_a_lesion_is_against_the_tissue_around_it():
+    images = torch.full((2, 1, 64, 64), -1.0)
+    images[:, :, 8:56, 8:56] = 0.1
+    masks = torch.zeros(2, 1, 64, 64)
+    masks[0, :, 28:37, 27:38] = 1
+    contrasts = measure_contrasts(images + 0.5 * masks, masks)
+    assert contrasts.flatten().tolist() == pytest.approx([0.5 * 99 / 100, 0], abs=1e-5)
 
 
 def test_a_class_has_faded_below_two_thirds_of_its_area():
