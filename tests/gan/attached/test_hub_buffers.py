@@ -98,3 +98,26 @@ def lists_gradients(rank, recompute):
 @pytest.mark.parametrize("recompute", [False, True])
 def test_a_large_buffer_that_changes_is_right_from_the_first_pass(recompute):
     assert run_ranks(lists_gradients, 2, recompute)[0] == ([1, 2, 3, 4], 4)
+
+
+def averages_with_mapped_tables(rank, folder):
+    def load(name, value):
+        np.save(folder / f"{name} {rank}.npy", np.full(4, value))
+        return torch.from_numpy(np.load(folder / f"{name} {rank}.npy", mmap_mode="r"))
+
+    g = Lookup(load("table", np.float32(1 + rank)))
+    g.frozen = nn.Parameter(load("frozen", np.float32(2)), requires_grad=False)
+    g.register_buffer("indices", load("indices", 3))
+    address = g.indices.data_ptr()
+    d = nn.Linear(1, 1)
+    g_adam, d_adam = torch.optim.Adam([g.weight, g.bias]), torch.optim.Adam(d.parameters())
+    gan = attach(g, d, g_adam, d_adam, layout="data-parallel", every=2)
+    for _ in gan.batches(range(4)):
+        descend(g_adam, g(g.indices).sum())
+    gan.close()
+    return g.table[0].item(), g.frozen[0].item(), g.indices.data_ptr() == address
+
+
+@pytest.mark.filterwarnings("ignore:The given NumPy array is not writable")
+def test_local_sgd_copies_only_the_read_only_tensors_that_it_averages(tmp_path):
+    assert run_ranks(averages_with_mapped_tables, 2, tmp_path) == [(1, 2, True)] * 2

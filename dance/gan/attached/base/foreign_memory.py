@@ -25,10 +25,15 @@ def write_back(tensor: Tensor, values: Tensor) -> None:
 
 def load_values(tensor: Tensor, values: Tensor) -> None:
     """For any ``values``. A read-only tensor gets other memory if they differ."""
-    if not (_may_refuse_writes(tensor) and tensor.is_cpu and _is_read_only(tensor.data_ptr())):
+    if not _is_read_only(tensor):
         write_back(tensor, values)
     elif not are_same(tensor, values):
         tensor.data = values.to(tensor, copy=True)
+
+
+def make_writable(tensor: Tensor) -> None:
+    if _is_read_only(tensor):
+        tensor.data = tensor.data.clone()
 
 
 def _may_refuse_writes(tensor: Tensor) -> bool:
@@ -38,7 +43,10 @@ def _may_refuse_writes(tensor: Tensor) -> bool:
     )
 
 
-def _is_read_only(address: int) -> bool:
+def _is_read_only(tensor: Tensor) -> bool:
+    if not (_may_refuse_writes(tensor) and tensor.is_cpu):
+        return False
+    address = tensor.data_ptr()
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         span, rights, *_ = line.split()
         start, end = (int(bound, 16) for bound in span.split(b"-"))

@@ -29,6 +29,7 @@ from dance.distributed.settings_check import gather_directly
 from dance.gan.attached.base import trees, weights
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import MODEL
+from dance.gan.attached.base.foreign_memory import make_writable
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.rules import may_use_offsets
 from dance.gan.attached.cluster.groups import Cluster
@@ -102,7 +103,10 @@ class Averager:
         self.norm = AllSitesNorm([])
         if may_use_offsets(options.choice):
             self.norm = models.make_all_sites_norm(has_replicas=options.choice.has_replicas)
-        averaged_ids = {id(tensor) for tensor in parameters + statistics + untrained.list_originals()}
+        averaged = parameters + statistics + untrained.list_originals()
+        for tensor in averaged:
+            make_writable(tensor)
+        averaged_ids = {id(tensor) for tensor in averaged}
         constants = [tensor for tensor in models.tensors() if id(tensor) not in averaged_ids]
         world_size = dist.get_world_size() if self.has_fixed_group else _read_world_size()
         # With extra steps, which fast ranks take while they wait, the ranks also share their speeds (paces).
@@ -266,6 +270,8 @@ class Averager:
     def broadcast_networks(self, source_rank: int) -> None:
         """Copies all parameters and buffers of ``source_rank`` exactly to all ranks of a fixed group."""
         for tensor in self.models.tensors():
+            if self.rank != source_rank:
+                make_writable(tensor)
             host_tensor = tensor.detach().cpu().contiguous()
             with bypass():  # `compress_all` must not compress this collective
                 dist.broadcast(host_tensor, source_rank, self._cluster.group.message_group)
