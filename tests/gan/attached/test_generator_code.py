@@ -30,13 +30,37 @@ class Plain(nn.Linear):
         self.prepare()
         return torch.tanh(super().forward(noise))
 
-    def prepare(self):
+    def prepare(self, gain=1.0, labels=None):
         pass
 
 
 class ReadsGlobal(Plain):
     def prepare(self):
         return CONFIG.gain
+
+
+class ReadsDefault(Plain):
+    def prepare(self, config=CONFIG):
+        return config.gain
+
+
+class ReadsKeywordDefault(Plain):
+    def prepare(self, *, config=CONFIG):
+        return config.gain
+
+
+class ReadsByText(Plain):
+    gain = 1
+
+    def prepare(self):
+        return getattr(self, "gain", 0)
+
+
+class ReadsImport(Plain):
+    def prepare(self):
+        import processes
+
+        return processes.HANGS_S
 
 
 class CountsInObject(Plain):
@@ -81,7 +105,13 @@ def lists_freed(rank, main_has_data):
     return freed
 
 
-@pytest.mark.parametrize(("main_has_data", "readers"), [(True, []), (False, ["ReadsGlobal"])])
+@pytest.mark.parametrize(
+    ("main_has_data", "readers"),
+    [
+        (True, []),
+        (False, ["ReadsGlobal", "ReadsDefault", "ReadsKeywordDefault", "ReadsByText", "ReadsImport"]),
+    ],
+)
 def test_large_graphs_are_freed_unless_outer_variables_may_change(main_has_data, readers):
     assert run_ranks(lists_freed, 2, main_has_data)[0] == ["Linear", "Plain", *readers]
 

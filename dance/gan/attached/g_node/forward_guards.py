@@ -54,7 +54,7 @@ def has_opaque_state(modules: Sequence[nn.Module]) -> bool:
     """Returns whether an attribute could change in a way that `forbid_side_effects` cannot see and undo."""
     for module in modules:
         for _, value in list_own_attributes(module):
-            if not all(map(_is_immutable, list_contents(value))):
+            if not all(map(is_immutable, list_contents(value))):
                 return True
     return False
 
@@ -69,7 +69,7 @@ def list_contents(value: object) -> list[object]:
 def can_rewind(modules: Sequence[nn.Module]) -> bool:
     """Returns whether all attributes are plain values, which a `Graph` restores, or results of a pass."""
     values = (value for module in modules for _, value in list_own_attributes(module))
-    return all(has_graph(value) or all(map(_is_immutable, list_contents(value))) for value in values)
+    return all(has_graph(value) or all(map(is_immutable, list_contents(value))) for value in values)
 
 
 def has_graph(value: object) -> bool:
@@ -83,9 +83,9 @@ def has_graph(value: object) -> bool:
     )
 
 
-def _is_immutable(value: object) -> bool:
+def is_immutable(value: object) -> bool:
     if isinstance(value, (tuple, frozenset)):
-        return all(map(_is_immutable, value))
+        return all(map(is_immutable, value))
     if isinstance(value, FunctionType):
         return value.__closure__ is None
     if isinstance(value, BuiltinFunctionType):  # which may be a method of a container

@@ -1,6 +1,7 @@
 """`Reach`: the names and the outer variables that the code of a generator's pass mentions.
 
-An *outer variable* is data in a global, a closure or a class. No `Graph` restores it for a repeated pass.
+An *outer variable* is data in a global, a closure, a class or a default argument.
+No `Graph` restores it for a repeated pass.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodT
 
 from torch import nn
 
-from dance.gan.attached.g_node.forward_guards import list_contents, list_own_attributes
+from dance.gan.attached.g_node.forward_guards import is_immutable, list_contents, list_own_attributes
 
 _LIBRARIES = (sys.stdlib_module_names - {"__main__"}) | {"dance", "numpy", "torch"}  # they are not searched
 _ENTRANCES = ("forward", "__call__", "__getattr__", "__getitem__")
@@ -68,12 +69,21 @@ class Reach:
     def _follow_function(self, function: FunctionType) -> None:
         namespace = function.__globals__
         for code in _list_codes(function.__code__):
-            self.names.update(code.co_names)
-            for name in {x.argval for x in dis.get_instructions(code) if x.opname.endswith("_GLOBAL")}:
+            self.names.update(code.co_names, (x for x in code.co_consts if isinstance(x, str)))  # for getattr
+            instructions = list(dis.get_instructions(code))
+            for name in {x.argval for x in instructions if x.opname == "IMPORT_NAME"}:
+                if not _is_library(name):  # it may not be loaded yet, so it counts as a whole
+                    self.variables.append((name, partial(sys.modules.get, name)))
+            for name in {x.argval for x in instructions if x.opname.endswith("_GLOBAL")}:
                 if name in namespace or not hasattr(builtins, name):
                     self._add(name, partial(namespace.get, name))
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             self._add(name, partial(_read_cell, cell))
+        defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+        self._pending += defaults
+        for index, value in enumerate(defaults):
+            if not is_immutable(value):
+                self._add(f"a default of {function.__name__}", partial(defaults.__getitem__, index))
 
     def _follow_names(self) -> None:
         for namespace, followed in self._namespaces:
