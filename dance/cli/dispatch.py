@@ -18,7 +18,8 @@ _EXAMPLES = """
 examples:
   dance fit barcelona raabin bccd --out run
   dance sample run -n 1000 --out drawn
-  dance bench --codec int8 sign --numel 1Mi"""
+  dance bench --codec int8 sign --numel 1Mi
+  dance train --rounds 200 --d-nodes 4 --out runs/first"""
 
 
 @dataclass(frozen=True)
