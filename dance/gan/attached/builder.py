@@ -185,7 +185,7 @@ class RoleBuilder:
         if not self.is_alone:
             mark_optimizers(self._all_models.optimizers, role.sectors)
             if self._is_d_node:
-                self._constants.list_in_optimizers()
+                self._constants.list_in_optimizers(role.progress)
         if self.checkpoints is not None:
             saved_step = self.checkpoints.position.step
             if role.has_joined:

@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from own_gans import adams, descend
 from processes import run_ranks
 from torch import nn
@@ -88,3 +89,21 @@ def resumes_from_0_10(rank, folder):
 def test_a_buffer_that_an_old_checkpoint_leaves_as_it_was_built_is_a_constant(tmp_path):
     _, (projection, _), new = run_ranks(resumes_from_0_10, 3, tmp_path)
     assert new == (projection, ["fade"])
+
+
+def loads_distributed_checkpoint(rank, folder):
+    g, d = nn.Linear(1, 1), nn.BatchNorm1d(1)
+    g_optimizer, d_optimizer = (torch.optim.SGD(net.parameters(), 0.1) for net in (g, d))
+    gan = attach(g, d, g_optimizer, d_optimizer, method="ac-gan", pipeline=1)
+    if rank:
+        state = d_optimizer.state_dict()
+        state["param_groups"][0].pop("dance_constants", None)
+        state["param_groups"][0]["lr"] = 0.5
+        dcp.save({"optimizer": state}, checkpoint_id=folder, no_dist=True)
+        dcp.load({"optimizer": d_optimizer}, checkpoint_id=folder, no_dist=True)
+    gan.close()
+    return d_optimizer.param_groups[0]["lr"]
+
+
+def test_a_distributed_checkpoint_without_constants_loads_after_attach(tmp_path):
+    assert run_ranks(loads_distributed_checkpoint, 2, tmp_path)[1] == 0.5
