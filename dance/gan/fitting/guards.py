@@ -42,6 +42,12 @@ def check_order(info: RunInfo, count: int, rank: int, noise: Tensor, sites: Tens
     )
 
 
+def clamp_sites(generator: Generator, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    """Is a pre hook of the generator that sites score, since a wrong index would end a GPU's context."""
+    noise, sites, labels = inputs
+    return noise, sites.clamp(0, generator.num_sites - 1), labels
+
+
 class FeedbackLimit:
     """Clips each sample's feedback by its site's history, since one huge gradient would stall Adam."""
 
@@ -77,7 +83,6 @@ class LimitedGenerator(Generator):
         self._limit = limit
 
     def forward(self, noise: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:
-        sites = sites.clamp(0, self.num_sites - 1)  # a wrong index for scores would end a GPU's context
         images = super().forward(noise, sites, labels)
         if images.requires_grad:
             images.register_hook(partial(self._limit.clip, sites))  # type: ignore[no-untyped-call]

@@ -30,7 +30,7 @@ _AVERAGE_STEPS = 500
 class _RunInProgressError(PeerError):
     def __init__(self) -> None:
         super().__init__(
-            "the sites are in a run that this folder lacks; give its --out, or restart all sites"
+            "the sites are in a run that this folder lacks; repeat its command, or restart all sites"
         )
 
 
@@ -43,7 +43,7 @@ def describe_run(work: Work, members: Members) -> RunInfo:
             info = _begin_run(work, members)
         except _RunInProgressError:
             info = read_info(Path(config.out))  # this hub has begun it, and was lost before it saved
-            if info is None:
+            if info is None or info.parent != describe_parent(config):
                 raise
     elif config.invitation is None:  # a distant site may be away when a run resumes
         _read_sites(work, members)

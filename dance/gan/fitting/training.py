@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import secrets
 from contextlib import closing
 from functools import partial
@@ -16,7 +15,13 @@ from dance.distributed.members import Members
 from dance.gan.attached import attach
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.guards import FeedbackLimit, LimitedGenerator, check_order, keep_hyperparameters
+from dance.gan.fitting.guards import (
+    FeedbackLimit,
+    LimitedGenerator,
+    check_order,
+    clamp_sites,
+    keep_hyperparameters,
+)
 from dance.gan.fitting.inheriting import inherit
 from dance.gan.fitting.preparing import find_earlier_run
 from dance.gan.fitting.progress import Progress
@@ -46,10 +51,12 @@ def train(
     generator = LimitedGenerator(info, limit).to(device)
     if site is None and config.start_from is not None and find_earlier_run(config) is None:
         inherit(generator, info, Path(config.start_from))
-    average = copy.deepcopy(generator).requires_grad_(False)
     discriminator = Discriminator(info.channels, info.image_size, len(info.sites), len(info.class_names))
     teacher = Teacher(info.image_size, len(info.class_names)) if info.teaches_classes else None
     site_networks = (discriminator if teacher is None else nn.ModuleList([discriminator, teacher])).to(device)
+    average = info.build_generator().to(device).requires_grad_(False)
+    average.load_state_dict(generator.state_dict())
+    average.register_forward_pre_hook(clamp_sites)
     g_optimizer = Muon(generator.parameters(), _RATE, _BETAS)
     d_optimizer = torch.optim.Adam(site_networks.parameters(), _RATE, _BETAS, fused=True)
     critic = Critic(discriminator, d_optimizer, teacher=teacher)
