@@ -162,7 +162,7 @@ def _store(results: Sequence[Repetition]) -> None:
 
 
 def main(
-    sites: tuple[int, ...] = (3, 4, 12), steps: int = 100, repetitions: int = 3, python: str = sys.executable
+    sites: tuple[int, ...] = (3, 4, 12), steps: int = 200, repetitions: int = 3, python: str = sys.executable
 ) -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)

@@ -35,7 +35,8 @@ from benchmarks.markdown import table, write_page
 from dance.gan.styled.students import Examples, Student, Symmetry, score_predictions, step_student
 
 _FILE = RESULTS / "fit_teaching.json"
-_WAYS = ("pooled", "FedAvg", "alone", "dance fit", "a generator per site")
+_LONGER = "pooled, thrice the steps"
+_WAYS = ("pooled", _LONGER, "FedAvg", "alone", "dance fit", "a generator per site")
 _STUDENT_STEPS = 500
 _AVERAGE_STEPS = 10
 _NETWORKS = 5
@@ -105,8 +106,10 @@ def _score(student: Student, sets: Sequence[Examples]) -> float:
     return 100 * fmean(scores)
 
 
-def _test_networks(task: Task, sets: Sequence[Examples]) -> tuple[list[float], list[float]]:
-    students = [train_network(task, sets) for _ in range(_NETWORKS)]
+def _test_networks(
+    task: Task, sets: Sequence[Examples], steps: int = _STUDENT_STEPS
+) -> tuple[list[float], list[float]]:
+    students = [train_network(task, sets, steps) for _ in range(_NETWORKS)]
     return [_score(x, task.test) for x in students], [_score(x, [task.unseen]) for x in students]
 
 
@@ -228,6 +231,8 @@ def main(
         torch.manual_seed(0)
         if way == "alone":
             _store(*_race_alone(task))
+        elif way == _LONGER:
+            _store(Outcome(task.name, way, *_test_networks(task, [_pool(task.train)], 3 * _STUDENT_STEPS)))
         elif way in ("pooled", "FedAvg"):
             sets = [_pool(task.train)] if way == "pooled" else task.train
             _store(Outcome(task.name, way, *_test_networks(task, sets)))
