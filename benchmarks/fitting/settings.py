@@ -64,6 +64,7 @@ class Outcome:
     cpu_s: float
     kid: float
     coverage: float
+    processor: str
 
 
 def _train_single(train: Sequence[Tensor], steps: int, seed: int, turn: bool) -> list[Tensor]:
@@ -98,12 +99,21 @@ def _store(outcome: Outcome) -> None:
     by_run = {(each.data, list(WAYS).index(each.way), each.seed): each for each in (*stored, outcome)}
     outcomes = [by_run[key] for key in sorted(by_run)]
     _FILE.write_text(json.dumps([asdict(each) for each in outcomes], indent=1) + "\n")
-    columns = ["data", "way", "seed", "steps", "CPU seconds", "KID", "coverage"]
+    columns = ["data", "way", "seed", "steps", "CPU seconds", "KID", "coverage", "processor"]
     rows = [
-        [x.data, x.way, str(x.seed), str(x.steps), f"{x.cpu_s:.0f}", f"{x.kid:.2f}", f"{x.coverage:.2f}"]
+        [
+            x.data,
+            x.way,
+            str(x.seed),
+            str(x.steps),
+            f"{x.cpu_s:.0f}",
+            f"{x.kid:.2f}",
+            f"{x.coverage:.2f}",
+            x.processor,
+        ]
         for x in outcomes
     ]
-    origin = f"`python -m benchmarks.fitting.settings` on {describe_machine()}."
+    origin = "`python -m benchmarks.fitting.settings`. CPU times compare only on one processor."
     method = str(__doc__).split("\n\n")[-1].strip()
     write_page(_FILE, "The settings of dance fit", origin, method, table(columns, rows, left=2))
 
@@ -117,6 +127,7 @@ def main(
 ) -> None:
     torch.set_flush_denormal(True)
     train, held_out = (_load_sites(data, "train"), _load_sites(data, "test")) if data else split_cells()
+    processor, _, _ = describe_machine().partition(",")
     for seed in seeds:
         for name in ways:
             way_steps = round(steps * WAYS[name].step_factor)
@@ -128,7 +139,7 @@ def main(
             cpu_s = sum(os.times()[:4]) - start_s
             kids, coverages = score(samples, held_out)
             data_name = data.name if data else "cells"
-            _store(Outcome(data_name, name, seed, way_steps, cpu_s, fmean(kids), fmean(coverages)))
+            _store(Outcome(data_name, name, seed, way_steps, cpu_s, fmean(kids), fmean(coverages), processor))
 
 
 if __name__ == "__main__":
