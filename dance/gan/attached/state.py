@@ -26,7 +26,7 @@ class GanState(TypedDict):
     rank: int
     epoch: int
     step: int
-    sectors: SectorState  # missing in states from before `AttachedGan.randn` existed
+    sectors: SectorState | None
     random: RandomState
     role: ModelState
     batch_counts: dict[str, int]
@@ -57,13 +57,13 @@ def check_state(state: Mapping[str, Any], spec: MethodSpec, layout: str, rank: i
                 f"attach: the state has {name} {state.get(name)!r}, expected {value!r}; load what "
                 "gan.state_dict() returned at this rank, with the same layout"
             )
-    check_can_continue(spec, state["method"].get("name"))
+    check_can_continue(spec, state["method"]["name"])
 
 
 def restore_state(state: GanState, role: Role, loop: Loop) -> None:
     """Loads a checked state. A rank that has joined a run in progress cannot move ahead of that run."""
     log_method_change(state["method"], role.choice)
-    if "sectors" in state:
+    if state["sectors"] is not None:
         role.sectors.load_state_dict(state["sectors"])
     role.load_state_dict(deepcopy(state["role"]))
     loop.batch_counts.load_state_dict(state["batch_counts"])

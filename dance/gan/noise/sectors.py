@@ -28,8 +28,8 @@ class SectorState(TypedDict):
 
     weights: dict[int, float]
     is_used: bool
-    is_halved: bool  # missing before version 0.6
-    follows_labels: bool  # these three are missing before version 0.7
+    is_halved: bool
+    follows_labels: bool
     unlike_sites: list[int]
     labels: dict[str, Any]
 
@@ -126,9 +126,8 @@ class Sectors:
     def load_usage(self, state: SectorState) -> None:
         """Loads how the run draws its noise, but not its sites."""
         self.is_used = state["is_used"]
-        self.is_halved = state.get("is_halved", True)
-        self.follows_labels = state.get("follows_labels", False)
-        if "labels" in state:
-            self.unlike_sites = list(state["unlike_sites"])
-            self.labels = LabelCounts(**state["labels"])
+        self.is_halved = state["is_halved"]
+        self.follows_labels = state["follows_labels"]
+        self.unlike_sites = list(state["unlike_sites"])
+        self.labels = LabelCounts(**state["labels"])
         self.is_guessed = False

@@ -18,6 +18,7 @@ from dance.gan import attach
 from dance.gan.attached.base.rules import Choice, resolve_method
 from dance.gan.attached.methods.auto import Auto
 from dance.gan.attached.protocol.noise_division import Division
+from dance.gan.attached.saving.old_states import convert_gan_state
 from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
 from dance.gan.noise.sectors import Sectors
 
@@ -145,7 +146,8 @@ def test_a_run_of_version_0_6_keeps_its_sectors_through_later_checkpoints():
     sectors = Sectors()
     sectors.is_used = True
     assert resolve_method(choice, sectors).label_groups
-    sectors.load_state_dict({"weights": {0: 1.0, 1: 1.0}, "is_used": True, "is_halved": False})
+    old_state = {"sectors": {"weights": {0: 1.0, 1: 1.0}, "is_used": True, "is_halved": False}}
+    sectors.load_state_dict(convert_gan_state(old_state)["sectors"])
     resumed = Sectors()
     resumed.load_state_dict(sectors.state_dict())
     assert not resolve_method(choice, resumed).label_groups

@@ -1,8 +1,9 @@
-"""Only a pipeline of version 0.9 resumes without the rules that part the sites' batches."""
+"""The states of earlier releases get the present form, and their runs keep their rules."""
 
 import pytest
 
 from dance.gan.attached.saving.old_states import convert_checkpoint, convert_gan_state
+from dance.gan.noise.sectors import Sectors
 
 JOINING = {"joins_calls": True, "has_joined_calls": False}
 
@@ -26,3 +27,20 @@ def test_a_state_is_known_by_its_rhythm(later_keys):
     state = convert_gan_state({"role": {"joining": JOINING, "velocity": [], **later_keys}})
     assert state["role"]["joining"]["is_pinned"] == (not later_keys)
     assert "is_pinned" not in JOINING
+
+
+@pytest.mark.parametrize("later_keys", [{}, {"is_halved": False}], ids=["0.5", "0.6"])
+def test_a_run_keeps_the_sectors_of_its_release(later_keys):
+    state = convert_gan_state({"sectors": {"weights": {0: 1.0}, "is_used": True, **later_keys}})
+    sectors = Sectors()
+    sectors.load_state_dict(state["sectors"])
+    assert sectors.is_halved == (not later_keys)
+    assert not sectors.follows_labels
+    assert convert_gan_state(state) == state
+
+
+def test_a_state_of_version_0_4_begins_like_a_new_run():
+    state = convert_gan_state({"role": {}})
+    assert state["sectors"] is None
+    assert state["method"] == {"name": "auto"}
+    assert state["role"]["joining"] == {**JOINING, "is_pinned": False}

@@ -45,8 +45,8 @@ def log_catch_up(points: Mapping[int, EpochAndStep]) -> None:
 
 
 def log_method_change(saved_method: Mapping[str, object], choice: Choice) -> None:
-    """Logs if a run resumes under another method. States before version 0.7 have an empty one."""
-    saved_name = saved_method.get("name", "auto")
+    """Logs if a run resumes under another method."""
+    saved_name = saved_method["name"]
     if saved_name != choice.name:
         LOG.warning(f'dance.gan: the method changes from "{saved_name}" to "{choice.name}"')
 

@@ -72,7 +72,7 @@ _STALL_S = 60.0  # a longer wait for a site is logged
 class GNodeState(ModelState):
     """The saved state of a `GNode`."""
 
-    joining: JoiningState  # missing before version 0.6
+    joining: JoiningState
 
 
 class GNode(Role):
@@ -469,7 +469,7 @@ class GNode(Role):
 
     def load_state_dict(self, state: ModelState) -> None:
         super().load_state_dict(state)
-        self.forward_passes.joining.load_state_dict(cast(GNodeState, state).get("joining"))
+        self.forward_passes.joining.load_state_dict(cast(GNodeState, state)["joining"])
 
     def stats(self) -> RankStats:
         return self._links.stats(nodes=(MAIN_RANK, *self._queues))

@@ -99,7 +99,7 @@ class MainSite(DNode):
 
     def load_state_dict(self, state: ModelState) -> None:
         super().load_state_dict(state)
-        self._g_node.forward_passes.joining.load_state_dict(cast(MainSiteState, state).get("joining"))
+        self._g_node.forward_passes.joining.load_state_dict(cast(MainSiteState, state)["joining"])
 
     def close(self, *, failed: bool) -> None:
         """Restores the plain generator, and lets the G-Node serve the last requests and leave the run."""

@@ -48,8 +48,8 @@ class Checkpoint:
         schedule_units: For each registered scheduler, whether it steps per "epoch" or per "step".
         script: The settings that the script began with; None in older checkpoints.
         batch_counts: The numbers of batches of the loaders whose length is wrong.
-        method: The fields of the `Method`; empty before version 0.7.
-        offsets: The state of BatchNorm over all sites; None without such layers, and up to version 0.7.0.
+        method: The fields of the `Method`.
+        offsets: The state of BatchNorm over all sites; None if the run had no such state.
         constant_buffers: The indices of the discriminator's buffers that never changed; None before 0.11.
     """
 

@@ -1,4 +1,8 @@
-"""Converts the states of earlier releases on loading, so that the roles know only the present form."""
+"""Converts the states of earlier releases on loading, so that the roles know only the present form.
+
+What depends on the present run is converted where it is loaded: by `WeightParts` and `Worker` under local
+SGD, and by `load_wrapper` for the wrapper of an optimizer.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +16,37 @@ _LATER_SETTINGS = {
     "pipeline": None,
     "patience_s": None,
 }
-_FIRST_JOINING = {"joins_calls": True, "has_joined_calls": False}
 
 
 def convert_checkpoint(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Takes the stored fields of a `Checkpoint`."""
     settings = fields["settings"]
-    role = _convert_role(fields["role"])
+    converted = convert_gan_state(fields)
     if settings.get("pipeline") is not None and "patience_s" not in settings:
-        _pin_joining(role)
-    return {**fields, "settings": _LATER_SETTINGS | settings, "role": role}
+        _pin_joining(converted["role"])
+    return {**converted, "settings": _LATER_SETTINGS | settings}
 
 
 def convert_gan_state(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Takes a result of `AttachedGan.state_dict`, which gained these keys in versions 0.6 and 0.7."""
-    return {"batch_counts": {}, "method": {}, **state, "role": _convert_role(state.get("role", {}))}
+    """Takes a result of `AttachedGan.state_dict`, or the fields that a checkpoint shares with it."""
+    return {
+        "batch_counts": {},  # since 0.6
+        **state,
+        "method": state.get("method") or {"name": "auto"},  # since 0.7
+        "role": _convert_role(state.get("role", {})),
+        "sectors": _convert_sectors(state["sectors"]) if state.get("sectors") else None,  # since 0.5
+    }
+
+
+def _convert_sectors(state: Mapping[str, Any]) -> dict[str, Any]:
+    """A run keeps its division of the noise: into halves under 0.5, and without labels under 0.6."""
+    return {
+        "is_halved": True,
+        "follows_labels": False,
+        "unlike_sites": [],
+        "labels": {"calls": 0, "rows": 0, "counts": {}},
+        **state,
+    }
 
 
 def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -38,8 +58,9 @@ def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
         role["gossip"] = {"moving": [], **role["gossip"]}
     if "training" in role:
         role["training"] = {"batch_norm": None, **role["training"]}  # since 0.7
-    if "joining" in role:
-        role["joining"] = {"is_pinned": False, **role["joining"]}  # since 0.11
+    # Since 0.6, and "is_pinned" since 0.11. Only rank 0 reads it.
+    new_joining = {"joins_calls": True, "has_joined_calls": False, "is_pinned": False}
+    role["joining"] = new_joining | role.get("joining", {})
     if "velocity" in role and "rhythm" not in role:  # since 0.10
         role["rhythm"] = (1, 0)
         _pin_joining(role)
@@ -48,4 +69,4 @@ def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
 
 def _pin_joining(role: dict[str, Any]) -> None:
     """A pipeline of version 0.9 had no rules that part the sites' batches, and continues without them."""
-    role["joining"] = {**role.get("joining", _FIRST_JOINING), "is_pinned": True}
+    role["joining"]["is_pinned"] = True
