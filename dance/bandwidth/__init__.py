@@ -1,27 +1,23 @@
 """Links with a rate, a delay or a trace of rates, and a meter that estimates a link from timed messages."""
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
-from dance.bandwidth.link import Link, Links, parse_link, parse_links
 from dance.bandwidth.meter import LinkEstimate, LinkInfo, LinkMeter, Measured, TcpEstimate
 from dance.bandwidth.reading import Reading
-from dance.bandwidth.trace import Trace, cellular, markov, parse_trace, periodic, steps, walk
+from dance.base.lazy import offer_lazily
 
+# Only simulations need these.
 if TYPE_CHECKING:
+    from dance.bandwidth.link import Link, Links, parse_link, parse_links
     from dance.bandwidth.readers import read_trace
+    from dance.bandwidth.trace import Trace, cellular, markov, parse_trace, periodic, steps, walk
 else:
-
-    def __getattr__(name: str) -> object:
-        """Imports the readers of trace files on first access, because only simulations need them."""
-        if name == "read_trace":
-            return import_module("dance.bandwidth.readers").read_trace
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
-
+    __getattr__, __dir__ = offer_lazily(
+        __name__,
+        link=["Link", "Links", "parse_link", "parse_links"],
+        readers=["read_trace"],
+        trace=["Trace", "cellular", "markov", "parse_trace", "periodic", "steps", "walk"],
+    )
 
 __all__ = [
     "Link",

@@ -11,12 +11,12 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 from dance.base.launch import EXIT_INTERRUPTED, interrupt_on_stop_signals
 from dance.base.site_names import add_site_names
 from dance.base.write_text import escape_invisible, make_stdout_lenient
-from dance.cli import evaluate, fit, measuring, patches, run, sample, sites
+from dance.cli import fit, measuring
 from dance.cli.dispatch import EXIT_BAD_ARGUMENTS, EXIT_FAILURE, Command, NoConfig, dispatch
 from dance.cli.parsing import merge_repeats, parse
 from dance.errors import DanceError, remedy
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _run_command(words: list[str]) -> int:
     match words:
         case [launcher_flag, "run", *arguments] if launcher_flag.startswith(_LAUNCHER_FLAGS):
-            run.run(arguments, launcher_flags=[launcher_flag])  # replaces this process
+            _run_program(arguments, launcher_flags=[launcher_flag])  # replaces this process
         case ["run" | "join", *_]:  # A user's program gets its arguments as they are.
             return dispatch("dance", COMMANDS, words)
     return dispatch("dance", COMMANDS, [_expand_home(word) for word in words])
@@ -91,6 +91,48 @@ def _fail(message: str, exit_code: int) -> int:
 
 def _shows_traceback() -> bool:
     return os.environ.get("DANCE_TRACEBACK", "") not in ("", "0")
+
+
+def _run_sample(arguments: list[str]) -> int:
+    from dance.cli import sample
+
+    return sample.sample(arguments)
+
+
+def _run_evaluate(arguments: list[str]) -> int:
+    from dance.cli import evaluate
+
+    return evaluate.evaluate(arguments)
+
+
+def _run_invite(arguments: list[str]) -> int:
+    from dance.cli import sites
+
+    return sites.invite(arguments)
+
+
+def _run_join(arguments: list[str]) -> int:
+    from dance.cli import sites
+
+    return sites.join(arguments)
+
+
+def _run_program(arguments: list[str], launcher_flags: Sequence[str] = ()) -> NoReturn:
+    from dance.cli import run
+
+    run.run(arguments, launcher_flags)
+
+
+def _run_diff(arguments: list[str]) -> int:
+    from dance.cli import patches
+
+    return patches.diff(arguments)
+
+
+def _run_patch(arguments: list[str]) -> int:
+    from dance.cli import patches
+
+    return patches.patch(arguments)
 
 
 def _run_train(arguments: list[str]) -> int:
@@ -155,7 +197,20 @@ examples:
 
 def _collect_config_classes() -> dict[str, type[Any]]:
     """Returns the dataclass that defines the flags of each command, for shell completion."""
-    from dance.cli import bench, by_hand, calibrate, calibrate_gan, codecs, data, gans
+    from dance.cli import (
+        bench,
+        by_hand,
+        calibrate,
+        calibrate_gan,
+        codecs,
+        data,
+        evaluate,
+        gans,
+        patches,
+        run,
+        sample,
+        sites,
+    )
     from dance.cli.race import RaceConfig
     from dance.gan.builtin.compare import command
 
@@ -203,12 +258,12 @@ _OTHER_TRAINING = "other ways to train"
 
 COMMANDS = {
     "fit": Command("train one generator on the image folders of several sites", fit.fit, _MAIN),
-    "sample": Command("generate images with a trained generator", sample.sample, _MAIN),
+    "sample": Command("generate images with a trained generator", _run_sample, _MAIN),
     "bench": Command("benchmark the codecs on this machine", measuring.run_bench, _MAIN),
     "data": Command("list or download data sets; show privacy budgets", _run_data, _IMAGES),
-    "evaluate": Command("score generators by DINOv2, and test for copies", evaluate.evaluate, _IMAGES),
-    "invite": Command("write invitations for a hub and its sites", sites.invite, _SITES),
-    "join": Command("run a torch.distributed program with an invitation", sites.join, _SITES),
+    "evaluate": Command("score generators by DINOv2, and test for copies", _run_evaluate, _IMAGES),
+    "invite": Command("write invitations for a hub and its sites", _run_invite, _SITES),
+    "join": Command("run a torch.distributed program with an invitation", _run_join, _SITES),
     "codecs": Command(
         "compare the size and error of codecs, also on your tensors", measuring.compare_codecs, _CODECS
     ),
@@ -217,9 +272,9 @@ COMMANDS = {
     ),
     "info": Command("show the version, CPU features and GPU support", measuring.show_info, _SETUP),
     "completion": Command("complete commands and flags in your shell", _print_completion, _SETUP),
-    "run": Command("run any command with compressed collectives", run.run, _OTHER_TRAFFIC),
-    "diff": Command("write a lossless patch between two checkpoints", patches.diff, _OTHER_TRAFFIC),
-    "patch": Command("restore a checkpoint from an older one and a patch", patches.patch, _OTHER_TRAFFIC),
+    "run": Command("run any command with compressed collectives", _run_program, _OTHER_TRAFFIC),
+    "diff": Command("write a lossless patch between two checkpoints", _run_diff, _OTHER_TRAFFIC),
+    "patch": Command("restore a checkpoint from an older one and a patch", _run_patch, _OTHER_TRAFFIC),
     "train": Command(
         "train with the least traffic, privately, or by other algorithms", _run_train, _OTHER_TRAINING
     ),

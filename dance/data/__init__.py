@@ -9,17 +9,32 @@ Terms:
 - A *parsing* of a table is its rows under one guess of its format, such as one delimiter.
 """
 
-from dance.data.dataset import from_dataset
+from typing import TYPE_CHECKING
+
+from dance.base.lazy import offer_lazily
+from dance.data.download import cache_dir
 from dance.data.folder_dataset import FolderDataset
 from dance.data.folder_index import FolderIndex, index_folder
 from dance.data.folder_layout import node_folder
-from dance.data.idx import read_idx
 from dance.data.images import ImageData
 from dance.data.layout import Layout
 from dance.data.load import load, load_folder
-from dance.data.partitions import partition
 from dance.data.picture import Fit
-from dance.data.sources import SOURCES, Available, Source, available, cache_dir, fetch
+
+# `dance fit` reads only folders.
+if TYPE_CHECKING:
+    from dance.data.dataset import from_dataset
+    from dance.data.idx import read_idx
+    from dance.data.partitions import partition
+    from dance.data.sources import SOURCES, Available, Source, available, fetch
+else:
+    __getattr__, __dir__ = offer_lazily(
+        __name__,
+        dataset=["from_dataset"],
+        idx=["read_idx"],
+        partitions=["partition"],
+        sources=["SOURCES", "Available", "Source", "available", "fetch"],
+    )
 
 __all__ = [
     "SOURCES",

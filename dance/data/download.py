@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import os
 import shutil
 import zlib
 from collections.abc import Callable
@@ -11,6 +12,8 @@ from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from dance.data.reading import import_optional
 
 if TYPE_CHECKING:
     import requests
@@ -22,6 +25,14 @@ _HTML_PREFIXES = (b"<!doctype html", b"<html")
 
 class DownloadError(Exception):
     """A download from one mirror failed; the message gives the reason."""
+
+
+def cache_dir() -> Path:
+    """Returns the folder for downloads and classifiers: $DANCE_CACHE, else the platform's cache folder."""
+    folder = os.environ.get("DANCE_CACHE")
+    if folder:
+        return Path(folder).expanduser()
+    return Path(import_optional("platformdirs", "the cache folder").user_cache_dir("dance"))
 
 
 def compute_sha256(path: Path) -> str:

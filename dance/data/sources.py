@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from dance.data import cells, cifar, idx
-from dance.data.download import DownloadError, compute_sha256, download
+from dance.data.download import DownloadError, cache_dir, compute_sha256, download
 from dance.data.images import ImageData
 from dance.data.reading import import_optional
 from dance.errors import DanceError, needed_by
@@ -177,14 +177,6 @@ def load_gaussians() -> ImageData:
 
 # Sets that need no files of their own.
 BUILT_IN: dict[str, Callable[[], ImageData]] = {"digits": load_digits, "gaussians": load_gaussians}
-
-
-def cache_dir() -> Path:
-    """Returns the folder for downloads and classifiers: $DANCE_CACHE, else the platform's cache folder."""
-    folder = os.environ.get("DANCE_CACHE")
-    if folder:
-        return Path(folder).expanduser()
-    return Path(import_optional("platformdirs", "the cache folder").user_cache_dir("dance"))
 
 
 def available() -> list[Available]:

@@ -10,7 +10,7 @@ import pytest
 from dance import data
 from dance.data import pixel_cells
 from dance.data.images import get_class_names
-from dance.data.load import load_path
+from dance.data.in_memory import load_path
 from dance.errors import DanceError
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (24, 64))

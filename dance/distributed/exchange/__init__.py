@@ -9,6 +9,9 @@ both count bytes and measure links in the same way (`traffic.py`).
 The ``kind`` of a message names its purpose. One process may simulate several nodes.
 """
 
+from typing import TYPE_CHECKING
+
+from dance.base.lazy import offer_lazily
 from dance.errors import needed_by
 
 with needed_by(__name__):
@@ -16,9 +19,16 @@ with needed_by(__name__):
     from dance.distributed.exchange.channels import Cadence as Cadence
     from dance.distributed.exchange.channels import Channels
     from dance.distributed.exchange.message import Exchange, Expected, Message
+    from dance.distributed.exchange.traffic import Count, Meters, Traffic
+
+# `gan.attach` needs only `Channels`.
+if TYPE_CHECKING:
     from dance.distributed.exchange.process_group import ProcessGroupExchange
     from dance.distributed.exchange.simulated import SimulatedExchange
-    from dance.distributed.exchange.traffic import Count, Meters, Traffic
+else:
+    __getattr__, __dir__ = offer_lazily(
+        __name__, process_group=["ProcessGroupExchange"], simulated=["SimulatedExchange"]
+    )
 
 __all__ = [
     "Channels",

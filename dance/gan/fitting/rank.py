@@ -34,6 +34,7 @@ from dance.gan.styled.runs import RunInfo, SiteInfo
 def preload(path: str) -> None:
     """Does once for all ranks of a machine what each would do at its start."""
     import_module("torch._dynamo")  # the first optimizer would
+    import_module("dance.gan.attached.saving.checkpoints")  # `attach` would
     with use_torch_threads(1):
         resnet18()
     if _read_work(path).config.evaluate:

@@ -33,7 +33,6 @@ from dance.gan.attached.base.rules import (
     resolve_unshared,
 )
 from dance.gan.attached.d_node.node import Aggregation, DNode
-from dance.gan.attached.methods.model_parallel import make_node
 from dance.gan.attached.methods.spec import MethodSpec, RankSetup
 
 
@@ -79,4 +78,6 @@ class AcGan(MethodSpec):
         return replace(resolve_unshared(choice, history), sharing="gossip", every=every, summary=summary)
 
     def make_role(self, setup: RankSetup) -> Role:
+        from dance.gan.attached.methods.model_parallel import make_node  # a pipeline has other nodes
+
         return make_node(setup, GossipBeforeFeedback)

@@ -20,7 +20,6 @@ from dance.gan.attached.base.rules import (
     resolve_unshared,
 )
 from dance.gan.attached.d_node.node import Aggregation
-from dance.gan.attached.methods.model_parallel import make_node
 from dance.gan.attached.methods.spec import MethodSpec, RankSetup
 
 _SUMMARIES = {
@@ -94,6 +93,8 @@ class Auto(MethodSpec):
 
     def make_role(self, setup: RankSetup) -> Role:
         if setup.options.is_model_parallel:
+            from dance.gan.attached.methods.model_parallel import make_node
+
             return make_node(setup, LateGossip)
         from dance.gan.attached.methods.local_sgd.worker import Worker  # it loads local SGD
 

@@ -25,7 +25,7 @@ from dance.base.write_text import escape_invisible
 from dance.data import Fit, ImageData, node_folder
 from dance.data.folder_layout import find_test_folder
 from dance.data.images import describe_dataset, format_shape, get_class_names, renumber_classes
-from dance.data.load import load_as_before, load_path
+from dance.data.in_memory import load_as_before, load_path
 from dance.data.partitions import partition
 from dance.data.sources import list_dataset_names
 from dance.data.value_range import BYTES, UnclearRangeError
