@@ -47,6 +47,8 @@ add_library(
   csrc/lowrank/tiling.cpp
   csrc/messages/columns.cpp
   csrc/messages/pair.cpp
+  csrc/networks/heads.cpp
+  csrc/networks/layers.cpp
   csrc/patches/arrays.cpp)
 target_include_directories(dance_core PUBLIC csrc .)  # the root, for "cuda/..."
 target_compile_options(dance_core PUBLIC $<$<COMPILE_LANGUAGE:CXX>:${DANCE_MATH_FLAGS} -Wall -Wextra>)
@@ -66,6 +68,7 @@ pybind11_add_module(
   csrc/bindings/bind_info.cpp
   csrc/bindings/bind_lowrank.cpp
   csrc/bindings/bind_messages.cpp
+  csrc/bindings/bind_networks.cpp
   csrc/bindings/bind_outer_step.cpp
   csrc/bindings/bind_patches.cpp)
 target_compile_definitions(_core PRIVATE DANCE_VERSION="${SKBUILD_PROJECT_VERSION}")

@@ -109,7 +109,7 @@ test-overdue: .venv/installed  ## the tests that hold up the next release; conti
 # sanitizers of their own; ptx, which checks kernels as they run; and those of collectives, gossip, DDP and training, whose many processes of torch make the same calls of the
 # core as exchange_processes does, and would take an hour. Tools of .venv come first.
 CORE_TESTS := $(filter-out %_memory.py %_fuzz.py %_emulated_warp.py %_ptx.py %_ptx_faults.py,$(wildcard tests/codecs/*.py)) tests/cli/test_bench.py \
-  tests/cli/test_calibrate.py tests/gan/test_image_codec.py tests/gossip/test_choco_gossip.py $(addprefix tests/distributed/test_,exchange.py exchange_processes.py)
+  tests/cli/test_calibrate.py tests/gan/test_image_codec.py tests/gan/fitting/test_core_layers.py tests/gossip/test_choco_gossip.py $(addprefix tests/distributed/test_,exchange.py exchange_processes.py)
 TOOLS := PATH="$(CURDIR)/$(BIN):$$PATH" PYTHON=$(BIN)/python
 
 test-ptx: .venv/installed  ## every case of the CUDA kernels on an interpreted GPU: three minutes; needs nvcc

@@ -202,6 +202,38 @@ def encode_tensors(
 def decode_tensors(jobs: Sequence[tuple[int, tuple[int, int, int, bool], int, memoryview]]) -> list[bool]:
     """Returns whether each (address, folded shape, form, bytes) was decoded; see csrc/messages/columns.h."""
 
+# A convolution's outputs, kernel, stride and padding, and the fields of `Norm` in csrc/networks/kernels.h.
+_Convolution: TypeAlias = Sequence[int]
+_Norm: TypeAlias = tuple[int, int, int, float, int, int, int]
+
+class Filter:
+    """See csrc/networks/layers.h. Arrays are addresses."""
+
+    def __init__(
+        self, side: int, width: int, conv: _Convolution, weight: int, is_backward: bool, /
+    ) -> None: ...
+    def apply(
+        self, count: int, source: int, target: int, bias: int, addend: int, gate: int, slope: float, /
+    ) -> None: ...
+
+def judge_maps(
+    count: int,
+    side: int,
+    width: int,
+    layers: Sequence[tuple[_Convolution, Sequence[int]]],
+    slope: float,
+    addresses: Sequence[int],
+    /,
+) -> float:
+    """See csrc/networks/heads.h. The addresses are the maps and the last layer, each with its gradient.
+
+    Those of a layer are its weight, its bias, and their gradients.
+    """
+
+def normalize_maps(count: int, norm: _Norm, output: int, /) -> None: ...
+def find_norm_grads(count: int, norm: _Norm, grads: Sequence[int], /) -> None:
+    """``grads`` are the fields of `NormGrads`."""
+
 # The fields of `Images` in csrc/images/layout.h, and of `Rounding` in csrc/images/rounding.h.
 _Images: TypeAlias = tuple[int, int, Sequence[int], Sequence[int]]
 _Floats: TypeAlias = Sequence[float]

@@ -9,14 +9,15 @@ import torch
 from torch import Tensor
 
 from dance.gan.styled import Critic, Discriminator, Features, Generator, Muon
+from dance.gan.styled.generator import FusedGenerator
 
 
 class SingleProcess:
-    """Each step takes ``batch_size`` images of each site. Without ``uses_critic`` it calls the two losses."""
+    """Each step takes ``batch_size`` images of each site. Without ``uses_critic`` it is plain PyTorch."""
 
     def __init__(self, sites: Sequence[Tensor], batch_size: int = 4, *, uses_critic: bool = True) -> None:
         _, channels, side, _ = sites[0].shape
-        self.generator = Generator(channels, side, len(sites))
+        self.generator = (FusedGenerator if uses_critic else Generator)(channels, side, len(sites))
         self.average = copy.deepcopy(self.generator).requires_grad_(False)
         self._discriminator = Discriminator(channels, side, len(sites))
         self._g_optimizer = Muon(self.generator.parameters())

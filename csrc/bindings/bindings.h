@@ -41,6 +41,7 @@ void bind_images(pybind11::module_& module);
 void bind_info(pybind11::module_& module);
 void bind_lowrank(pybind11::module_& module);
 void bind_messages(pybind11::module_& module);
+void bind_networks(pybind11::module_& module);
 void bind_patches(pybind11::module_& module);
 
 }  // namespace dance

@@ -50,5 +50,6 @@ PYBIND11_MODULE(_core, module, py::mod_gil_not_used()) {
   dance::bind_info(module);
   dance::bind_lowrank(module);
   dance::bind_messages(module);
+  dance::bind_networks(module);
   dance::bind_patches(module);
 }

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from dance.gan.styled import Generator
+from dance.gan.styled.generator import FusedGenerator
 from dance.gan.styled.runs import RunInfo
 
 _MAX_RATIO = 30.0  # of a sample's feedback to its site's usual norm
@@ -75,7 +76,7 @@ class FeedbackLimit:
         return torch.mul(grad, (limits / norms).clamp(max=1)[:, None, None, None])
 
 
-class LimitedGenerator(Generator):
+class LimitedGenerator(FusedGenerator):
     """A generator whose samples' gradients pass through a limit. Its state is that of a plain one."""
 
     def __init__(self, info: RunInfo, limit: FeedbackLimit) -> None:

@@ -1,25 +1,24 @@
 """`Critic`: a step of the discriminator and the generator's loss, in few operators.
 
 With the small batches of a site, the fixed cost of each operator matters more than the arithmetic. So real
-images and samples share their passes, the heads are matrix products, and all spectral norms come at once.
+images and samples share their passes, all spectral norms come at once, and on a CPU the core runs the layers.
 
 Oracle: the losses of `Discriminator`. Test: tests/gan/fitting/test_critic.py.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from functools import cache
 from typing import Any
 
 import torch
-import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from dance.gan.styled.discriminator import SLOPE, Discriminator
+from dance.gan.styled import core_layers
+from dance.gan.styled.discriminator import Discriminator
 from dance.gan.styled.features import Features
+from dance.gan.styled.heads import CoreHeads, Heads, HeadWeights
 from dance.gan.styled.teacher import Teacher
 
 _WEIGHT = "parametrizations.weight.original"
@@ -57,11 +56,12 @@ class Critic:
         self._optimizer = optimizer
         self._teacher = teacher
         self._features = Features()
-        self._heads = [
+        heads = [
             [layer for layer in head.modules() if isinstance(layer, nn.Conv2d)]
             for head in discriminator.heads
         ]
-        convs = [conv for head in self._heads for conv in head]
+        self._heads = CoreHeads(heads) if core_layers.can_run(discriminator.common) else Heads(heads)
+        convs = [conv for head in heads for conv in head]
         self._weights: list[Tensor] = [conv.get_parameter(_WEIGHT) for conv in convs]
         self._biases = [conv.get_parameter("bias") for conv in convs]
         self._lefts = [conv.get_buffer(_LEFT) for conv in convs]
@@ -93,8 +93,8 @@ class Critic:
             with torch.no_grad():
                 weights = torch._foreach_div(self._weights, norms)
                 last = self._discriminator.compose_last_layers(sites, labels)
-            logits, shares = self._judge(fake_maps, weights, [bias.data for bias in self._biases], last)
-            loss = -logits.mean(0) @ shares
+            biases = [bias.data for bias in self._biases]
+            loss = self._heads.compute_generator_loss(fake_maps, HeadWeights(weights, biases, last))
             if self._teacher is None or labels is None:
                 return loss
             return loss + self._teacher.compute_generator_loss(fake_maps, labels)
@@ -104,9 +104,7 @@ class Critic:
     ) -> None:
         weights = _Normalize.apply(norms, self._lefts, self._rights, *self._weights)  # type: ignore[no-untyped-call]
         last = self._discriminator.compose_last_layers(sites, labels)
-        logits, shares = self._judge(maps, weights, self._biases, last.repeat(1, 2, 1))
-        real_logits, fake_logits = logits.chunk(2)
-        loss = (F.relu(1 - real_logits) + F.relu(1 + fake_logits)).mean(0) @ shares
+        loss = self._heads.compute_loss(maps, HeadWeights(weights, self._biases, last.repeat(1, 2, 1)))
         if self._teacher is not None and labels is not None:
             loss = loss + self._teacher.compute_loss([both[: len(labels)] for both in maps], labels)
         self._optimizer.zero_grad()
@@ -125,20 +123,6 @@ class Critic:
         norms = torch._foreach_norm(self._rights)
         torch._foreach_div_(self._rights, norms)
         return list(norms)
-
-    def _judge(
-        self, maps: Sequence[Tensor], weights: Sequence[Tensor], biases: Sequence[Tensor], last: Tensor
-    ) -> tuple[Tensor, Tensor]:
-        """Returns the logits of all heads, (n, positions), and the share of each position in its head."""
-        layers = zip(weights, biases, strict=True)
-        logits = []
-        for convs, inputs, last_weight in zip(self._heads, maps, last[..., None], strict=True):
-            count = len(inputs)
-            hidden = inputs.permute(0, 2, 3, 1).flatten(0, 2)
-            for conv in convs:
-                hidden = _apply_layer(conv, count, hidden, *next(layers))
-            logits.append(torch.bmm(hidden.view(count, -1, hidden.shape[1]), last_weight))
-        return torch.cat(logits, 1).squeeze(2), _list_shares(tuple(x.shape[1] for x in logits), last.device)
 
 
 class _Normalize(torch.autograd.Function):
@@ -161,28 +145,3 @@ class _Normalize(torch.autograd.Function):
             overlap = grad.view(-1) @ weight.view(-1)
             grad.flatten(1).addr_(overlap * left, right, alpha=-1)
         return None, None, None, *scaled
-
-
-def _apply_layer(conv: nn.Conv2d, count: int, pixels: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
-    """Applies ``conv`` with other weights, and its activation. ``pixels`` are the rows of ``count`` maps."""
-    kernel = conv.kernel_size[0]
-    if kernel > 1:
-        side = math.isqrt(len(pixels) // count)
-        if padding := int(conv.padding[0]):
-            pixels = F.pad(pixels.view(count, side, side, -1), (0, 0, *[padding] * 4)).flatten(0, 2)
-        rows = _list_patches(count, side + 2 * padding, kernel, conv.stride[0], pixels.device)
-        pixels = pixels.index_select(0, rows).view(len(rows) // kernel**2, -1)
-        weight = weight.permute(0, 2, 3, 1)
-    return F.leaky_relu_(F.linear(pixels, weight.flatten(1), bias), SLOPE)
-
-
-@cache
-def _list_patches(count: int, side: int, kernel: int, stride: int, device: torch.device) -> Tensor:
-    """Returns the rows of the pixels under each position of a kernel."""
-    rows = torch.arange(count * side**2, device=device).view(count, side, side)
-    return rows.unfold(1, kernel, stride).unfold(2, kernel, stride).flatten()
-
-
-@cache
-def _list_shares(counts: tuple[int, ...], device: torch.device) -> Tensor:
-    return torch.tensor([1 / count for count in counts for _ in range(count)], device=device)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cache, cached_property
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
-from dance.gan.common.pretrained import FrozenResNet, cut_into_squares, resnet18
+from dance.gan.common.pretrained import FrozenResNet, normalize_for_imagenet, resnet18
 from dance.gan.styled.trunk import Trunk
 
 _VIEW_SIDE = 64
@@ -18,6 +18,7 @@ _MAX_SHIFT = 4
 _THUMBNAIL_SIDE = 16
 _THUMBNAIL_GAIN = 3.0
 _DETAIL_GAIN = 8.0
+_BLUR_SIDE = 4  # of the squares whose means the detail lacks
 _DETAIL_SIDE = 3  # of the patches; it fits no grid of the generator
 
 
@@ -50,9 +51,31 @@ def _cut_views(images: Tensor) -> Tensor:
 
 def _extract_detail(views: Tensor) -> Tensor:
     """ResNet hardly sees the grain of an image."""
-    detail = views - _resize(F.avg_pool2d(views, 4), _VIEW_SIDE)
+    detail = views - _resize(F.avg_pool2d(views, _BLUR_SIDE), _VIEW_SIDE)
     patches = F.pixel_unshuffle(detail[:, :, 1:, 1:], _DETAIL_SIDE)
     return _DETAIL_GAIN * patches.contiguous(memory_format=torch.channels_last)
+
+
+@cache
+@torch.inference_mode(False)
+def _build_matrices(side: int, device: torch.device) -> tuple[Tensor, Tensor]:
+    """Returns what the thumbnail and the blur of `_extract_detail` do to the columns of an image."""
+    shrinking = F.adaptive_avg_pool1d(torch.eye(side, dtype=torch.float32, device="cpu"), _THUMBNAIL_SIDE)
+    means = F.avg_pool1d(torch.eye(_VIEW_SIDE, dtype=torch.float32, device="cpu")[None], _BLUR_SIDE)
+    blurring = F.interpolate(means, _VIEW_SIDE, mode="linear")[0, :, 1:]
+    return shrinking.to(device), blurring.contiguous().to(device)
+
+
+def _filter(images: Tensor, matrix: Tensor) -> Tensor:
+    """Two matrix products are much faster than torch's pooling and interpolation of small images."""
+    return ((images @ matrix).mT @ matrix).mT
+
+
+def _extract_detail_by(views: Tensor, blurring: Tensor) -> Tensor:
+    detail = _DETAIL_GAIN * (views[:, :, 1:, 1:] - _filter(views, blurring))
+    count, channels, side, _ = detail.shape
+    patches = detail.reshape(count, channels, side // _DETAIL_SIDE, _DETAIL_SIDE, -1, _DETAIL_SIDE)
+    return patches.permute(0, 2, 4, 1, 3, 5).flatten(3).permute(0, 3, 1, 2)
 
 
 class Features:
@@ -93,14 +116,15 @@ class Features:
 
     def extract_pair(self, real: Tensor, fake: Tensor) -> tuple[list[Tensor], list[Tensor]]:
         """Returns the detached maps of two equal batches, real ones first, and the maps of ``fake``."""
-        if self._trunk is None:
-            self._trunk = Trunk(self._resnet, self._scales, fake)
         images = torch.cat([real, fake])
         zooms = list_zooms(images.shape[2])
         views = torch.stack([_cut_views(_resize(images, side)) for side in zooms], 1).flatten(0, 1)
-        stages, fake_stages = self._trunk(cut_into_squares(views))
-        thumbnails = _THUMBNAIL_GAIN * _resize(images, _THUMBNAIL_SIDE)
-        detail = _extract_detail(views)
+        if self._trunk is None:
+            self._trunk = Trunk(self._resnet, self._scales, views)
+        stages, fake_stages = self._trunk(normalize_for_imagenet(views))
+        shrinking, blurring = _build_matrices(images.shape[2], images.device)
+        thumbnails = _THUMBNAIL_GAIN * _filter(images, shrinking)
+        detail = _extract_detail_by(views, blurring)
         maps = [thumbnails.detach(), *_part_zooms([*stages, detail.detach()], len(zooms))]
         fake_maps = _part_zooms([*fake_stages, detail[len(detail) // 2 :]], len(zooms))
         return maps, [thumbnails[len(real) :], *fake_maps]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import pairwise
 
 import torch
@@ -11,6 +12,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
 from dance.gan.common.filters import blur
+from dance.gan.styled import core_layers
 
 # Each level has twice the side of the one before. Images above 64 pixels add levels like the last.
 _WIDTHS = (64, 48, 24)
@@ -36,6 +38,16 @@ class _StyledNorm(nn.Module):
         return F.silu(torch.addcmul(offset, self.norm(maps), 1 + gain))
 
 
+class _FusedNorm(_StyledNorm):
+    def forward(self, maps: Tensor, style: Tensor) -> Tensor:
+        if not core_layers.can_run(maps) or torch.is_autocast_enabled("cpu"):
+            return super().forward(maps, style)
+        gain, offset = (style @ self.weight).chunk(2, 1)
+        gain = 1 + gain
+        offset = torch.addcmul(offset, self.norm.bias, gain)
+        return core_layers.normalize(maps, self.norm.weight * gain, offset, self.norm)
+
+
 class _NoiseMaps(nn.Module):
     """Maps from a fixed projection of the noise. Without them, fine textures become regular hatching."""
 
@@ -54,10 +66,12 @@ class _NoiseMaps(nn.Module):
 
 
 class _Level(nn.Module):
-    def __init__(self, noise_maps: int, side: int, width: int, depth: int, style_size: int) -> None:
+    def __init__(
+        self, noise_maps: int, side: int, width: int, depth: int, build_norm: Callable[[int], nn.Module]
+    ) -> None:
         super().__init__()
         self.noise_maps = _NoiseMaps(noise_maps, side, width)
-        self.norms = nn.ModuleList(_StyledNorm(width, style_size) for _ in range(depth))
+        self.norms = nn.ModuleList(build_norm(width) for _ in range(depth))
         self.convs = nn.ModuleList(nn.Conv2d(width, width, 3, padding=1) for _ in range(depth))
 
     def forward(self, maps: Tensor, noise: Tensor, style: Tensor) -> Tensor:
@@ -83,6 +97,7 @@ class Generator(nn.Module):
 
     noise_size = 64
     coordinates: Tensor
+    _norm_class = _StyledNorm
 
     def __init__(self, channels: int, image_size: int, num_sites: int, num_classes: int = 0) -> None:
         super().__init__()
@@ -93,7 +108,7 @@ class Generator(nn.Module):
         side = math.ceil(image_size / 2**num_levels)
         widths = _WIDTHS + _WIDTHS[-1:] * (num_levels - len(_WIDTHS))
         depths = _DEPTHS + _DEPTHS[-1:] * (num_levels - len(_DEPTHS))
-        style_size = _STYLE_NOISE_SIZE + num_sites + num_classes
+        build_norm = partial(self._norm_class, style_size=_STYLE_NOISE_SIZE + num_sites + num_classes)
 
         line = torch.linspace(-1, 1, side)
         rows, columns = torch.meshgrid(line, line, indexing="ij")
@@ -106,9 +121,9 @@ class Generator(nn.Module):
         self.levels = nn.ModuleList()
         for index, (width, depth) in enumerate(zip(widths, depths, strict=True)):
             noise_maps = _DETAIL_NOISE_MAPS if index else _FIRST_NOISE_MAPS
-            self.levels.append(_Level(noise_maps, side * 2**index, width, depth, style_size))
+            self.levels.append(_Level(noise_maps, side * 2**index, width, depth, build_norm))
         self.narrowings = nn.ModuleList(nn.Conv2d(wide, narrow, 1) for wide, narrow in pairwise(widths))
-        self.last_norm = _StyledNorm(widths[-1], style_size)
+        self.last_norm = build_norm(widths[-1])
         self.last = nn.Conv2d(widths[-1], 4 * channels, 3, padding=1, bias=False)
         self.tints = nn.Parameter(torch.zeros(num_sites, channels, 1, 1))
         with torch.no_grad():  # the four pixels of each position begin equal
@@ -125,6 +140,12 @@ class Generator(nn.Module):
             maps = level(maps, noise, style)
         images = blur(F.pixel_shuffle(self.last(self.last_norm(maps, style)), 2))
         return images[:, :, : self.image_size, : self.image_size] + _STYLE_GAIN * self.tints[sites]
+
+
+class FusedGenerator(Generator):
+    """For training: on a CPU its norms run in the core. It has no second derivative, and does not export."""
+
+    _norm_class = _FusedNorm
 
 
 def encode_conditions(sites: Tensor, labels: Tensor | None, num_sites: int, num_classes: int) -> Tensor:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
@@ -46,9 +47,18 @@ class Teacher(nn.Module):
         columns = []
         for stage in range(len(_WIDTHS)):
             whole = maps[1 + stage * self._num_zooms]
-            margin = whole.shape[2] // 4
+            window = _build_window(whole.shape[2], whole.dtype, whole.device)
             columns += [
-                whole[:, :, margin:-margin, margin:-margin].mean((2, 3)),
-                _PEAK_GAIN * whole.amax((2, 3)),
+                torch.bmm(window.expand(len(whole), 1, -1), whole.flatten(2).mT)[:, 0],
+                _PEAK_GAIN * F.adaptive_max_pool2d(whole, 1).flatten(1),
             ]
         return torch.cat(columns, 1)
+
+
+@cache
+@torch.inference_mode(False)
+def _build_window(side: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Returns each pixel's weight in the mean of the middle. Slices would have a slow backward pass."""
+    margin = side // 4
+    middle = torch.ones(side - 2 * margin, side - 2 * margin, dtype=dtype, device=device)
+    return F.pad(middle / middle.numel(), [margin] * 4).flatten()

@@ -1,7 +1,6 @@
 """The frozen ResNet, with one forward pass for real images and samples, and a backward pass for the samples.
 
-Autograd would need two forward passes for that. With small batches, a convolution on a CPU spends much of its
-time on bringing the weights into oneDNN's layout, so that is done once.
+Autograd would need two forward passes for that.
 
 Oracle: `FrozenResNet.extract_early_maps`. Test: tests/gan/fitting/test_critic.py.
 """
@@ -16,64 +15,47 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from dance.gan.common.pretrained import Convolution, FrozenResNet
+from dance.codecs import _native
+from dance.gan.common.pretrained import FrozenResNet
+from dance.gan.styled import core_layers
 
 _STAGES = (("layer1.0", "layer1.1"), ("layer2.0", "layer2.1"), ("layer3.0",))
 _POOLING = ([3, 3], [2, 2], [1, 1], [1, 1], False)  # kernel, stride, padding, dilation, ceil_mode
 _ATEN = torch.ops.aten
-_ONEDNN = torch.ops.mkldnn
-_PACKED_OPERATORS = (
-    "_reorder_convolution_weight",
-    "_reorder_convolution_transpose_weight",
-    "_convolution_pointwise",
-    "_convolution_transpose_pointwise",
-)
-
-
-def _can_pack(weight: Tensor) -> bool:
-    has_vectors = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
-    has_operators = all(hasattr(_ONEDNN, name) for name in _PACKED_OPERATORS)
-    return weight.is_cpu and has_vectors and has_operators and bool(torch.backends.mkldnn.enabled)
 
 
 class _Layer:
     """A frozen convolution. Its stride halves even sides, if it has one."""
 
-    def __init__(self, conv: Convolution, stride: int, padding: int) -> None:
-        self._weight, self._bias = conv
-        self._stride = [stride] * 2
-        self._padding = [padding] * 2
-        self._is_packed = _can_pack(conv.weight)
-        self._packed: dict[tuple[bool, torch.Size], Tensor] = {}  # by direction and shape of the input
+    def __init__(self, layer: core_layers.Layer) -> None:
+        self._layer = layer
 
-    def run(self, maps: Tensor, *, rectifies: bool = False) -> Tensor:
-        if not self._is_packed:
-            output = F.conv2d(maps, self._weight, self._bias, self._stride, self._padding)
-            return output.relu_() if rectifies else output
-        geometry = (self._padding, self._stride, [1, 1], 1)
-        key = (False, maps.shape)
-        if key not in self._packed:
-            self._packed[key] = _ONEDNN._reorder_convolution_weight(self._weight, *geometry, maps.shape)
-        activation = "relu" if rectifies else "none"
-        result: Tensor = _ONEDNN._convolution_pointwise(
-            maps, self._packed[key], self._bias, *geometry, activation, [], ""
-        )
-        return result
+    def run(self, maps: Tensor, addend: Tensor | None = None, *, rectifies: bool = True) -> Tensor:
+        output = F.conv2d(maps, *self._layer)
+        if addend is not None:
+            output += addend
+        return output.relu_() if rectifies else output
 
-    def backpropagate(self, grad: Tensor) -> Tensor:
-        margin = [stride - 1 for stride in self._stride]
-        if not self._is_packed:
-            return F.conv_transpose2d(grad, self._weight, None, self._stride, self._padding, margin)
-        geometry = (self._padding, margin, self._stride, [1, 1], 1)
-        key = (True, grad.shape)
-        if key not in self._packed:
-            self._packed[key] = _ONEDNN._reorder_convolution_transpose_weight(
-                self._weight, *geometry, grad.shape
-            )
-        result: Tensor = _ONEDNN._convolution_transpose_pointwise(
-            grad, self._packed[key], None, *geometry, "none", [], ""
-        )
-        return result
+    def backpropagate(self, grad: Tensor, addend: Tensor | None = None, gate: Tensor | None = None) -> Tensor:
+        """With ``gate``, the result of a ReLU, the gradient passes through that too."""
+        weight, _, stride, padding = self._layer
+        grad = F.conv_transpose2d(grad, weight, None, stride, padding, stride - 1)
+        if addend is not None:
+            grad += addend
+        return grad if gate is None else _ATEN.threshold_backward(grad, gate, 0)
+
+
+class _CoreLayer(_Layer):
+    def __init__(self, layer: core_layers.Layer, side: int) -> None:
+        super().__init__(layer)
+        self._forward = core_layers.Filter(layer, side, is_backward=False)
+        self._backward = core_layers.Filter(layer, side, is_backward=True)
+
+    def run(self, maps: Tensor, addend: Tensor | None = None, *, rectifies: bool = True) -> Tensor:
+        return self._forward.apply(maps, addend, None, slope=0 if rectifies else 1)
+
+    def backpropagate(self, grad: Tensor, addend: Tensor | None = None, gate: Tensor | None = None) -> Tensor:
+        return self._backward.apply(grad, addend, gate, slope=1 if gate is None else 0)
 
 
 class _Block(NamedTuple):
@@ -83,45 +65,55 @@ class _Block(NamedTuple):
 
     def run(self, maps: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the results of both ReLUs."""
-        hidden = self.first.run(maps, rectifies=True)
-        shortcut = maps if self.shortcut is None else self.shortcut.run(maps)
-        return hidden, self.second.run(hidden).add_(shortcut).relu_()
+        hidden = self.first.run(maps)
+        shortcut = maps if self.shortcut is None else self.shortcut.run(maps, rectifies=False)
+        return hidden, self.second.run(hidden, shortcut)
 
-    def backpropagate(self, grad: Tensor, hidden: Tensor, output: Tensor) -> Tensor:
-        grad = _ATEN.threshold_backward(grad, output, 0)
-        hidden_grad = _ATEN.threshold_backward(self.second.backpropagate(grad), hidden, 0)
-        shortcut_grad = grad if self.shortcut is None else self.shortcut.backpropagate(grad)
-        return self.first.backpropagate(hidden_grad).add_(shortcut_grad)
+    def backpropagate(self, grad: Tensor, maps: Tensor, hidden: Tensor, maps_grad: Tensor | None) -> Tensor:
+        """Both gradients are those before a ReLU. A block with a shortcut adds ``maps_grad`` of a head."""
+        hidden_grad = self.second.backpropagate(grad, gate=hidden)
+        shortcut_grad = grad if self.shortcut is None else self.shortcut.backpropagate(grad, maps_grad)
+        return self.first.backpropagate(hidden_grad, shortcut_grad, gate=maps)
 
 
 class Trunk:
-    """It runs on the device of ``like``, and standardizes each stage by a mean and a deviation."""
+    """It takes images of the side and on the device of ``like``, and standardizes each stage's maps."""
 
     def __init__(self, resnet: FrozenResNet, scales: Sequence[tuple[Tensor, Tensor]], like: Tensor) -> None:
-        def build_block(name: str) -> _Block:
-            stride = 2 if name in ("layer2.0", "layer3.0") else 1
-            first = _Layer(resnet.get_convolution(f"{name}.conv1", like), stride, 1)
-            second = _Layer(resnet.get_convolution(f"{name}.conv2", like), 1, 1)
-            if stride == 1:
-                return _Block(first, second, None)
-            return _Block(first, second, _Layer(resnet.get_convolution(f"{name}.downsample.0", like), 2, 0))
+        def build_layer(name: str, side: int, stride: int = 1) -> _Layer:
+            weight, bias = resnet.get_convolution(name, like)
+            layer = core_layers.Layer(weight, bias, stride, weight.shape[2] // 2)
+            return _CoreLayer(layer, side) if core_layers.can_run(like) else _Layer(layer)
 
-        self.stem = _Layer(resnet.get_convolution("unshuffled", like), 1, 0)
-        self.stages = [[build_block(name) for name in names] for names in _STAGES]
+        def build_block(name: str, side: int) -> _Block:
+            second = build_layer(f"{name}.conv2", side)
+            if name not in ("layer2.0", "layer3.0"):
+                return _Block(build_layer(f"{name}.conv1", side), second, None)
+            first = build_layer(f"{name}.conv1", 2 * side, stride=2)
+            return _Block(first, second, build_layer(f"{name}.downsample.0", 2 * side, stride=2))
+
+        side = like.shape[2]
+        self.stem = build_layer("conv1", side, stride=2)
+        self.stages = [
+            [build_block(name, side >> halvings) for name in names]
+            for halvings, names in enumerate(_STAGES, 2)
+        ]
         self.gains = [(1 / std).to(like) for _, std in scales]
         self.offsets = [(-mean / std).to(like) for mean, std in scales]
 
-    def __call__(self, squares: Tensor) -> tuple[list[Tensor], list[Tensor]]:
-        """Returns the maps of all ``squares``, and their second halves, which alone are differentiable."""
-        outputs = _Pass.apply(self, squares)  # type: ignore[no-untyped-call]
+    def __call__(self, images: Tensor) -> tuple[list[Tensor], list[Tensor]]:
+        """Returns the maps of all ``images``, and their second halves, which alone are differentiable."""
+        _native.sync_threads_with_torch()
+        outputs = _Pass.apply(self, images)  # type: ignore[no-untyped-call]
         return list(outputs[::2]), list(outputs[1::2])
 
 
 class _Pass(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, trunk: Trunk, squares: Tensor) -> tuple[Tensor, ...]:
-        fakes = slice(len(squares) // 2, None)
-        stem = trunk.stem.run(squares, rectifies=True)  # which commutes with the pooling
+    def forward(ctx: Any, trunk: Trunk, images: Tensor) -> tuple[Tensor, ...]:
+        fakes = slice(len(images) // 2, None)
+        # Its ReLU commutes with the pooling.
+        stem = trunk.stem.run(images.contiguous(memory_format=torch.channels_last))
         maps, places = _ATEN.max_pool2d_with_indices(stem, *_POOLING)
         saved = [stem[fakes], places[fakes], maps[fakes]]
         outputs = []
@@ -141,15 +133,13 @@ class _Pass(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, *output_grads: Tensor) -> tuple[None, Tensor]:
         trunk: Trunk = ctx.trunk
-        stem, places, pooled, *saved = ctx.saved_tensors
-        grad = torch.zeros_like(saved[-1])
-        stages = list(zip(trunk.stages, trunk.gains, output_grads[1::2], strict=True))
-        for blocks, gain, maps_grad in reversed(stages):
-            grad.addcmul_(maps_grad, gain)
-            for block in reversed(blocks):
-                output = saved.pop()
-                grad = block.backpropagate(grad, saved.pop(), output)
-        grad = _ATEN.threshold_backward(grad, pooled, 0)
+        stem, places, *saved = ctx.saved_tensors
+        *stage_grads, grad = map(torch.mul, output_grads[1::2], trunk.gains)
+        grad = _ATEN.threshold_backward(grad, saved.pop(), 0)
+        for block in reversed([block for blocks in trunk.stages for block in blocks]):
+            hidden = saved.pop()
+            maps_grad = None if block.shortcut is None else stage_grads.pop()
+            grad = block.backpropagate(grad, saved.pop(), hidden, maps_grad)
         grad = _ATEN.max_pool2d_with_indices_backward(grad, stem, *_POOLING, places)
         grad = trunk.stem.backpropagate(grad)
         return None, torch.cat([torch.zeros_like(grad), grad])

@@ -7,7 +7,7 @@ import tiny_resnet
 import torch
 from torch.nn.utils import parameters_to_vector
 
-from dance.gan.styled import Critic, Discriminator, Features, Teacher
+from dance.gan.styled import Critic, Discriminator, Features, Teacher, core_layers
 from dance.gan.styled.features import _cut_views
 
 CONDITIONS = torch.tensor([0, 1, 1]), torch.tensor([2, 0, 1])
@@ -43,7 +43,7 @@ def list_grads(discriminator):
         (3, 64, ""),
         (1, 33, ""),
         (3, 256, ""),
-        (3, 64, "without oneDNN"),
+        (3, 64, "as on a GPU"),
         (3, 32, "bfloat16"),
         (3, 32, "compile"),
     ],
@@ -53,7 +53,8 @@ def test_a_step_has_the_gradients_of_the_two_losses(channels, size, way, monkeyp
     twin = copy.deepcopy(discriminator)
     real, fake = torch.rand(2, 3, channels, size, size).unbind()
     fake.requires_grad_()
-    monkeypatch.setattr(torch.backends.mkldnn, "enabled", way != "without oneDNN")
+    if way == "as on a GPU":
+        monkeypatch.setattr(core_layers, "can_run", lambda tensor: False)
 
     torch.manual_seed(1)
     maps = Features()(torch.cat([real, fake]))
