@@ -106,6 +106,8 @@ class Progress:
     def end_epoch(self) -> None:
         step = self._gan.step
         if step == 1 < self._config.steps:  # it says little about the speed
+            self._first_step = step
+            self._start_s = time.monotonic()
             return
         if self._site is None:
             self._save(self._out)
