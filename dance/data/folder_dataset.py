@@ -52,6 +52,11 @@ class FolderDataset:
         self._channels = fit.channels or -1
         self._labels = {name: label for label, name in enumerate(class_names)}
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "_fit" in state:  # a pickle of version 0.11
+            FolderDataset.__init__(self, state["_images"], state["_fit"])
+        vars(self).update(state)
+
     def __len__(self) -> int:
         return len(self._images)
 

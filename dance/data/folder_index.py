@@ -6,7 +6,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from dance.data.case_files import find_channels
 from dance.data.folder_layout import leave_out_masks
@@ -20,7 +20,7 @@ from dance.data.picture_survey import PictureSurvey
 from dance.data.scans.formats import ignore_flaws, is_volume
 from dance.data.scans.slices import CT, CT_WINDOW, Scan, Slice
 from dance.data.scans.survey import find_patients, list_slices, survey_scans
-from dance.data.side_files import find_icons, find_overlays
+from dance.data.side_files import count_stacked_pages, find_icons, find_overlays
 from dance.data.site_layout import SiteFiles, arrange_files
 from dance.errors import DanceError, needed_by
 
@@ -59,6 +59,9 @@ class FolderIndex:
     patients: Mapping[str, str] = field(default_factory=dict)
     masks: Mapping[str, str] = field(default_factory=dict)
     mask_classes: Mapping[int, int] = field(default_factory=dict)
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update({"patients": {}, "masks": {}, "mask_classes": {}} | state)  # for older pickles
 
     @property
     def class_names(self) -> list[str]:
@@ -183,7 +186,7 @@ class FolderSurvey:
         own_scans = [path for path in paths if path in scans]
         pictures = [path for path in paths if path not in scans]
         least = _MANY_PICTURES if any(map(is_volume, own_scans)) else min(_MANY_PICTURES, len(own_scans))
-        has_many_pictures = len(pictures) >= least
+        has_many_pictures = len(pictures) >= least or sum(map(count_stacked_pages, pictures)) >= least
         if not own_scans or (has_many_pictures and self._layout.modality is None):
             for path in own_scans:
                 self._notes.skip(path, "of DICOM or NIfTI")
@@ -251,3 +254,14 @@ def _check_folders_have_masks(files: SiteFiles, masks: Collection[str], notes: N
     if masks and others:
         text = "their folders have no masks, but are trained on; --skip-files leaves files out"
         notes.warnings.append(f"{notes.name_files(others)}: {text}")
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Pickles of version 0.11 look for `FolderDataset` here, whose module imports this one."""
+        if name != "FolderDataset":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from dance.data.folder_dataset import FolderDataset
+
+        return FolderDataset

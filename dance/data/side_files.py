@@ -9,6 +9,7 @@ from contextlib import suppress
 from dance.data.case_files import remove_extension, split_words
 from dance.data.notes import Notes
 from dance.data.picture import import_pillow
+from dance.data.scans.formats import is_volume
 
 _OVERLAY_WORDS = {"overlay", "overlays", "overlaid", "overlayed"}
 _IMAGE_WORDS = {"image", "images", "img", "imgs"}
@@ -30,8 +31,8 @@ def find_overlays(paths: Sequence[str], notes: Notes, *, has_masks: bool) -> lis
 
 
 def find_icons(paths: Sequence[str], scans: Collection[str], notes: Notes) -> list[str]:
-    """Returns the pictures beside scans that have a viewer's words in their paths, or are few and tiny."""
-    stems = {_get_stem(path) for path in paths if path in scans}
+    """Returns the pictures beside DICOM that have a viewer's words in their paths, or are few and tiny."""
+    stems = {_get_stem(path) for path in paths if path in scans and not is_volume(path)}
     if not stems:
         return []
     pictures = [path for path in paths if path not in scans]
@@ -42,6 +43,12 @@ def find_icons(paths: Sequence[str], scans: Collection[str], notes: Notes) -> li
         if not _VIEWER_WORDS.isdisjoint(split_words(notes.shorten(path)))
         or (are_few and _get_stem(path) not in stems and _is_tiny(path))
     ]
+
+
+def count_stacked_pages(path: str) -> int:
+    with suppress(Exception), import_pillow().open(path) as file:  # the survey names a damaged file
+        return int(file.n_frames) if file.format == "TIFF" else 1
+    return 1
 
 
 def _get_stem(path: str) -> str:

@@ -13,6 +13,7 @@ import numpy as np
 import pydicom
 import pytest
 from nibabel.testing import data_path
+from PIL import Image
 from pydicom.data import get_testdata_file
 from scan_files import make_texture, read_images, write_dicom, write_nifti, write_picture
 
@@ -309,6 +310,23 @@ def test_many_icons_do_not_displace_the_scans(tmp_path, path, side, count, suffi
     for number in range(count):
         write_picture(tmp_path / path.format(number), make_texture(number, shape=(side, side)))
     assert {Path(page.path).suffix for page, _ in index_folder(tmp_path).train} == {suffix}
+
+
+@pytest.mark.parametrize(
+    ("path", "count", "num_pages", "num_volumes"),
+    [("{}.tif", 2, 6, 2), ("png/slice_{}.png", 11, 1, 12), ("viewer_export/{}.png", 10, 1, 1)],
+)
+def test_conversions_of_volumes_stay_the_images(tmp_path, path, count, num_pages, num_volumes):
+    for number in range(num_volumes):
+        volume = np.stack([make_texture(number + depth, 900) for depth in range(4)], 2).astype(np.int16)
+        nibabel.save(nibabel.Nifti1Image(volume, np.eye(4)), tmp_path / f"case{number}.nii")
+    for number in range(count):
+        target = tmp_path / path.format(number)
+        target.parent.mkdir(exist_ok=True)
+        first, *rest = [Image.fromarray(make_texture(page).astype(np.uint8)) for page in range(num_pages)]
+        first.save(target, save_all=bool(rest), append_images=rest)
+    index = index_folder(tmp_path)
+    assert [Path(page.path).suffix for page, _ in index.train] == [Path(path).suffix] * count * num_pages
 
 
 def make_table(bits, entries):

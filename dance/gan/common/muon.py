@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 import torch
 from torch import Tensor
@@ -15,6 +15,7 @@ from torch.optim.optimizer import ParamsT
 MOMENTUM = 0.5
 LR_FACTOR = 10
 _MIN_SIDE = 24
+_MAX_BATCH_NUMEL = 1 << 18  # an iteration holds several copies of its batch
 _NEWTON_SCHULZ_STEPS = 4
 _NEWTON_SCHULZ_COEFFICIENTS = (3.4445, -4.775, 2.0315)
 
@@ -84,19 +85,15 @@ class Muon(Optimizer):
 
     def _step_muon(self, weights: list[Tensor], lr: float) -> None:
         """As `compute_update`, but weights of one shape share their operators."""
-        grads = _list_grads(weights)
         momenta = [self.state[weight]["exp_avg"] for weight in weights]
         torch._foreach_mul_(momenta, MOMENTUM)
-        torch._foreach_add_(momenta, grads)
-        groups: dict[object, dict[Tensor, Tensor]] = defaultdict(dict)
-        for weight, direction in zip(
-            weights, torch._foreach_add(grads, momenta, alpha=MOMENTUM), strict=True
-        ):
-            groups[weight.shape, weight.dtype, weight.device][weight] = direction
-        for directions in groups.values():
-            stacked = torch.stack(list(directions.values()))
-            updates = orthogonalise(stacked.flatten(2)).reshape(stacked.shape)
-            torch._foreach_sub_(list(directions), updates.unbind(), alpha=lr)
+        torch._foreach_add_(momenta, _list_grads(weights))
+        for batch in _batch_equal_weights(weights):
+            directions = torch.stack(_list_grads(batch))
+            momenta = [self.state[weight]["exp_avg"] for weight in batch]
+            torch._foreach_add_(directions.unbind(), momenta, alpha=MOMENTUM)
+            updates = orthogonalise(directions.flatten(2)).reshape(directions.shape)
+            torch._foreach_sub_(batch, updates.unbind(), alpha=lr)
 
     def _step_adam(self, weights: list[Tensor], lr: float, betas: tuple[float, float]) -> None:
         states = [self.state[weight] for weight in weights]
@@ -116,6 +113,16 @@ class Muon(Optimizer):
             maximize=False,
             foreach=True,
         )
+
+
+def _batch_equal_weights(weights: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+    groups: dict[object, list[Tensor]] = defaultdict(list)
+    for weight in weights:
+        groups[weight.shape, weight.dtype, weight.device].append(weight)
+    for group in groups.values():
+        size = max(1, _MAX_BATCH_NUMEL // group[0].numel())
+        for start in range(0, len(group), size):
+            yield group[start : start + size]
 
 
 def _list_grads(weights: Iterable[Tensor]) -> list[Tensor]:

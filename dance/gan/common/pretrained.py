@@ -159,6 +159,9 @@ class Convolution(NamedTuple):
     bias: Tensor
 
 
+_Convolution = Convolution  # its name in pickles of version 0.11
+
+
 def _fold_batch_norm(weights: dict[str, Tensor], conv_name: str, norm_name: str) -> Convolution:
     """Returns one convolution that equals a convolution and the BatchNorm after it, from a state_dict."""
     inverse_std = (weights[f"{norm_name}.running_var"] + _BATCH_NORM_EPS).rsqrt()

@@ -91,6 +91,9 @@ class Features:
 
     _trunk: Trunk | None = None
 
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"_trunk": None}  # the core's filters cannot be copied
+
     @cached_property
     def _resnet(self) -> FrozenResNet:
         return resnet18()

@@ -131,6 +131,7 @@ class SiteMixture(ClassLearner):
 
     has_class: Tensor  # (classes, sites); one row without labels
     missing_class_remedy = "take a site that has images of it"
+    _lacks_classes = False  # for pickles
 
     def __init__(self, net: Generator, info: RunInfo, sites: list[SiteInfo]) -> None:
         super().__init__()

@@ -73,7 +73,8 @@ def test_muon_steps_convolutions_along_their_singular_vectors_and_the_rest_as_ad
 
 def test_muon_steps_weights_of_one_shape_as_it_would_each_alone():
     torch.manual_seed(0)
-    weights = [torch.zeros(shape, requires_grad=True) for shape in [(24, 8, 3, 3)] * 2 + [(32, 24, 1, 1)]]
+    shapes = [(24, 8, 3, 3)] * 2 + [(32, 24, 1, 1)] + [(24, 400, 3, 3)] * 4  # the last four fill two batches
+    weights = [torch.zeros(shape, requires_grad=True) for shape in shapes]
     twins = [weight.detach().clone() for weight in weights]
     momenta = [torch.zeros_like(weight) for weight in weights]
     muon = Muon(weights, 0.1)
