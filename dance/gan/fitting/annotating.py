@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -27,6 +27,7 @@ _AREA_WEIGHT = 20.0
 _CONTRAST_WEIGHT = 10.0
 _SURROUNDING_CELLS = 8  # per side
 _LEAST_AREA = 1e-4  # the root has no slope at 0
+_LEAST_ODDS = 0.1  # of a class against the background, in a pixel that it may take
 
 
 def count_segmenter_steps(config: FitConfig) -> int:
@@ -46,6 +47,23 @@ def measure_contrasts(images: Tensor, masks: Tensor) -> Tensor:
     return torch.div(inside @ pixels - area * background, area + 1)  # an empty mask gives 0
 
 
+def draw_masks(batches: Iterable[Tensor], real_areas: Sequence[float | None]) -> Tensor:
+    """Returns the masks of votes. A class below its real area gets the most doubtful pixels of background.
+
+    A segmenter is less sure of generated objects than of real ones. Its plain masks miss their rims, and
+    would teach a network to do the same.
+    """
+    parts = [(votes.argmax(1), *(votes[:, 1:] / votes[:, :1]).max(1)) for votes in map(Tensor.cpu, batches)]
+    masks, odds, rivals = map(torch.cat, zip(*parts, strict=True))
+    is_doubtful = (masks == 0) & (odds > _LEAST_ODDS)
+    for label, area in enumerate(real_areas, 1):
+        num_missing = round((area or 0) * masks.numel()) - int((masks == label).sum())
+        pixels = (is_doubtful & (rivals == label - 1)).flatten().nonzero()[:, 0]
+        order = odds.flatten()[pixels].argsort(descending=True)
+        masks.view(-1)[pixels[order[: max(num_missing, 0)]]] = label
+    return masks
+
+
 class Annotator:
     """A site's part. ``examples`` are its training images that have masks."""
 
@@ -55,7 +73,7 @@ class Annotator:
         self.segmenter = train_student(examples, num_classes, steps, site.symmetry, site.device)
         self._symmetry = site.symmetry
         areas = _measure_areas(examples.targets, num_classes)
-        self._areas = areas if config.share_scores else [None] * len(areas)
+        self._areas: Sequence[float | None] = areas if config.share_scores else [None] * len(areas)
 
     def compute_generator_loss(self, real: Tensor, fake: Tensor) -> Tensor:
         """Small lesions fade from the samples, unless they must be as large and as distinct as real ones."""
@@ -74,7 +92,9 @@ class Annotator:
 
     def answer(self, samples: Tensor | None) -> object:
         """Returns the masks of samples; without any, the real area of each class."""
-        return self._areas if samples is None else self.segmenter.predict(samples, self._symmetry).byte()
+        if samples is None:
+            return self._areas
+        return draw_masks(self.segmenter.vote(samples, self._symmetry), self._areas).byte()
 
 
 @dataclass

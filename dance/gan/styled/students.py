@@ -126,19 +126,21 @@ class Student(nn.Module):
         is_whole = logits.shape[2:] == images.shape[2:]
         return logits if is_whole else F.interpolate(logits, images.shape[2:], mode="bilinear")
 
-    @torch.no_grad()
     def predict(self, images: Tensor, symmetry: Symmetry) -> Tensor:
-        """Returns the classes or masks of images in bytes, on the CPU. Their mirror images vote too."""
+        """Returns the classes or masks of images in bytes, on the CPU."""
+        return torch.cat([votes.argmax(1).cpu() for votes in self.vote(images, symmetry)])
+
+    @torch.no_grad()
+    def vote(self, images: Tensor, symmetry: Symmetry) -> Iterator[Tensor]:
+        """Yields the classes' probabilities, summed over mirror images, for a batch of images at a time."""
         device = next(self.parameters()).device
-        predictions = []
         for rows in torch.split(images, _PREDICTED_ROWS):
             batch = from_bytes(rows.to(device))
             votes = [
                 self(batch.flip(axes)).softmax(1).flip(axes if self.segments else ())
                 for axes in symmetry.list_flips()
             ]
-            predictions.append(torch.stack(votes).sum(0).argmax(1).cpu())
-        return torch.cat(predictions)
+            yield torch.stack(votes).sum(0)
 
 
 def train_student(

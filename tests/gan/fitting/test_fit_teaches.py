@@ -21,7 +21,7 @@ from sklearn.metrics import f1_score, recall_score
 
 from dance.cli import main
 from dance.gan import fit, load_generator
-from dance.gan.fitting.annotating import measure_contrasts
+from dance.gan.fitting.annotating import draw_masks, measure_contrasts
 from dance.gan.fitting.findings import Area, ClassScores, Lesson
 from dance.gan.fitting.lessons import read_lessons
 from dance.gan.fitting.pair_files import write_pairs
@@ -84,6 +84,23 @@ def test_the_contrast_of_a_lesion_is_against_the_tissue_around_it():
     masks[0, :, 28:37, 27:38] = 1
     contrasts = measure_contrasts(images + 0.5 * masks, masks)
     assert contrasts.flatten().tolist() == pytest.approx([0.5 * 99 / 100, 0], abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("real_areas", "expected"),
+    [
+        ([None, None], [1, 0, 0, 0, 2, 0, 0, 0]),  # the site keeps them to itself
+        ([0, 1 / 8], [1, 0, 0, 0, 2, 0, 0, 0]),
+        ([2 / 8, 1 / 8], [1, 0, 0, 0, 2, 1, 0, 0]),
+        ([1, 1], [1, 1, 0, 2, 2, 1, 0, 0]),
+    ],
+)
+def test_a_faded_class_takes_only_doubtful_background_up_to_its_real_area(real_areas, expected):
+    first = torch.tensor([1, 0.2, 0.05, 0, 0.4, 0.4, 0, 0.01])
+    second = torch.tensor([0, 0, 0, 0.3, 0.6, 0.1, 0, 0.01])
+    votes = torch.stack([1 - first - second, first, second]).clamp(min=0).view(3, 2, 2, 2).transpose(0, 1)
+    batches = votes.contiguous(memory_format=torch.channels_last).split(1)
+    assert draw_masks(batches, real_areas).flatten().tolist() == expected
 
 
 def test_a_class_has_faded_below_two_thirds_of_its_area():
