@@ -119,18 +119,18 @@ class Features:
 
     def extract_pair(self, real: Tensor, fake: Tensor) -> tuple[list[Tensor], list[Tensor]]:
         """Returns the detached maps of two equal batches, real ones first, and the maps of ``fake``."""
-        images = torch.cat([real, fake])
-        zooms = list_zooms(images.shape[2])
-        views = torch.stack([_cut_views(_resize(images, side)) for side in zooms], 1).flatten(0, 1)
+        zooms = list_zooms(fake.shape[2])
+        pairs = [[_cut_views(_resize(images, side)) for images in (real, fake)] for side in zooms]
+        real_views, fake_views = (torch.stack(views, 1).flatten(0, 1) for views in zip(*pairs, strict=True))
         if self._trunk is None:
-            self._trunk = Trunk(self._resnet, self._scales, views)
-        stages, fake_stages = self._trunk(normalize_for_imagenet(views))
-        shrinking, blurring = _build_matrices(images.shape[2], images.device)
-        thumbnails = _THUMBNAIL_GAIN * _filter(images, shrinking)
-        detail = _extract_detail_by(views, blurring)
-        maps = [thumbnails.detach(), *_part_zooms([*stages, detail.detach()], len(zooms))]
-        fake_maps = _part_zooms([*fake_stages, detail[len(detail) // 2 :]], len(zooms))
-        return maps, [thumbnails[len(real) :], *fake_maps]
+            self._trunk = Trunk(self._resnet, self._scales, fake_views)
+        stages, fake_stages = self._trunk(*map(normalize_for_imagenet, (real_views, fake_views)))
+        shrinking, blurring = _build_matrices(fake.shape[2], fake.device)
+        thumbnails = [_THUMBNAIL_GAIN * _filter(images, shrinking) for images in (real, fake)]
+        details = [_extract_detail_by(views, blurring) for views in (real_views, fake_views)]
+        maps = _part_zooms([*stages, torch.cat(details).detach()], len(zooms))
+        fake_maps = _part_zooms([*fake_stages, details[1]], len(zooms))
+        return [torch.cat(thumbnails).detach(), *maps], [thumbnails[1], *fake_maps]
 
 
 def _part_zooms(all_maps: Sequence[Tensor], count: int) -> list[Tensor]:

@@ -101,19 +101,19 @@ class Trunk:
         self.gains = [(1 / std).to(like) for _, std in scales]
         self.offsets = [(-mean / std).to(like) for mean, std in scales]
 
-    def __call__(self, images: Tensor) -> tuple[list[Tensor], list[Tensor]]:
-        """Returns the maps of all ``images``, and their second halves, which alone are differentiable."""
+    def __call__(self, real: Tensor, fake: Tensor) -> tuple[list[Tensor], list[Tensor]]:
+        """Returns the maps of both batches, and those of ``fake``, which alone are differentiable."""
         _native.sync_threads_with_torch()
-        outputs = _Pass.apply(self, images)  # type: ignore[no-untyped-call]
+        outputs = _Pass.apply(self, real, fake)  # type: ignore[no-untyped-call]
         return list(outputs[::2]), list(outputs[1::2])
 
 
 class _Pass(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, trunk: Trunk, images: Tensor) -> tuple[Tensor, ...]:
-        fakes = slice(len(images) // 2, None)
-        # Its ReLU commutes with the pooling.
-        stem = trunk.stem.run(images.contiguous(memory_format=torch.channels_last))
+    def forward(ctx: Any, trunk: Trunk, real: Tensor, fake: Tensor) -> tuple[Tensor, ...]:
+        fakes = slice(len(real), None)
+        images = torch.cat([real, fake]).contiguous(memory_format=torch.channels_last)
+        stem = trunk.stem.run(images)  # its ReLU commutes with the pooling
         maps, places = _ATEN.max_pool2d_with_indices(stem, *_POOLING)
         saved = [stem[fakes], places[fakes], maps[fakes]]
         outputs = []
@@ -131,7 +131,7 @@ class _Pass(torch.autograd.Function):
 
     @staticmethod
     @once_differentiable
-    def backward(ctx: Any, *output_grads: Tensor) -> tuple[None, Tensor]:
+    def backward(ctx: Any, *output_grads: Tensor) -> tuple[None, None, Tensor]:
         trunk: Trunk = ctx.trunk
         stem, places, *saved = ctx.saved_tensors
         *stage_grads, grad = map(torch.mul, output_grads[1::2], trunk.gains)
@@ -141,5 +141,4 @@ class _Pass(torch.autograd.Function):
             maps_grad = None if block.shortcut is None else stage_grads.pop()
             grad = block.backpropagate(grad, saved.pop(), hidden, maps_grad)
         grad = _ATEN.max_pool2d_with_indices_backward(grad, stem, *_POOLING, places)
-        grad = trunk.stem.backpropagate(grad)
-        return None, torch.cat([torch.zeros_like(grad), grad])
+        return None, None, trunk.stem.backpropagate(grad)
