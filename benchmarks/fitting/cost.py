@@ -7,7 +7,8 @@ The cells of the README are dealt to the sites, which each train on four images 
 kernel counts the CPU time of all processes between the first line of progress and the last. The rest of the
 command's time is its start, which includes the export. A profiler divides a step among its parts, and a
 second command gives the cost of one round of scores. The single process runs before and after each command,
-both with `Critic` and with the two losses of `Discriminator`. Figures are medians of the repetitions.
+both in plain PyTorch and with the core's layers, as the product has them. Figures are medians of the
+repetitions. On a shared machine, the ratio of a single repetition can be off by a third.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from benchmarks.markdown import spread, table, write_page
 
 _FILE = RESULTS / "fit_cost.json"
 _FIRST_STEPS = 10  # before the first line of progress
-_SINGLE_STEPS = 8
+_SINGLE_STEPS = 24  # fewer would follow each change in the speed of a shared machine
 
 
 @dataclass(frozen=True)
@@ -136,10 +137,10 @@ def _format_column(runs: Sequence[Repetition]) -> dict[str, str]:
     return {
         **{f"{part}, ms": format_ms([run.parts_s[part] for run in runs]) for part in sampler.PARTS},
         "**a step, ms**": format_ms([run.step_s for run in runs]),
-        "one process with `Critic`, ms": format_ms([run.critic_s for run in runs]),
-        "one process with the two losses, ms": format_ms([run.losses_s for run in runs]),
-        "**a step / one process with `Critic`**": spread([run.step_s / run.critic_s for run in runs]),
-        "a step / one process with the two losses": spread([run.step_s / run.losses_s for run in runs]),
+        "one process in plain PyTorch, ms": format_ms([run.losses_s for run in runs]),
+        "one process with the core's layers, ms": format_ms([run.critic_s for run in runs]),
+        "**a step / plain PyTorch**": spread([run.step_s / run.losses_s for run in runs]),
+        "**a step / the core's layers**": spread([run.step_s / run.critic_s for run in runs]),
         "**start, s**": f"{median(run.start_s for run in runs):.0f}",
         "scores, s": f"{median(run.scores_s for run in runs):.0f}",
         "repetitions": str(len(runs)),

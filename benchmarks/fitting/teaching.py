@@ -1,7 +1,7 @@
 """What the samples of `dance fit` teach, beside pooled images, FedAvg, lone sites and a generator per site.
 
     python -m benchmarks.fitting.teaching classes.npz --steps 2000
-    python -m benchmarks.fitting.teaching lesions.npz --no-turn --ways pooled "dance fit"
+    python -m benchmarks.fitting.teaching tumours.npz --no-turn --ways pooled "dance fit"
 
 The file has `images` in bytes (n, channels, side, side), `targets` with classes (n,) or masks (n, side,
 side), `site` and `is_test`. Generators are kept in --runs, so the same command resumes.
@@ -17,6 +17,7 @@ from __future__ import annotations
 import copy
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -63,6 +64,7 @@ class Outcome:
     seed: int = 0
     steps: int = 0  # of the generators
     cpu_s: float = 0.0
+    processor: str = ""
 
 
 def load_task(path: Path, turn: bool) -> Task:
@@ -173,7 +175,8 @@ def _race_generators(task: Task, way: str, steps: int, seed: int, runs: Path) ->
         cpu_s += _fit(task, sites, steps, seed, root)
         sets.append(_draw(root, _SAMPLES * len(sites)))
     torch.manual_seed(seed)
-    return Outcome(task.name, way, *_test_networks(task, [_pool(sets)]), seed, steps, cpu_s)
+    processor, _, _ = describe_machine().partition(",")
+    return Outcome(task.name, way, *_test_networks(task, [_pool(sets)]), seed, steps, cpu_s, processor)
 
 
 def _format_row(outcomes: Sequence[Outcome]) -> list[str]:
@@ -186,8 +189,10 @@ def _format_row(outcomes: Sequence[Outcome]) -> list[str]:
     row = [first.task, first.way, format_scores(at_sites), format_scores(at_unseen), str(len(at_sites))]
     if not first.steps:
         return [*row, "", "", ""]
-    minutes = fmean(outcome.cpu_s for outcome in outcomes) / 60
-    return [*row, str(len(outcomes)), f"{first.steps:,}", f"{minutes:.0f}"]
+    means = ", ".join(f"{fmean(outcome.at_sites):.1f}" for outcome in outcomes)
+    makers = [re.split(r"\W", outcome.processor)[0] for outcome in outcomes]
+    minutes = [f"{x.cpu_s / 60:.0f} ({maker})" for x, maker in zip(outcomes, makers, strict=True)]
+    return [*row, means, f"{first.steps:,}", ", ".join(minutes)]
 
 
 def _store(*new_outcomes: Outcome) -> None:
@@ -203,12 +208,13 @@ def _store(*new_outcomes: Outcome) -> None:
         "at the sites",
         "at the unseen one",
         "networks",
-        "seeds",
+        "by seed",
         "steps",
         "CPU minutes",
     ]
     rows = [_format_row(group) for group in groups.values()]
-    origin = f"`python -m benchmarks.fitting.teaching TASK.npz --steps STEPS` on {describe_machine()}."
+    processors = " or ".join(sorted({outcome.processor for outcome in outcomes.values()} - {""}))
+    origin = f"`python -m benchmarks.fitting.teaching TASK.npz --steps STEPS` on one core of {processors}."
     method = str(__doc__).split("\n\n")[-1].strip()
     sources = "[The tasks' images](../README.md#images-with-classes-and-masks) are public."
     write_page(_FILE, "What samples teach", origin, method, table(columns, rows, left=2), sources)
