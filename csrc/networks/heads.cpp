@@ -1,6 +1,6 @@
 // A head of the discriminator: its loss and the gradients, in one call.
 //
-// Oracle: the losses of `Discriminator`. Test: tests/gan/fitting/test_critic.py.
+// Oracle: the losses in dance/gan/styled/discriminator.py. Test: tests/gan/fitting/test_critic.py.
 #include "networks/heads.h"
 
 #include <memory>

@@ -1,6 +1,6 @@
 // The layers of `dance fit`. Compiled, and so vectorised, once for each CPU target.
 //
-// Oracle: torch's layers and autograd. Test: tests/gan/fitting/test_core_layers.py.
+// Oracle: torch's layers in tests/gan/fitting/test_core_layers.py. Test: tests/gan/fitting/test_core_layers.py.
 #include "networks/kernels.h"
 
 #include "cpu/target.h"

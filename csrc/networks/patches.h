@@ -1,6 +1,6 @@
 // A convolution and its gradients, as matrix products with blocks of patches.
 //
-// Oracle: torch's conv2d. Test: tests/gan/fitting/test_core_layers.py.
+// Oracle: torch's layers in tests/gan/fitting/test_core_layers.py. Test: tests/gan/fitting/test_core_layers.py.
 #pragma once
 
 #include "lowrank/matrices.h"

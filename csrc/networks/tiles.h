@@ -1,7 +1,7 @@
 // A 3 x 3 convolution in a quarter of the products: Winograd's F(4 x 4, 3 x 3), after Lavin and Gray 2016.
 // The sides are multiples of 4, and the widths multiples of 16.
 //
-// Oracle: torch's conv2d. Test: tests/gan/fitting/test_core_layers.py.
+// Oracle: torch's layers in tests/gan/fitting/test_core_layers.py. Test: tests/gan/fitting/test_core_layers.py.
 #pragma once
 
 #include "networks/patches.h"

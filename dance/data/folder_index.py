@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -259,9 +260,7 @@ def _check_folders_have_masks(files: SiteFiles, masks: Collection[str], notes: N
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """Pickles of version 0.11 look for `FolderDataset` here, whose module imports this one."""
+        """Pickles of version 0.11 look for `FolderDataset` here; the package offers it by name."""
         if name != "FolderDataset":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from dance.data.folder_dataset import FolderDataset
-
-        return FolderDataset
+        return import_module("dance.data").FolderDataset
