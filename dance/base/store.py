@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dance.base.files import make_folder, write_atomic
+from dance.errors import DanceError
 
 Part = dict[str, Any]  # describes a rank's part of a checkpoint: "step", "run", "rank" and other JSON values
 _PartT = TypeVar("_PartT", bound=Mapping[str, Any])
+_MAX_LOST_FOLDERS = 8
 
 
 @dataclass(frozen=True)
@@ -63,10 +65,16 @@ class CheckpointStore:
 
     def write(self, folder: Path, rank: int, files: Mapping[str, bytes], manifest: str) -> None:
         """Writes `files` by name, then the manifest, each atomically. Raises DanceError if that fails."""
-        make_folder(folder)
-        for name, data in files.items():
-            write_atomic(folder / name, data)
-        write_atomic(self.manifest_path(folder, rank), manifest.encode())
+        contents = {**files, self.manifest_path(folder, rank).name: manifest.encode()}
+        # A rank that is ahead removes old folders, and succeeds with this one while it is still empty.
+        for _ in range(_MAX_LOST_FOLDERS):
+            try:
+                _write_files(folder, contents)
+                return
+            except DanceError as error:
+                if not isinstance(error.__cause__, (FileNotFoundError, FileExistsError)):
+                    raise
+        _write_files(folder, contents)
 
     def remove(self, folder: Path, rank: int | None = None, *, only_temporary: bool = False) -> None:
         """Removes the files of one rank, or of all; never other files. Several ranks may call it at once."""
@@ -112,6 +120,12 @@ def gather_checkpoint_parts(
         parts_by_rank = checkpoints.setdefault((part["step"], part["run"]), {})
         parts_by_rank[part["rank"]] = part
     return dict(sorted(checkpoints.items(), reverse=True))
+
+
+def _write_files(folder: Path, contents: Mapping[str, bytes]) -> None:
+    make_folder(folder)
+    for name, data in contents.items():
+        write_atomic(folder / name, data)
 
 
 def _list_names(folder: Path) -> list[str]:

@@ -14,7 +14,7 @@ PACKAGES = ["dance.bandwidth", "dance.data", "dance.distributed.exchange", "danc
 def test_every_public_name_is_listed_and_is_no_module(name):
     package = importlib.import_module(name)
     assert set(package.__all__) <= set(dir(package))
-    assert not any(isinstance(getattr(package, each), type(sys)) for each in package.__all__)
+    assert not any(isinstance(getattr(package, member), type(sys)) for member in package.__all__)
 
 
 @pytest.mark.parametrize("name", ["missing", "_missing", "missing.part", ""])
