@@ -101,11 +101,13 @@ def read_masks(path: str, image_path: str, *, is_scan: bool) -> Iterator[tuple[i
             yield number, plane.view.show(np.rint(np.nan_to_num(plane.values)).astype(np.int32))
         return
     if is_scan:
-        numbers = find_reader(image_path).describe(image_path, None, None).numbers
+        scan = find_reader(image_path).describe(image_path, None, None)
+        numbers, count = scan.numbers, scan.num_frames
         plane = next(find_reader(image_path).read_planes(image_path, [0], 0))
         shape, view = plane.values.shape[:2], plane.view
     else:
         numbers = [page.number for page in list_pages(image_path)]
+        count = len(numbers)
         with import_pillow().open(image_path) as file:
             shape, view = (file.height, file.width), _find_exif_view(file)
     pages: Sequence[Page | Plane]
@@ -115,8 +117,10 @@ def read_masks(path: str, image_path: str, *, is_scan: bool) -> Iterator[tuple[i
         pages = read_mask_frames(path)
     else:
         pages = list_pages(path)
-    if len(pages) != len(numbers):
-        raise ValueError(f"it has {len(pages)} pages, and its image {len(numbers)}")
+    if len(pages) != count:
+        raise ValueError(f"it has {len(pages)} pages, and its image {count}")
+    if is_scan:
+        pages = [pages[number] for number in numbers]
     masks = (page if isinstance(page, Plane) else _read_mask_page(page) for page in pages)
     for number, mask in zip(numbers, masks, strict=True):
         yield number, _turn_like_image(mask, shape, view)

@@ -167,6 +167,13 @@ def test_a_mask_is_padded_with_its_image(tmp_path):
     assert_masks_fit(index_folder(tmp_path), 1, size=33, pad=True)
 
 
+def test_the_frames_that_a_film_gives_have_their_masks(tmp_path):
+    film = np.stack([make_texture(frame) for frame in range(40)])
+    write_dicom(tmp_path / "images" / "1.dcm", film, "US")
+    write_dicom(tmp_path / "masks" / "1.dcm", np.uint8(film > 127), "US")
+    assert_masks_fit(index_folder(tmp_path), 16)
+
+
 def test_a_picture_is_the_mask_of_a_dicom_file(tmp_path):
     pixels = make_texture(0, 2000).astype(np.int16) - 1000
     write_dicom(tmp_path / "dicom" / "1.dcm", pixels, ImageOrientationPatient=[-1, 0, 0, 0, -1, 0])
@@ -185,7 +192,7 @@ def test_a_picture_is_the_mask_of_a_dicom_file(tmp_path):
         (["volume-{n}.nii"], "segmentation-{n}.nii", 1),
     ],
 )
-@pytest.mark.parametrize("mask_axes", ["same", "mirrored", "unset"])
+@pytest.mark.parametrize("mask_axes", ["same", "mirrored", "unset", "unset in the image"])
 def test_volumes_have_their_masks_in_any_orientation(tmp_path, image_paths, mask_path, count, mask_axes):
     affine = np.diag([-2.0, 2, 2, 1])
     for n in range(3):
@@ -194,10 +201,10 @@ def test_volumes_have_their_masks_in_any_orientation(tmp_path, image_paths, mask
         )
         voxels[..., 0] = -1000  # a blank slice, which is left out
         for path in image_paths:
-            write_nifti(tmp_path / path.format(n=n), voxels, affine)
+            write_nifti(tmp_path / path.format(n=n), voxels, np.eye(4) if "image" in mask_axes else affine)
         mask = np.uint8(voxels > 0)
         forms = {"same": (mask, affine), "mirrored": (mask[::-1], abs(affine)), "unset": (mask, np.eye(4))}
-        write_nifti(tmp_path / mask_path.format(n=n), *forms[mask_axes])
+        write_nifti(tmp_path / mask_path.format(n=n), *forms.get(mask_axes, forms["same"]))
     index = index_folder(tmp_path)
     assert_masks_fit(index, 9 * count, size=20)
     assert "PatientID" not in str(index.warnings)

@@ -395,3 +395,60 @@ def test_phantoms_alone_are_images(tmp_path):
     write_dicom(tmp_path / "1", np.int16(-1000) * (make_texture(0) > 127))
     index = index_folder(tmp_path)
     assert (len(index.train), "look like masks" in index.warnings[0]) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("description", "is_read"),
+    [
+        *((text, False) for text in ("3 Plane Loc", "Localizers", "Scout1", "AAHScout", "Survey_SHC")),
+        *((text, True) for text in ("WB skeletal survey 1mm", "T1 AX", "local T2", "block 3")),
+    ],
+)
+def test_a_localizer_is_told_by_its_description(tmp_path, description, is_read):
+    write_dicom(tmp_path / "1", make_texture(0, 900), "MR")
+    write_dicom(tmp_path / "2", make_texture(1, 900), "MR", SeriesDescription=description)
+    assert len(index_folder(tmp_path).train) == 1 + is_read
+
+
+def test_phase_maps_do_not_change_the_window_of_their_series(tmp_path):
+    write_dicom(tmp_path / "1", make_texture(0, 900), "MR", ImageType=["ORIGINAL", "PRIMARY", "M"])
+    alone = read_images(index_folder(tmp_path))
+    write_dicom(tmp_path / "2", make_texture(1, 4095), "MR", ImageType=["ORIGINAL", "PRIMARY", "P"])
+    index = index_folder(tmp_path)
+    assert np.array_equal(read_images(index)[:1], alone)
+    assert index.warnings[0].startswith("2: a phase map")
+
+
+def test_pet_beside_ct_is_named_also_after_the_flag_that_makes_it_ct(tmp_path):
+    voxels = np.random.default_rng(0).integers(0, 2000, (12, 12, 4), np.int16)
+    write_nifti(tmp_path / "CT.nii", voxels - 1000)
+    write_nifti(tmp_path / "SUV.nii", voxels / 100)
+    with pytest.raises(DanceError, match=r"CT\.nii and SUV\.nii; .*--skip-files"):
+        index_folder(tmp_path)
+    assert len(index_folder(tmp_path, layout=Layout(skip_files="SUV*")).train) == 4
+    [warning] = index_folder(tmp_path, layout=Layout(modality="CT")).warnings
+    assert warning.startswith("SUV.nii: no negative values")
+
+
+def list_folders(images, root):
+    return {Path(page.path).relative_to(root).parts[0] for page, _ in images}
+
+
+def test_a_conversion_is_held_out_with_the_series_beside_it(tmp_path):
+    for patient in range(8):
+        slices = [make_texture([patient, number], 900) for number in range(6)]
+        for number, pixels in enumerate(slices):
+            write_dicom(tmp_path / f"{patient}" / "dicom" / f"{number}", pixels, "MR", f"MRN{patient}")
+        write_nifti(tmp_path / f"{patient}" / "t1.nii", np.stack(slices, 2))
+    index = index_folder(tmp_path, layout=Layout(modality="MR"))
+    split = hold_out(index)
+    assert len(split.held_out) == 12
+    assert list_folders(split.train, tmp_path).isdisjoint(list_folders(split.held_out, tmp_path))
+    assert "NIfTI beside DICOM" in index.warnings[0]
+
+
+def test_folders_within_classes_give_the_patients_if_all_tags_are_equal(tmp_path):
+    for number in range(60):
+        path = tmp_path / ("benign", "malignant")[number % 2] / f"{number % 12:03d}" / f"{number}"
+        write_dicom(path, make_texture(number, 900), "MR", "ANON", StudyInstanceUID="1.2.3")
+    assert hold_out(index_folder(tmp_path, labels=True)).description.startswith("10 held out by patient")

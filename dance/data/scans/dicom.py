@@ -46,12 +46,16 @@ _DERIVED_MODALITIES = ("RTDOSE", "SR", "PR", "KO", "DOC", "REG")
 _VOLUME_MODALITIES = ("MR", "PT", "NM")  # their values have no common scale
 _CINE_MODALITIES = ("US", "XA", "RF", "ES", "IVUS")
 _MAX_CINE_FRAMES = 16
-_LOCALIZER = re.compile(r"\b(locali[sz]er|topogram|surview|survey)\b|scout\b", re.IGNORECASE)
+_LOCALIZER = re.compile(
+    r"(\b(loc|locali[sz]ers?|topogram|surview|smartbrain|(?<!skeletal )survey)|scout)\d*\b", re.IGNORECASE
+)
+_PHASE = re.compile(r"'(P|PHASE|PHASE MAP)'")
 _SCREENSHOT = re.compile(r"SCREEN ?SAVE|DOSE|PROTOCOL")
 _SECONDARY_CAPTURE = "1.2.840.10008.5.1.4.1.1.7"
 _LOSSLESS_JPEG = (uid.JPEGLossless, uid.JPEGLosslessSV1, uid.JPEGLSLossless, uid.JPEGLSNearLossless)
 _BURNED_IN = "a generator can learn burned-in text, such as names; look for it, and erase it first"
 _NO_INTERCEPT = "this CT lacks RescaleIntercept, so its values may be no Hounsfield units; export it again"
+_PHASE_MAP = "a phase map is trained on like an image; --skip-files leaves files out"
 _SUPERIOR = 2  # DICOM's axes point to the left, to the back and to the head
 
 
@@ -80,11 +84,15 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
         warnings.append(_NO_INTERCEPT)
     is_decoded = _has_all_pixels(path, header, num_pixels * num_frames)
     series = str(header.get("SeriesInstanceUID") or os.path.dirname(path))
+    if own_modality == "MR" and _PHASE.search(str(header.get("ImageType", ""))):
+        series += " phase"  # its values have another scale than the magnitudes
+        warnings.append(_PHASE_MAP)
     return Scan(
         path=path,
         numbers=numbers,
         modality=own_modality,
         num_pixels=num_pixels,
+        num_frames=num_frames,
         patient=str(header.get("PatientID") or "").strip(),
         study=str(header.get("StudyInstanceUID") or ""),
         series=series if own_modality in _VOLUME_MODALITIES and not has_colour else "",

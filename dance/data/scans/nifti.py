@@ -97,6 +97,8 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
             warnings.append(
                 "negative values, but no air, so it is scaled like MRI; for CT pass --modality CT"
             )
+    elif modality == CT and black >= 0:
+        warnings.append("no negative values, so it may be no CT; --skip-files leaves files out")
     if channel is None and num_channels > 1:
         warnings.append("only the first of several volumes is read; --channel chooses another")
     return Scan(
@@ -124,8 +126,8 @@ def read_mask_planes(path: str, image_path: str) -> Iterator[Plane]:
     if math.prod(mask.shape[3:]) > 1:
         raise ValueError("it has several volumes; join them into one with a number for each class")
     geometry = _find_geometry(image)
-    # Scripts often save masks without the image's affine.
-    orientation = _find_geometry(mask).orientation if _has_place(mask) else geometry.orientation
+    have_places = _has_place(image) and _has_place(mask)  # scripts often save one without its affine
+    orientation = _find_geometry(mask).orientation if have_places else geometry.orientation
     shapes = [
         _order_axes(_get_shape(image), geometry.orientation),
         _order_axes(_get_shape(mask), orientation),

@@ -51,6 +51,7 @@ class Scan:
     numbers: Sequence[int]  # of the slices to train on
     modality: str  # DICOM's code; empty for a NIfTI file that is no CT
     num_pixels: int  # of one slice
+    num_frames: int = 0  # of a DICOM file, including those that a film skips
     patient: str = ""
     study: str = ""
     series: str = ""  # set if the files of a series share one window

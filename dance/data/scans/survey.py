@@ -6,6 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import islice, zip_longest
+from pathlib import Path
 
 import numpy as np
 
@@ -49,12 +51,32 @@ def list_slices(scan: Scan) -> list[Slice]:
 
 
 def find_patients(scans: Mapping[str, Scan], notes: Notes) -> dict[str, str]:
-    """Returns the patient of each DICOM file. Anonymizers may leave all with one PatientID, or with none."""
-    if all(map(is_volume, scans)):
+    """Returns the patient of each DICOM file, and of each volume whose folder has the DICOM files of one."""
+    volumes = [path for path in scans if is_volume(path)]
+    if len(volumes) == len(scans):
         return {}
+    patients = _read_patients({path: scan for path, scan in scans.items() if not is_volume(path)}, notes)
+    if not volumes:
+        return patients
+    notes.warnings.append(
+        f"{notes.name_files(volumes)}: NIfTI beside DICOM; if one is a conversion of the other, its slices "
+        "count twice, and held-out patients may be trained on; --skip-files leaves files out"
+    )
+    patients_by_folder = defaultdict(set)
+    for path, patient in patients.items():
+        for folder in Path(notes.shorten(path)).parents[:-1]:
+            patients_by_folder[folder].add(patient)
+    neighbours = {path: patients_by_folder[Path(notes.shorten(path)).parent] for path in volumes}
+    return patients | {path: min(names) for path, names in neighbours.items() if len(names) == 1}
+
+
+def _read_patients(scans: Mapping[str, Scan], notes: Notes) -> dict[str, str]:
+    """Anonymizers may leave all files with one PatientID or with none, and also with one study."""
     has_one_id = len({scan.patient for scan in scans.values()}) == 1
-    folders = {name for path in scans for name in notes.shorten(path).split("/")[:-1][:1]}
-    if has_one_id and may_be_patients(folders, len(scans)):
+    has_one_study = len({scan.study for scan in scans.values()}) == 1
+    levels = zip_longest(*(notes.shorten(path).split("/")[:-1] for path in scans))
+    folders = [set(names) - {None} for names in islice(levels, None if has_one_study else 1)]
+    if has_one_id and any(may_be_patients(names, len(scans)) for names in folders):
         notes.warnings.append("PatientID is the same in all files, so subfolders count as patients")
         return {}
     patients = {
@@ -73,8 +95,10 @@ def _check_modalities(scans: Mapping[str, Scan], notes: Notes) -> None:
         return
     listing = ", ".join(f"{name} ({format_count(count, 'file')})" for name, count in counts.most_common())
     if CT in counts:
+        examples = {scan.modality == CT: notes.shorten(path) for path, scan in scans.items()}
         raise DanceError(
-            f"{notes.root}: it mixes {listing}, whose values differ in kind; pass --modality CT or another "
+            f"{notes.root}: it mixes {listing}, whose values differ in kind, such as {examples[True]} and "
+            f"{examples[False]}; leave one kind out with --skip-files, or pass --modality CT or another "
             "code, which chooses among DICOM files, and holds for all NIfTI files"
         )
     notes.warnings.append(f"the folder mixes {listing}; --modality chooses one")
