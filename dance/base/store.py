@@ -71,7 +71,7 @@ class CheckpointStore:
             try:
                 _write_files(folder, contents)
                 return
-            except DanceError as error:
+            except DanceError as error:  # noqa: PERF203 - it is the reason for the loop
                 if not isinstance(error.__cause__, (FileNotFoundError, FileExistsError)):
                     raise
         _write_files(folder, contents)

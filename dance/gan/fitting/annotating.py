@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from statistics import fmean
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
@@ -47,21 +48,23 @@ def measure_contrasts(images: Tensor, masks: Tensor) -> Tensor:
     return torch.div(inside @ pixels - area * background, area + 1)  # an empty mask gives 0
 
 
-def draw_masks(batches: Iterable[Tensor], real_areas: Sequence[float | None]) -> Tensor:
-    """Returns the masks of votes. A class below its real area gets the most doubtful pixels of background.
+def draw_masks(batches: Iterable[Tensor], real_areas: Sequence[float | None]) -> tuple[Tensor, list[float]]:
+    """Returns the masks of votes, and the area that the segmenter itself gives each class.
 
-    A segmenter is less sure of generated objects than of real ones. Its plain masks miss their rims, and
-    would teach a network to do the same.
+    A class below its real area also gets the most doubtful pixels of background, since a segmenter is less
+    sure of generated objects than of real ones. Its plain masks miss their rims, and would teach a network
+    to do the same.
     """
     parts = [(votes.argmax(1), *(votes[:, 1:] / votes[:, :1]).max(1)) for votes in map(Tensor.cpu, batches)]
     masks, odds, rivals = map(torch.cat, zip(*parts, strict=True))
+    areas = _measure_areas(masks, 1 + len(real_areas))
     is_doubtful = (masks == 0) & (odds > _LEAST_ODDS)
     for label, area in enumerate(real_areas, 1):
         num_missing = round((area or 0) * masks.numel()) - int((masks == label).sum())
         pixels = (is_doubtful & (rivals == label - 1)).flatten().nonzero()[:, 0]
         order = odds.flatten()[pixels].argsort(descending=True)
         masks.view(-1)[pixels[order[: max(num_missing, 0)]]] = label
-    return masks
+    return masks.byte(), areas
 
 
 class Annotator:
@@ -91,28 +94,32 @@ class Annotator:
         return sizes.sort(0).values, measure_contrasts(images, shares[:, 1:].detach()).sort(0).values
 
     def answer(self, samples: Tensor | None) -> object:
-        """Returns the masks of samples; without any, the real area of each class."""
+        """Returns the masks and the areas of samples; without any, the real area of each class."""
         if samples is None:
             return self._areas
-        return draw_masks(self.segmenter.vote(samples, self._symmetry), self._areas).byte()
+        return list(draw_masks(self.segmenter.vote(samples, self._symmetry), self._areas))
 
 
 @dataclass
 class Annotations:
-    """By the number of a site: the masks of the first samples of `draw_for_site`, and the real areas."""
+    """By the number of a site: the masks of the first samples of `draw_for_site`, and the classes' areas."""
 
     masks: dict[int, Tensor] = field(default_factory=dict)
+    block_areas: dict[int, list[list[float]]] = field(default_factory=dict)
     real_areas: dict[int, list[float | None]] = field(default_factory=dict)
 
     @property
     def num_classes(self) -> int:
         return 1 + max(map(len, self.real_areas.values()))
 
+    def add_block(self, number: int, masks: Tensor, areas: list[float]) -> None:
+        self.masks[number] = torch.cat([self.masks[number], masks]) if number in self.masks else masks
+        self.block_areas.setdefault(number, []).append(areas)
+
     def list_areas(self, info: RunInfo) -> list[Area]:
         rows = []
-        for number, masks in self.masks.items():
-            real_areas = self.real_areas[number]
-            pairs = zip(_measure_areas(masks, 1 + len(real_areas)), real_areas, strict=True)
+        for number, blocks in self.block_areas.items():
+            pairs = zip(map(fmean, zip(*blocks, strict=True)), self.real_areas[number], strict=True)
             name = info.sites[number].name
             rows += [Area(name, name_mask_class(label), *pair) for label, pair in enumerate(pairs, 1)]
         return rows
@@ -136,10 +143,12 @@ def annotate_at_hub(gan: AttachedGan, config: FitConfig, info: RunInfo, average:
     for start in range(0, count, BLOCK):
         answers = gan.ask(partial(_draw_block, streams))
         for number in list(streams):
-            masks = answers.get(number + 1)
-            if isinstance(masks, Tensor) and _are_masks(masks, info, len(result.real_areas[number])):
-                result.masks[number] = torch.cat([result.masks[number], masks]) if start else masks
-                continue
+            match answers.get(number + 1):
+                case [Tensor() as masks, list() as areas] if _is_block(
+                    masks, areas, info, len(result.real_areas[number])
+                ):
+                    result.add_block(number, masks, areas)
+                    continue
             del streams[number]
             name = info.sites[number].name
             say(f"warning: {name} has annotated only {start:,} samples; the same command asks it again")
@@ -155,9 +164,9 @@ def _count_blocks(config: FitConfig) -> int:
     return -(-min(config.steps, _MAX_SAMPLES) // BLOCK)
 
 
-def _are_masks(masks: Tensor, info: RunInfo, last_class: int) -> bool:
+def _is_block(masks: Tensor, areas: list[object], info: RunInfo, last_class: int) -> bool:
     has_form = masks.shape == (BLOCK, info.image_size, info.image_size) and masks.dtype == torch.uint8
-    return has_form and int(masks.max()) <= last_class
+    return has_form and int(masks.max()) <= last_class and are_shares(areas, last_class) and None not in areas
 
 
 def _measure_areas(masks: Tensor, num_classes: int) -> list[float]:

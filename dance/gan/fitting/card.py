@@ -14,7 +14,7 @@ from dance.gan.attached.evaluation.scores import SiteScores
 from dance.gan.common.trained import TrainedGenerator, fits_16_bits
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.report import HISTORY, format_scores, list_copy_warnings
-from dance.gan.styled.runs import RunInfo
+from dance.gan.styled.runs import BEST, DESCRIPTION, RunInfo
 
 CARD = "README.txt"
 
@@ -60,8 +60,7 @@ def write_card(
 
 
 def _list_scores(run: Path, info: RunInfo, step: int) -> list[str]:
-    """The scores of the folder `best` are those of its run."""
-    path = (run if (run / HISTORY).exists() else run.parent) / HISTORY
+    path = (run.parent if run.name == BEST and (run.parent / DESCRIPTION).exists() else run) / HISTORY
     if not path.exists():
         return []
     with reading(path, "restore or remove it"):

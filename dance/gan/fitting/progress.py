@@ -24,9 +24,8 @@ from dance.gan.fitting.site import Site
 from dance.gan.fitting.status import describe_sites, format_status
 from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
-from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, load_fitted, wrap_generator
+from dance.gan.styled.runs import BEST, DESCRIPTION, WEIGHTS, RunInfo, load_fitted, wrap_generator
 
-_BEST = "best"
 _EVALUATION_STEPS = 400
 _COLUMNS = 12
 _SILENCE_S = 60.0
@@ -55,7 +54,7 @@ class Progress:
         self._out = Path(config.out)
         traffic = Traffic(gan, members)
         self._scoring = (
-            HubScoring(gan, config, info, average, traffic, partial(self._save, self._out / _BEST))
+            HubScoring(gan, config, info, average, traffic, partial(self._save, self._out / BEST))
             if site is None
             else SiteScoring(gan, config, info, site, annotator, traffic)
         )
@@ -82,8 +81,8 @@ class Progress:
             self._finish_at_site()
 
     def _finish_at_hub(self) -> None:
-        self._scoring.finish()
         export(load_fitted(self._out, self._info), self._out)
+        self._scoring.finish()
         result = self._out / (PAGE if self._config.evaluate else PICTURE)
         text = f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}"
         steps = max(_FULL_STEPS, 2 * self._gan.step)

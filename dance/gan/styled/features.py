@@ -39,12 +39,13 @@ def _resize(images: Tensor, side: int) -> Tensor:
 
 def _cut_views(images: Tensor) -> Tensor:
     """Cuts a square at a random place, so that the generator cannot learn the grid of ResNet's strides."""
-    side = images.shape[2]
-    corners = torch.randint(side + 2 * _MAX_SHIFT - _VIEW_SIDE + 1, (len(images), 2), device="cpu")
+    height, width = images.shape[2:]
+    corners = torch.randint(height + 2 * _MAX_SHIFT - _VIEW_SIDE + 1, (len(images), 2), device="cpu")
     lines = corners[:, :, None] + torch.arange(-_MAX_SHIFT, _VIEW_SIDE - _MAX_SHIFT, device="cpu")
-    lines = side - 1 - (side - 1 - lines.abs()).abs()  # reflected at the edges
+    last = torch.tensor([[height - 1], [width - 1]], device="cpu")
+    lines = last - (last - lines.abs()).abs()  # reflected at the edges
     rows, columns = lines.to(images.device).unbind(1)
-    pixels = columns[:, None, :].add(rows[:, :, None], alpha=side).view(len(images), 1, -1)
+    pixels = columns[:, None, :].add(rows[:, :, None], alpha=width).view(len(images), 1, -1)
     views = images.flatten(2).gather(2, pixels.expand(-1, images.shape[1], -1))
     return torch.unflatten(views, 2, (_VIEW_SIDE, _VIEW_SIDE))
 

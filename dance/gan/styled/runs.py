@@ -19,6 +19,7 @@ from dance.errors import DanceError
 from dance.gan.common.trained import ClassLearner, TrainedGenerator
 from dance.gan.styled.generator import Generator
 
+BEST = "best"  # the subfolder with the generator of the best scores
 DESCRIPTION = "fit.json"
 WEIGHTS = "generator.safetensors"
 MAX_CLASSES = 10_000

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -100,7 +101,9 @@ def test_a_faded_class_takes_only_doubtful_background_up_to_its_real_area(real_a
     second = torch.tensor([0, 0, 0, 0.3, 0.6, 0.1, 0, 0.01])
     votes = torch.stack([1 - first - second, first, second]).clamp(min=0).view(3, 2, 2, 2).transpose(0, 1)
     batches = votes.contiguous(memory_format=torch.channels_last).split(1)
-    assert draw_masks(batches, real_areas).flatten().tolist() == expected
+    masks, areas = draw_masks(batches, real_areas)
+    assert masks.flatten().tolist() == expected
+    assert areas == [1 / 8, 1 / 8]  # so that the report still shows the fading
 
 
 def test_a_class_has_faded_below_two_thirds_of_its_area():
@@ -160,6 +163,16 @@ def test_drawn_pairs_have_the_layout_of_nnunet_and_masks_that_fit_their_images(r
     arrays = np.load(tmp_path / "pairs.npz")
     assert np.array_equal(arrays["images"], images)
     assert np.array_equal(arrays["masks"], masks)
+
+
+@pytest.mark.processes
+def test_the_card_of_best_has_the_scores_of_its_run_and_no_card_has_foreign_ones(run, tmp_path):
+    shutil.copytree(run / "best", tmp_path / "unscored")
+    (tmp_path / "scores.json").write_text("[]")
+    for folder, words in ((run / "best", "a: KID"), (tmp_path / "unscored", "No site has scored")):
+        out = tmp_path / f"of_{folder.name}"
+        assert main(["sample", str(folder), "-n", "2", "--out", str(out)]) == 0
+        assert words in (out / "README.txt").read_text()
 
 
 @pytest.mark.processes

@@ -7,6 +7,7 @@ import torch
 from dance.gan.common.muon import compute_update
 from dance.gan.common.pretrained import normalize_for_imagenet, resnet18
 from dance.gan.styled import Discriminator, Features, Generator, Muon
+from dance.gan.styled.features import _cut_views
 from dance.gan.styled.runs import RunInfo, SiteInfo, wrap_generator
 
 
@@ -53,6 +54,14 @@ def test_each_loss_trains_all_of_its_own_network_and_no_other(resnet, channels, 
         assert trained == set(network.parameters())
         assert all(each.grad.isfinite().all() for each in trained)
         network.zero_grad()
+
+
+@pytest.mark.parametrize("width", [64, 66, 80])
+def test_a_view_is_a_square_of_the_reflected_image(width):
+    images = torch.rand(8, 3, 64, width, generator=torch.Generator().manual_seed(0))
+    padded = torch.nn.functional.pad(images, [4] * 4, "reflect")
+    for image, view in zip(padded, _cut_views(images), strict=True):
+        assert any(torch.equal(view, image[:, y : y + 64, x : x + 64]) for y in range(9) for x in range(9))
 
 
 def test_muon_steps_convolutions_along_their_singular_vectors_and_the_rest_as_adam():
