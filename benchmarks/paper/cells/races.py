@@ -115,7 +115,8 @@ TRACES = Race(
     name="traces",
     step_times_s=(0.3,) * 3,
     trace_scale=0.25,
-    seconds=90,
+    seconds=300,
+    num_snapshots=2,
     entries={
         "the estimator": Entry(_FIT, 3),
         "8 and 4 bits": _fix_codecs("int8", "eden:bits=4"),

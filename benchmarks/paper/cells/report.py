@@ -76,7 +76,8 @@ def make_curve(race: Race, runs: Sequence[Record]) -> Curve:
 
 
 def write_report(findings: Findings, out: Path) -> None:
-    num_runs = sum(entry.seeds for race in RACES.values() for entry in race.entries.values())
+    begun_races = [race for race in RACES.values() if findings.of(race=race.name)]
+    num_runs = sum(entry.seeds for race in begun_races for entry in race.entries.values())
     parts = [heading(replace(findings, complete=len(findings.records) >= num_runs)), _LEGEND]
     previews = {}
     for race in RACES.values():
