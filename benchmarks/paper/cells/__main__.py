@@ -1,6 +1,6 @@
 """AC-GAN races its rivals, and its own options, on the cells of real laboratories; needs root.
 
-    python -m benchmarks.paper.cells --traces FOLDER --wbc CLONE     all missing runs; 100 minutes
+    python -m benchmarks.paper.cells --traces FOLDER --wbc CLONE     all missing runs; two hours
     python -m benchmarks.paper.cells --races equal --out my.json     one race
     python -m benchmarks.paper.cells --races                         only the tables
 
