@@ -160,8 +160,9 @@ def test_a_wrong_shape_does_not_reach_the_core(networks, channels, num_sites):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("target", _native.info()["cpu_targets"][:-1])
-def test_the_narrower_cpu_targets(target):
+def test_the_narrower_cpu_targets(target, tmp_path):
     if target == "avx2" and torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
         target = "baseline"
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", __file__, "-k", "oracle"]
-    subprocess.run(command, env=os.environ | {"DANCE_CPU": target}, timeout=HANGS_S, check=True)
+    # In the root of the source tree, `python -m` would hide an installed or sanitized build.
+    subprocess.run(command, cwd=tmp_path, env=os.environ | {"DANCE_CPU": target}, timeout=HANGS_S, check=True)
