@@ -53,6 +53,8 @@ if sys.argv[1] == "train":
     dance.gan.fit("site", steps=10, **SETTINGS)
     description = json.loads(Path("run/fit.json").read_text())
     Path("run/fit.json").write_text(json.dumps(description | {"folders": ["site"]}))
+    for path in (*Path("run/private").iterdir(), Path("run/fit.log")):
+        path.write_text(path.read_text().replace(f"{Path.cwd()}/", ""))
     for name in ("samples.png", "generator.pt2"):
         Path("run", name).unlink()
     for name in ("networks", "site"):
