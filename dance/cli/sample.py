@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.write_text import escape_invisible
 from dance.cli.parsing import merge_repeats, parse
+from dance.errors import DanceError
 
 if TYPE_CHECKING:
     from dance.gan.common.trained import TrainedGenerator
@@ -75,7 +76,7 @@ examples:
     else:
         drawn = _draw_images(config, info, out)
     if info is not None and drawn.count:
-        _describe_files(run, info, drawn, out)
+        _describe_files(config, run, info, drawn, out)
     if drawn.stopped:
         content = f"stopped by Ctrl-C: {drawn.count:,} of {config.number:,} images"
     elif drawn.count:
@@ -122,14 +123,28 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _D
     return _Drawn(generator, result.count, result.stopped, [info.sites[n].name for n in sites], notes)
 
 
-def _describe_files(run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:
+def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:
     from dance.gan.fitting.card import describe_values, write_card
+    from dance.gan.fitting.failures import find_failures
+    from dance.gan.fitting.history import History
+    from dance.gan.styled import Generator
 
+    net = drawn.generator.get_submodule("module.net")
+    assert isinstance(net, Generator)
+    names = drawn.generator.class_names
+    class_names = [names[_parse_class(text, names)] for text in config.classes]
+    history = History()
+    with suppress(DanceError):  # only a card needs the scores
+        history = History.read(run, info)
+    failures = find_failures(net, info, history, drawn.generator.round, drawn.site_names, class_names)
+    for text in failures.describe(run):
+        print(escape_invisible(f"warning: {text}"))
     values = describe_values(info, drawn.generator, drawn.site_names, out)
     notes = [*drawn.notes, *filter(None, [values])]
     for note in notes:
         print(note)
     if out.is_dir():
+        notes += [f"warning: {text}" for text in failures.describe(Path(run.resolve().name))]
         write_card(out, run, info, drawn.generator, drawn.site_names, notes)
 
 

@@ -101,8 +101,9 @@ def isolation_in_pixels(
     # The centre of a training image is compared with every window of that size in the image.
     centres = train_images[:, :, margin : height - margin, margin : width - margin]
     distances = []
-    for image_views, shortlist in zip(torch.stack(views, 1), shortlists, strict=True):
-        windows = F.unfold(image_views, centres.shape[2:]).transpose(1, 2).flatten(0, 1)
+    all_windows = torch.stack(views, 1).unfold(3, centres.shape[2], 1).unfold(4, centres.shape[3], 1)
+    for own_windows, shortlist in zip(all_windows.movedim(2, 4), shortlists, strict=True):
+        windows = own_windows.reshape(-1, centres[0].numel())
         window_distances = torch.cdist(centres[shortlist].flatten(1), windows)
         distances.append(window_distances.amin(1))
     return _compute_isolation(torch.stack(distances), shortlists.shape[1], images.flatten(1).norm(dim=1))

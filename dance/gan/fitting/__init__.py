@@ -10,5 +10,6 @@ Rank 0 is the hub, and rank n + 1 has the folder of site n. **Begin with `traini
     rank, meeting             one process, and how it meets the others
     training, site            the loop, and a site's batches
     progress, report          what the hub prints and writes
+    history, failures         the stored scores, and whether the run has failed
     status, logs, terminal    the line of progress, the log, and other lines
 """

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from pathlib import Path
 
 import dance
 from dance.base.files import write_file
 from dance.base.write_text import escape_invisible
-from dance.data.reading import reading
-from dance.gan.attached.evaluation.scores import SiteScores
 from dance.gan.common.trained import TrainedGenerator, fits_16_bits
-from dance.gan.fitting.findings import Findings
-from dance.gan.fitting.report import HISTORY, format_scores, list_copy_warnings
-from dance.gan.styled.runs import BEST, DESCRIPTION, RunInfo
+from dance.gan.fitting.history import History
+from dance.gan.fitting.report import format_scores, list_copy_warnings
+from dance.gan.styled.runs import RunInfo
 
 CARD = "README.txt"
 
@@ -60,17 +57,11 @@ def write_card(
 
 
 def _list_scores(run: Path, info: RunInfo, step: int) -> list[str]:
-    path = (run.parent if run.name == BEST and (run.parent / DESCRIPTION).exists() else run) / HISTORY
-    if not path.exists():
+    history = History.read(run, info)
+    if step not in history.scores:
         return []
-    with reading(path, "restore or remove it"):
-        stored = json.loads(path.read_bytes())
-        rows = stored["scores"].get(str(step), {})
-        lines = [
-            format_scores(info.sites[info.find_site(name)], SiteScores(**row)) for name, row in rows.items()
-        ]
-        if "findings" in stored and step == max(map(int, stored["scores"])):
-            findings = Findings.parse(stored["findings"])
-            lines += [f"  warning: {text}" for text in list_copy_warnings(findings.class_copies)]
-            lines += [f"  {lesson.conclude()}" for lesson in findings.lessons]
+    lines = [format_scores(info.sites[rank - 1], row) for rank, row in history.scores[step].sites.items()]
+    if step == max(history.scores):
+        lines += [f"  warning: {text}" for text in list_copy_warnings(history.findings.class_copies)]
+        lines += [f"  {lesson.conclude()}" for lesson in history.findings.lessons]
     return ["The sites' scores; real images have a KID of 0 and a coverage of 0.97:", *lines] if lines else []

@@ -80,7 +80,8 @@ class LimitedGenerator(FusedGenerator):
     """A generator whose samples' gradients pass through a limit. Its state is that of a plain one."""
 
     def __init__(self, info: RunInfo, limit: FeedbackLimit) -> None:
-        super().__init__(info.channels, info.image_size, len(info.sites), len(info.class_names))
+        sizes = (info.channels, info.image_size, len(info.sites), len(info.class_names))
+        super().__init__(*sizes, fixed_noise=info.keeps_variety)
         self._limit = limit
 
     def forward(self, noise: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:

@@ -154,6 +154,7 @@ def _list_shared(config: FitConfig, folder: SiteFolder) -> list[str]:
         f"Its name, “{folder.name}”, whether its images have colours, their range and unit, and its traffic.",
         "Feedback on each batch of samples, and the weights of its discriminator. Both are computed from its "
         "images, so a hub that has an image can tell whether this site trains on it.",
+        "The feedback also shows how far apart its images are on average, within each class.",
     ]
     if index.class_names:
         names = ", ".join(index.class_names[:_MAX_ROWS])

@@ -10,7 +10,6 @@ from pathlib import Path
 import torch
 
 from dance.base.files import write_file
-from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
@@ -18,7 +17,7 @@ from dance.gan.common.pictures import rows_png
 from dance.gan.common.trained import PROGRAM, export, export_parameters
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.report import PAGE, PICTURE, Traffic
+from dance.gan.fitting.report import PICTURE, Traffic, format_ending
 from dance.gan.fitting.scoring import HubScoring, SiteScoring
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.status import describe_sites, format_status
@@ -29,7 +28,6 @@ from dance.gan.styled.runs import BEST, DESCRIPTION, WEIGHTS, RunInfo, load_fitt
 _EVALUATION_STEPS = 400
 _COLUMNS = 12
 _SILENCE_S = 60.0
-_FULL_STEPS = 4000  # shorter runs give a first look
 
 
 class Progress:
@@ -83,10 +81,8 @@ class Progress:
     def _finish_at_hub(self) -> None:
         export(load_fitted(self._out, self._info), self._out)
         self._scoring.finish()
-        result = self._out / (PAGE if self._config.evaluate else PICTURE)
-        text = f"done; look at {result}, and draw images with: dance sample {quote_for_shell(self._out)}"
-        steps = max(_FULL_STEPS, 2 * self._gan.step)
-        say(f"{text}; to train on, repeat this command with --steps {steps}")
+        assert isinstance(self._scoring, HubScoring)
+        say(format_ending(self._out, self._gan.step, self._scoring.failures, self._config.evaluate))
 
     def _finish_at_site(self) -> None:
         notes = self._members.notes()  # at the hub's present store, which may be a restarted one

@@ -13,22 +13,23 @@ from statistics import median
 
 from dance.base import charts
 from dance.base.files import write_file
-from dance.data.reading import reading
+from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.copies import estimate_share_error
 from dance.gan.common.page import assign_css_classes, load_template
+from dance.gan.fitting.failures import Failures
 from dance.gan.fitting.findings import ClassCopies, Findings
+from dance.gan.fitting.history import HISTORY, History, is_sound
 from dance.gan.fitting.status import MIN_STEP_SHARE
 from dance.gan.fitting.terminal import say
 from dance.gan.styled.runs import RunInfo, SiteInfo
 
 PAGE = "report.html"
 PICTURE = "samples.png"
-HISTORY = "scores.json"
+_FULL_STEPS = 4000  # shorter runs give a first look
 _MAX_COPIES = 0.05
-_MAX_SCORE = 100.0  # the KID of normalized features is at most 16
 _MAX_COLOUR = 0.06  # 15 real images reach about half of this
 _MIN_SCORED_IMAGES = 50
 _MAX_KID_RATIO = 2.0  # of a site to the median of the others
@@ -68,16 +69,25 @@ def format_scores(site: SiteInfo, scores: SiteScores) -> str:
     return text + ("; warning: samples copy its training images" if _has_copies(scores) else "")
 
 
+def format_ending(run: Path, step: int, failures: Failures, has_scores: bool) -> str:
+    """Returns the last line of a run."""
+    names = ", ".join(failures.failed_sites)
+    text = f"done, but the samples of {names} have failed" if names else "done"
+    text += f"; look at {run / (PAGE if has_scores or names else PICTURE)}"
+    if failures.decline:
+        return f"{text}; {failures.decline.describe(run)}"
+    if failures.collapses:
+        return f"{text}; {failures.remedy}"
+    text += f", and draw images with: dance sample {quote_for_shell(run)}"
+    return f"{text}; to train on, repeat this command with --steps {max(_FULL_STEPS, 2 * step)}"
+
+
 def list_copy_warnings(rows: Sequence[ClassCopies]) -> list[str]:
     return [
         f"{row.share:.0%} of {row.site}'s samples of the class {row.class_name!r} copy its training images"
         for row in rows
         if row.share - 2 * estimate_share_error(row.share, row.count) > _MAX_COPIES
     ]
-
-
-def _is_sound(scores: SiteScores) -> bool:
-    return all(value is None or abs(value) <= _MAX_SCORE for value in asdict(scores).values())
 
 
 def _has_copies(scores: SiteScores) -> bool:
@@ -89,51 +99,45 @@ class Report:
         self._folder = folder
         self._info = info
         self._names = {rank: site.name for rank, site in enumerate(info.sites, 1)}
-        self._history: dict[int, Scores] = {}  # by step
-        self._best_step: int | None = None
-        if (folder / HISTORY).exists():
-            with reading(folder / HISTORY, "restore or remove it"):
-                stored = json.loads((folder / HISTORY).read_bytes())
-                self._best_step = stored["best_step"]
-                for step, rows in stored["scores"].items():
-                    sites = {info.find_site(name) + 1: SiteScores(**row) for name, row in rows.items()}
-                    sound_sites = {rank: row for rank, row in sites.items() if _is_sound(row)}
-                    self._history[int(step)] = Scores(int(step), sound_sites)
+        self.history = History.read(folder, info)
+        self.failures = Failures()  # of the latest generator
 
     def add(self, scores: Scores) -> bool:
         """Returns whether their mean KID is the best so far, at the sites that have scored both."""
         for rank, row in scores.sites.items():
-            if not _is_sound(row):
+            if not is_sound(row):
                 say(f"warning: {self._names[rank]} has scores that are not finite or absurd; left out")
-        scores = Scores(scores.step, {rank: row for rank, row in scores.sites.items() if _is_sound(row)})
-        best_sites = {} if self._best_step is None else self._history[self._best_step].sites
+        scores = Scores(scores.step, {rank: row for rank, row in scores.sites.items() if is_sound(row)})
+        best_step = self.history.best_step
+        best_sites = {} if best_step is None else self.history.scores[best_step].sites
         ranks = scores.sites.keys() & best_sites.keys()
         judges = [rank for rank in ranks if self._info.sites[rank - 1].holds_out]  # others reward copies
         gains = [best_sites[rank].kid - scores.sites[rank].kid for rank in judges or ranks]
         is_best = sum(gains) >= 0 if gains else bool(scores.sites) and not best_sites
-        self._history[scores.step] = scores
+        self.history.scores[scores.step] = scores
         if is_best:
-            self._best_step = scores.step
+            self.history.best_step = scores.step
         return is_best
 
     def print_scores(self, step_shares: Mapping[int, float], findings: Findings) -> None:
         """Prints the latest scores and their warnings."""
-        latest = self._history[max(self._history)]
+        latest = self.history.scores[max(self.history.scores)]
         for rank, row in latest.sites.items():
             say(format_scores(self._info.sites[rank - 1], row))
-        for text in (*list_copy_warnings(findings.class_copies), *self._list_flaws(latest, step_shares)):
+        copies = list_copy_warnings(findings.class_copies)
+        for text in (*copies, *self._list_flaws(latest, step_shares), *self.failures.describe(self._folder)):
             say(f"warning: {text}")
 
     def write(self, traffic: Traffic, step_shares: Mapping[int, float], findings: Findings) -> None:
         """Writes the scores and the page."""
-        latest = self._history[max(self._history)]
+        latest = self.history.scores[max(self.history.scores)]
         rows = {
             step: {self._names[rank]: asdict(row) for rank, row in scores.sites.items()}
-            for step, scores in self._history.items()
+            for step, scores in self.history.scores.items()
         }
         counts = {name: traffic.fetch(rank) for rank, name in self._names.items()}
         stored = {
-            "best_step": self._best_step,
+            "best_step": self.history.best_step,
             "scores": rows,
             "traffic": counts,
             "findings": asdict(findings),
@@ -147,6 +151,7 @@ class Report:
             latest=latest,
             findings=findings,
             class_copies=list_copy_warnings(findings.class_copies),
+            failures=self.failures.describe(Path(self._folder.resolve().name)),
             flaws=self._list_flaws(latest, step_shares),
             rough_sites=[
                 site for site in self._info.sites if 0 < (site.num_scored or 0) < _MIN_SCORED_IMAGES
@@ -161,6 +166,7 @@ class Report:
 
     def _list_flaws(self, scores: Scores, step_shares: Mapping[int, float]) -> list[str]:
         texts = []
+        remedy = self.failures.remedy
         for rank, name in self._names.items():
             row = scores.sites.get(rank)
             other_kids = [other.kid for site, other in scores.sites.items() if site != rank]
@@ -172,13 +178,11 @@ class Report:
             elif (
                 row and other_kids and row.kid - 2 * row.kid_error > _MAX_KID_RATIO * abs(median(other_kids))
             ):
-                texts.append(
-                    f"{name} is left behind: its KID is over twice that of the others; try more --steps"
-                )
+                texts.append(f"{name} is left behind: its KID is over twice that of the others; {remedy}")
             if row and (row.colour or 0) > _MAX_COLOUR:
                 texts.append(
                     f"{name}'s samples have wrong colours, or lack a kind of stain or background: the "
-                    f"score is {row.colour:.2f}, and real images have about 0.01; try more --steps"
+                    f"score is {row.colour:.2f}, and real images have about 0.01; {remedy}"
                 )
         return texts
 
@@ -186,7 +190,7 @@ class Report:
         curves = []
         for rank, name in self._names.items():
             points = []
-            for step, scores in sorted(self._history.items()):
+            for step, scores in sorted(self.history.scores.items()):
                 value = getattr(scores.sites.get(rank), score, None)
                 if value is not None and math.isfinite(value):
                     error = getattr(scores.sites[rank], f"{score}_error", 0.0)

@@ -6,6 +6,7 @@ Hub and sites must make the same calls of `gan.evaluate` and `gan.ask`, so the t
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from torch import Tensor
@@ -15,9 +16,10 @@ from dance.gan.attached.evaluation.scores import Scores
 from dance.gan.fitting.annotating import Annotations, Annotator, annotate_at_hub, annotate_at_site
 from dance.gan.fitting.class_copies import CopyTest, add_copies, draw_thumbnails, read_copies
 from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.failures import Failures, find_failures
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.lessons import Answer, Question, School, read_lessons, take_exam
-from dance.gan.fitting.report import Report, Traffic, format_scores, list_copy_warnings
+from dance.gan.fitting.report import PAGE, Report, Traffic, format_scores, list_copy_warnings
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
@@ -49,10 +51,26 @@ class HubScoring:
         self._traffic = traffic
         self._save_best = save_best
         self._findings = Findings()
+        self._report = Report(Path(config.out), info)
+
+    @property
+    def failures(self) -> Failures:
+        return self._report.failures
 
     def score(self) -> None:
-        if not self._config.evaluate:
-            return
+        """Without scores, the hub can still see a collapse."""
+        report = self._report
+        step = self._gan.step
+        scores = self._ask_for_scores() if self._config.evaluate else report.history.scores.get(step)
+        if report.add(scores or Scores(step, {})) and self._config.evaluate:
+            self._save_best()
+        report.failures = find_failures(self._average, self._info, report.history, step)
+        if step < self._config.steps:  # a young run covers little
+            report.failures = replace(report.failures, low_coverages={})
+        report.print_scores(self._gan.stats()["step_shares"], self._findings)
+        self._write_report()
+
+    def _ask_for_scores(self) -> Scores:
         scores = self._gan.evaluate(None, generator=self._average, count=_SAMPLES)
         if self._info.class_names:
             answers = self._gan.ask(lambda rank: draw_thumbnails(self._average, self._info, rank))
@@ -61,11 +79,13 @@ class HubScoring:
                 rank: add_copies(row, self._info.sites[rank - 1], rows) for rank, row in scores.sites.items()
             }
             scores = Scores(scores.step, sites)
-        report = Report(Path(self._config.out), self._info)
-        if report.add(scores):
-            self._save_best()
-        report.print_scores(self._gan.stats()["step_shares"], self._findings)
-        report.write(self._traffic, self._gan.stats()["step_shares"], self._findings)
+        return scores
+
+    def _write_report(self) -> None:
+        """A run without scores gets a page only if it fails, and renews that page if it recovers."""
+        has_failed_before = self._report.history.best_step is None and Path(self._config.out, PAGE).exists()
+        if self._config.evaluate or self.failures.failed_sites or has_failed_before:
+            self._report.write(self._traffic, self._gan.stats()["step_shares"], self._findings)
 
     def finish(self) -> None:
         config, info = self._config, self._info
@@ -90,12 +110,10 @@ class HubScoring:
         for area in self._findings.areas:
             real = "" if area.real is None else f", and {area.real:.1%} of its real images"
             text = f"{area.site}: {area.class_name} covers {area.generated:.1%} of the samples{real}"
-            say(f"warning: {text}; try more --steps" if area.has_faded else f"  {text}")
+            say(f"warning: {text}; {self.failures.remedy}" if area.has_faded else f"  {text}")
         for lesson in self._findings.lessons:
             say(f"  {lesson.conclude()}")
-        if self._config.evaluate:
-            report = Report(Path(self._config.out), self._info)
-            report.write(self._traffic, self._gan.stats()["step_shares"], self._findings)
+        self._write_report()
 
 
 class SiteScoring:

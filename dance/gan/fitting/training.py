@@ -27,7 +27,7 @@ from dance.gan.fitting.preparing import find_earlier_run
 from dance.gan.fitting.progress import Progress
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.terminal import say
-from dance.gan.styled import Critic, Discriminator, Generator, Muon, Teacher
+from dance.gan.styled import Critic, Discriminator, DistanceFloor, Generator, Muon, Teacher
 from dance.gan.styled.runs import RunInfo
 
 _RATE = 2e-3
@@ -60,6 +60,7 @@ def train(
     g_optimizer = Muon(generator.parameters(), _RATE, _BETAS)
     d_optimizer = torch.optim.Adam(site_networks.parameters(), _RATE, _BETAS, fused=True)
     critic = Critic(discriminator, d_optimizer, teacher=teacher)
+    floor = DistanceFloor(len(info.class_names))
     keep_hyperparameters(g_optimizer)
     is_local = config.invitation is None
     fills_cores = is_local and device.type == "cpu" and len(info.sites) >= count_usable_cores()
@@ -90,6 +91,8 @@ def train(
             for (real, labels), fake in gan.samples(loader, inputs=site.make_order if site else list):
                 _, sites, _ = gan.inputs
                 loss = critic.step(gan.match(real, rounding="nearest"), fake, sites, labels)
+                if info.keeps_variety:
+                    loss = loss + floor.compute_generator_loss(real, fake, labels)
                 if annotator is not None:
                     loss = loss + annotator.compute_generator_loss(real, fake)
                 g_optimizer.zero_grad()

@@ -7,7 +7,8 @@ with needed_by("dance.gan.styled"):
     from dance.gan.styled.critic import Critic
     from dance.gan.styled.discriminator import Discriminator
     from dance.gan.styled.features import Features
+    from dance.gan.styled.floor import DistanceFloor
     from dance.gan.styled.generator import Generator
     from dance.gan.styled.teacher import Teacher
 
-__all__ = ["Critic", "Discriminator", "Features", "Generator", "Muon", "Teacher"]
+__all__ = ["Critic", "Discriminator", "DistanceFloor", "Features", "Generator", "Muon", "Teacher"]

@@ -21,6 +21,7 @@ _FIRST_SIDE = 8
 _FIRST_NOISE_MAPS = 16
 _DETAIL_NOISE_MAPS = 2
 _STYLE_NOISE_SIZE = 16
+_FIXED_NOISE_GAIN = 2.0
 _STYLE_GAIN = 3.0  # makes sites and classes learn that much faster
 
 
@@ -89,6 +90,8 @@ class Generator(nn.Module):
         image_size: Pixels per side.
         num_sites: The number of styles. Sites count from 0.
         num_classes: 0 without labels.
+        fixed_noise: Doubles the weights by which the noise enters, and freezes them. Otherwise the first
+            steps may turn the noise down, and all samples become alike.
 
     Example::
 
@@ -99,7 +102,15 @@ class Generator(nn.Module):
     coordinates: Tensor
     _norm_class = _StyledNorm
 
-    def __init__(self, channels: int, image_size: int, num_sites: int, num_classes: int = 0) -> None:
+    def __init__(
+        self,
+        channels: int,
+        image_size: int,
+        num_sites: int,
+        num_classes: int = 0,
+        *,
+        fixed_noise: bool = False,
+    ) -> None:
         super().__init__()
         self.image_size = image_size
         self.num_sites = num_sites
@@ -128,6 +139,8 @@ class Generator(nn.Module):
         self.tints = nn.Parameter(torch.zeros(num_sites, channels, 1, 1))
         with torch.no_grad():  # the four pixels of each position begin equal
             self.last.weight.copy_(0.5 * self.last.weight[:channels].repeat_interleave(4, 0))
+        if fixed_noise:
+            self.get_parameter("levels.0.noise_maps.weight").requires_grad_(False).mul_(_FIXED_NOISE_GAIN)
 
     def forward(self, noise: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:
         """Returns images (n, channels, image_size, image_size)."""
@@ -138,7 +151,8 @@ class Generator(nn.Module):
             if index:
                 maps = F.interpolate(self.narrowings[index - 1](maps), scale_factor=2, mode="bilinear")
             maps = level(maps, noise, style)
-        images = blur(F.pixel_shuffle(self.last(self.last_norm(maps, style)), 2))
+        pixels = self.last(self.last_norm(maps, style)).contiguous()  # the blur is slower with channels last
+        images = blur(F.pixel_shuffle(pixels, 2))
         return images[:, :, : self.image_size, : self.image_size] + _STYLE_GAIN * self.tints[sites]
 
 

@@ -76,6 +76,7 @@ class RunInfo:
     average_steps: int = 50  # the longest memory of the moving average; the default is that of version 0.11
     classes: list[str] | None = None  # in the order of their numbers; version 0.11 sorted them as text
     teaches_classes: bool = False  # by a `Teacher`, and by batches in which all classes are equally frequent
+    keeps_variety: bool = False  # by fixed noise, and by a `DistanceFloor`
     layout: Layout | None = None  # of the folders
     parent: Parent | None = None
 

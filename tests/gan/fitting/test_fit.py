@@ -350,11 +350,12 @@ def test_sites_report_a_hub_that_is_lost_before_the_last_scores(discs, tmp_path)
 
 RECIPE = """
 import torch, dance
-from dance.gan.styled import Critic, Discriminator, Generator, Muon
+from dance.gan.styled import Critic, Discriminator, DistanceFloor, Generator, Muon
 
-G, D = Generator(3, 64, num_sites=2), Discriminator(3, 64, num_sites=2)
+G, D = Generator(3, 64, num_sites=2, fixed_noise=True), Discriminator(3, 64, num_sites=2)
 g_optimizer, d_optimizer = Muon(G.parameters()), torch.optim.Adam(D.parameters(), 2e-3, (0.0, 0.99))
 critic = Critic(D, d_optimizer)
+floor = DistanceFloor()
 gan = dance.gan.attach(G, D, g_optimizer, d_optimizer, method="ac-gan", pipeline="auto",
                        main_has_data=True, extra_steps=8, fill_links=True, independent_samples=True)
 torch.manual_seed(gan.rank)
@@ -362,6 +363,7 @@ loader = torch.rand(40, 3, 64, 64).split(4)
 sites = torch.full((4,), gan.rank)
 for real, fake in gan.samples(loader, inputs=lambda real: (torch.randn(len(real), G.noise_size), sites)):
     loss = critic.step(gan.match(real, rounding="nearest"), fake, sites)
+    loss = loss + floor.compute_generator_loss(real, fake)
     g_optimizer.zero_grad()
     loss.backward()
     g_optimizer.step()

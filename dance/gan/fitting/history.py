@@ -1,0 +1,44 @@
+"""The scores of a run over time, as scores.json keeps them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from dance.data.reading import reading
+from dance.gan.attached.evaluation.scores import Scores, SiteScores
+from dance.gan.fitting.findings import Findings
+from dance.gan.styled.runs import BEST, DESCRIPTION, RunInfo
+
+HISTORY = "scores.json"
+_MAX_SCORE = 100.0  # the KID of normalized features is at most 16
+
+
+@dataclass
+class History:
+    scores: dict[int, Scores] = field(default_factory=dict)  # by step
+    best_step: int | None = None
+    findings: Findings = field(default_factory=Findings)  # of the last step
+
+    @staticmethod
+    def read(run: Path, info: RunInfo) -> History:
+        """The folder `best` has the history of its run."""
+        path = (run.parent if run.name == BEST and (run.parent / DESCRIPTION).exists() else run) / HISTORY
+        history = History()
+        if not path.exists():
+            return history
+        with reading(path, "restore or remove it"):
+            stored = json.loads(path.read_bytes())
+            history.best_step = stored["best_step"]
+            for step, rows in stored["scores"].items():
+                sites = {info.find_site(name) + 1: SiteScores(**row) for name, row in rows.items()}
+                sound_sites = {rank: row for rank, row in sites.items() if is_sound(row)}
+                history.scores[int(step)] = Scores(int(step), sound_sites)
+            if "findings" in stored:
+                history.findings = Findings.parse(stored["findings"])
+        return history
+
+
+def is_sound(scores: SiteScores) -> bool:
+    return all(value is None or abs(value) <= _MAX_SCORE for value in asdict(scores).values())

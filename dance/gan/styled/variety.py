@@ -1,0 +1,72 @@
+"""Finds the sites and classes whose samples are all alike. It needs no real image.
+
+The *variety* of images is the part of their contrast by which they differ: 0 for equal images, and 1 for
+unrelated ones. Real cells and brains have 0.4 to 0.85, and collapsed samples of them at most 0.25.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from statistics import median
+
+import torch
+from torch import Tensor
+
+from dance.gan.styled.floor import shrink_shapes
+from dance.gan.styled.generator import Generator
+from dance.gan.styled.runs import RunInfo
+
+_MIN_VARIETY = 0.27
+_MIN_CLASS_RATIO = 0.6  # of a class's variety to the median of its site
+_SIDE = 16
+_SAMPLES = 16  # of each site and class
+
+
+@dataclass(frozen=True)
+class Collapse:
+    site: str
+    class_names: Sequence[str]  # empty without labels
+
+
+def measure_variety(images: Tensor) -> float:
+    """Returns 0 for blank images, and for images with NaN."""
+    thumbnails = shrink_shapes(images, _SIDE)
+    share = thumbnails.var(0).mean() / thumbnails.square().mean()
+    return float(share.nan_to_num(0, 0).sqrt())
+
+
+def find_collapses(
+    net: Generator,
+    info: RunInfo,
+    site_names: Collection[str],
+    covered_sites: Collection[str] = (),
+    class_names: Collection[str] = (),
+) -> list[Collapse]:
+    """Tests the own classes of these sites, or those among ``class_names``.
+
+    The samples of ``covered_sites`` cover their real images, which may be alike themselves. There, only a
+    class that falls far behind the others has collapsed.
+    """
+    collapses = []
+    for number, site in enumerate(info.sites):
+        names = [name for name in site.class_names if not class_names or name in class_names]
+        if site.name not in site_names or (site.class_names and not names):
+            continue
+        labels = [info.class_names.index(name) for name in names] or [0]
+        varieties = [measure_variety(_draw(net, number, label)) for label in labels]
+        least = _MIN_VARIETY
+        if site.name in covered_sites:
+            least = min(least, _MIN_CLASS_RATIO * median(varieties))
+        if min(varieties) < least:
+            pairs = zip(names, varieties, strict=False)
+            collapses.append(Collapse(site.name, [name for name, variety in pairs if variety < least]))
+    return collapses
+
+
+@torch.no_grad()
+def _draw(net: Generator, site: int, label: int) -> Tensor:
+    noise = torch.randn(_SAMPLES, net.noise_size, generator=torch.Generator().manual_seed(0))
+    inputs = (noise, torch.full((_SAMPLES,), site), torch.full((_SAMPLES,), label))
+    images: Tensor = net(*(tensor.to(net.tints.device) for tensor in inputs))
+    return images.clamp(-1, 1)
