@@ -37,8 +37,10 @@ class SampleConfig:
     equally."""
     site: str | None = None
     """Site whose images to draw, from a run of `dance fit`; None: all equally."""
+    all_classes: bool = False
+    """Draw each class in each style of a run of `dance fit --labels`, also where a site lacks the class."""
     masks: bool = True
-    """Draw only images from a run of `dance fit --masks`, instead of pairs in nnU-Net's layout."""
+    """Draw masks too, in nnU-Net's layout, if the run is one of `dance fit --masks`."""
 
 
 @dataclass(frozen=True)
@@ -58,12 +60,14 @@ examples:
   dance sample runs/first -n 1000 --out digits
   dance sample runs/first -n 1000 --out digits.npz --seed 1
   dance sample run -n 100 --site raabin --out drawn
+  dance sample run -n 3000 --all-classes --out drawn    # where sites lack classes
   dance sample run -n 3000 --out Dataset001_Cells    # after dance fit --masks
   dance sample runs/first --out generator.pt2    # for torch.export.load, without dance"""
     config = parse(SampleConfig, "dance sample", description, merge_repeats(arguments, ("--classes",)))
     if config.number < 1:
         raise ValueError(f"--number: expected at least 1, got {config.number}")
     from dance.gan.sampling import check_free
+    from dance.gan.styled.crossing import check_all_classes
     from dance.gan.styled.pairs import PAIRS
     from dance.gan.styled.runs import read_info
 
@@ -71,6 +75,8 @@ examples:
     out = Path(config.out or run / "generated")
     check_free(out)
     info = read_info(run)
+    if config.all_classes:
+        check_all_classes(run, info)
     if info is not None and config.masks and (run / PAIRS).exists() and out.suffix not in (".png", ".pt2"):
         drawn = _draw_pairs(config, run, info, out)
     else:
@@ -90,14 +96,20 @@ examples:
 def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path) -> _Drawn:
     from dance.gan.loading import load_generator
     from dance.gan.sampling import write_sample
+    from dance.gan.styled.runs import load_fitted
 
-    generator = load_generator(config.run, site=config.site)
+    if info is None:
+        generator = load_generator(config.run, site=config.site)
+    else:
+        generator = load_fitted(
+            Path(config.run).expanduser(), info, config.site, all_classes=config.all_classes
+        )
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
     with _show_progress(config.number) as progress:
         result = write_sample(
             generator, out, config.number, seed=config.seed, classes=classes, progress=progress
         )
-    names = [site.name for site in info.sites if config.site in (None, site.name)] if info else []
+    names = [site.name for site in info.styles if config.site in (None, site.name)] if info else []
     return _Drawn(generator, result.count, result.stopped, names)
 
 
@@ -107,13 +119,12 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _D
     from dance.gan.styled.runs import load_fitted, wrap_generator
 
     pairs = Pairs.load(run, info)
-    generator = wrap_generator(pairs.net, info, pairs.step, config.site)
+    generator = wrap_generator(pairs.net, info, pairs.step, config.site, all_classes=config.all_classes)
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
-    sites = pairs.list_sites(config.site, classes)
+    sites = pairs.list_sites(config.site, classes, all_classes=config.all_classes)
+    blocks = pairs.draw(config.number, sites, config.seed, classes, all_classes=config.all_classes)
     with _show_progress(config.number) as progress:
-        result = write_pairs(
-            pairs, generator, pairs.draw(config.number, sites, config.seed, classes), out, progress
-        )
+        result = write_pairs(pairs, generator, blocks, out, progress)
     note = f"{result.num_from_sites:,} masks are from the sites' own segmenters"
     if result.count > result.num_from_sites:
         note += f", and {result.count - result.num_from_sites:,} from the hub's, which has learned from those"
@@ -124,7 +135,7 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _D
 
 
 def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:
-    from dance.gan.fitting.card import describe_values, write_card
+    from dance.gan.fitting.card import describe_crossing, describe_values, write_card
     from dance.gan.fitting.failures import find_failures
     from dance.gan.fitting.history import History
     from dance.gan.styled import Generator
@@ -136,13 +147,22 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
     history = History()
     with suppress(DanceError):  # only a card needs the scores
         history = History.read(run, info)
-    failures = find_failures(net, info, history, drawn.generator.round, drawn.site_names, class_names)
+    failures = find_failures(
+        net,
+        info,
+        history,
+        drawn.generator.round,
+        drawn.site_names,
+        class_names,
+        all_classes=config.all_classes,
+    )
     for text in failures.describe(run):
         print(escape_invisible(f"warning: {text}"))
     values = describe_values(info, drawn.generator, drawn.site_names, out)
     notes = [*drawn.notes, *filter(None, [values])]
+    notes += describe_crossing(info, drawn.site_names, class_names, all_classes=config.all_classes)
     for note in notes:
-        print(note)
+        print(escape_invisible(note))
     if out.is_dir():
         notes += [f"warning: {text}" for text in failures.describe(Path(run.resolve().name))]
         write_card(out, run, info, drawn.generator, drawn.site_names, notes)

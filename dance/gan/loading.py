@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import TrainedGenerator
+from dance.gan.styled.crossing import check_all_classes, describe_unlinked_sites
 from dance.gan.styled.runs import load_fitted, read_info
 
 if TYPE_CHECKING:
@@ -22,6 +24,7 @@ def load_generator(
     models: Models | None = None,
     image_shape: Sequence[int] | None = None,
     site: str | None = None,
+    all_classes: bool = False,
 ) -> TrainedGenerator:
     """Loads the generator from a run's newest checkpoint.
 
@@ -31,12 +34,15 @@ def load_generator(
         models: The custom networks that `dance.gan.run` was given.
         image_shape: (channels, height, width), only for a run of dance 0.1 whose data is gone.
         site: In a run of `dance fit`, the site whose images to draw; None: all sites equally.
+        all_classes: In such a run with labels, draws each class in each style, also where a site has no image
+            of it. It warns if no shared classes link the sites.
 
     Returns:
         The generator, on the CPU and in eval mode.
 
     Raises:
         DanceError: The folder holds no generator, or a damaged one.
+        ValueError: An argument does not suit the run.
 
     Example::
 
@@ -44,12 +50,16 @@ def load_generator(
     """
     folder = Path(run).expanduser()
     info = read_info(folder)
+    if all_classes:
+        check_all_classes(folder, info)
+        if warning := info and describe_unlinked_sites(info.sites):
+            warnings.warn(warning, stacklevel=3)
     if info is not None:
         if raw:
             raise ValueError(
                 f"{folder} is a run of `dance fit`, which gives only the moving average; drop raw"
             )
-        return load_fitted(folder, info, site)
+        return load_fitted(folder, info, site, all_classes=all_classes)
     from dance.gan.builtin.output.trained import load_trained
 
     return load_trained(folder, raw=raw, models=models, image_shape=image_shape, site=site)

@@ -224,7 +224,8 @@ class Hub(End):
         present = self._present_sites()
         added = [name for name in present if name not in self._fixed_ranks and self._may_grow()]
         ranks = [*self._fixed_ranks, *self._list_ranks(added if self._fixed_ranks else invited)]
-        withdrawn = [name for name in dict.fromkeys(ranks) if name not in invited]
+        excused = set(self.job.optional_sites).difference(present)
+        withdrawn = [name for name in dict.fromkeys(ranks) if name not in invited or name in excused]
         if present and {*ranks} <= {HUB, *withdrawn, *present}:
             self._has_started = True
         if self._has_started:

@@ -72,6 +72,8 @@ class Job:
     resumes = False
     earlier: Sequence[str] = ()
     """`Plan.ranks` of the run that is resumed."""
+    optional_sites: Sequence[str] = ()
+    """Sites that count as withdrawn while they are away, so that nobody waits for them."""
     command: Sequence[str] = ()
     environment: Mapping[str, str] | None = None
 

@@ -79,11 +79,11 @@ def beside_png(
     return png_of(page)
 
 
-def rows_png(rows: Mapping[str, torch.Tensor]) -> bytes:
-    """Returns the PNG of a row of images (n, c, h, w) under each title."""
+def rows_png(rows: Mapping[str, torch.Tensor], names: Sequence[str] = ()) -> bytes:
+    """Returns the PNG of a row of images (n, c, h, w) under each title, with ``names`` above its columns."""
     from PIL import Image
 
-    sheets = {title: _draw_sheet(images, len(images), ()) for title, images in rows.items()}
+    sheets = {title: _draw_sheet(images, len(images), names) for title, images in rows.items()}
     width = max(sheet.width for sheet in sheets.values())
     row_height = _TITLE_PIXELS + max(sheet.height for sheet in sheets.values())
     page = Image.new("RGB", (width, row_height * len(sheets)), "white")

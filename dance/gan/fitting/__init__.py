@@ -11,5 +11,7 @@ Rank 0 is the hub, and rank n + 1 has the folder of site n. **Begin with `traini
     training, site            the loop, and a site's batches
     progress, report          what the hub prints and writes
     history, failures         the stored scores, and whether the run has failed
+    outputs                   the generator's files and pictures
+    sharing, consents         the copy of the run that each site takes home
     status, logs, terminal    the line of progress, the log, and other lines
 """

@@ -23,7 +23,7 @@ from dance.gan.styled.students import Examples, to_bytes, train_student
 
 _MAX_SEGMENTER_STEPS = 1200
 _MAX_SAMPLES = 1000  # for each site
-_MAX_MASK_CLASSES = 256
+MAX_MASK_CLASSES = 256
 _AREA_WEIGHT = 20.0
 _CONTRAST_WEIGHT = 10.0
 _SURROUNDING_CELLS = 8  # per side
@@ -134,7 +134,7 @@ def annotate_at_hub(gan: AttachedGan, config: FitConfig, info: RunInfo, average:
     """Asks block by block, so that a site which is lost meanwhile leaves the masks that it has sent."""
     result = Annotations()
     for rank, areas in gan.ask(lambda rank: None).items():
-        if isinstance(areas, list) and are_shares(areas) and 0 < len(areas) < _MAX_MASK_CLASSES:
+        if isinstance(areas, list) and are_shares(areas) and 0 < len(areas) < MAX_MASK_CLASSES:
             result.real_areas[rank - 1] = areas
     count = BLOCK * _count_blocks(config)
     streams = {number: draw_for_site(average, info, number, count) for number in result.real_areas}

@@ -11,6 +11,7 @@ from dance.base.write_text import escape_invisible
 from dance.gan.common.trained import TrainedGenerator, fits_16_bits
 from dance.gan.fitting.history import History
 from dance.gan.fitting.report import format_scores, list_copy_warnings
+from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
 from dance.gan.styled.runs import RunInfo
 
 CARD = "README.txt"
@@ -33,6 +34,27 @@ def describe_values(
     return f"the files' 0 to {65535 if has_16_bits else 255} stand for {black:g} to {white:g} in {units}"
 
 
+def describe_crossing(
+    info: RunInfo, site_names: Sequence[str], class_names: Sequence[str], *, all_classes: bool
+) -> list[str]:
+    """Returns the notes on classes that the drawn sites lack. No ``class_names`` stand for all."""
+    lacking = list_lacking_classes(info, site_names, class_names)
+    class_sets = {tuple(lacking.get(name, ())) for name in site_names}
+    num_classes = len(set(class_names or info.class_names))
+    notes = []
+    if all_classes and lacking:
+        notes.append("no real image supports these pairs of site and class, so nobody could check them:")
+        notes += [f"  {site}: {', '.join(names)}" for site, names in lacking.items()]
+    elif not all_classes and sum(len(names) < num_classes for names in class_sets) > 1:
+        notes.append(
+            "warning: the classes differ by site, so a network may learn to recognize the site instead of "
+            "the class; --all-classes draws each class in each style"
+        )
+    if notes and (warning := describe_unlinked_sites(info.sites)):
+        notes.append(f"warning: {warning}")
+    return notes
+
+
 def write_card(
     out: Path,
     run: Path,
@@ -51,7 +73,7 @@ def write_card(
     ]
     if info.parent is not None:
         lines += [f"It has started from run {info.parent.number:08x}, whose sites have contributed too."]
-    lines += [f"{note[0].upper()}{note[1:]}." for note in notes]
+    lines += [note[0].upper() + note[1:] + ("" if note.endswith(":") else ".") for note in notes]
     lines += ["", *(_list_scores(run, info, generator.round) or ["No site has scored this generator."])]
     write_file(out / CARD, "".join(f"{escape_invisible(line)}\n" for line in lines).encode())
 

@@ -11,7 +11,7 @@ from dance.data.scans.slices import CT_WINDOW
 PRIVATE = "private"  # the subfolder of a run with what must stay at the site
 HUB_SETTINGS = (
     *("steps", "image_size", "pad", "ct_window", "batch_size", "labels", "mirror", "turn", "seed"),
-    *("evaluate", "masks"),
+    *("evaluate", "masks", "share_generator"),
 )
 _LIMITS = {"steps": (1, 10**9), "image_size": (32, 256), "batch_size": (1, 256), "seed": (0, 2**32 - 1)}
 
@@ -56,6 +56,8 @@ class FitConfig(Layout):
     """Compute scores by DINOv2, on held-out images. A site can turn that off for itself."""
     share_scores: bool = True
     """Tell the others the scores of this machine's sites."""
+    share_generator: bool = False
+    """At the hub, send each invited site the generator and the report. At a site, give others its style."""
     new_images: bool = False
     """Resume a run from another folder with other images."""
     start_from: str | None = None

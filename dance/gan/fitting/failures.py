@@ -10,6 +10,7 @@ from dance.base.write_text import quote_for_shell
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.fitting.history import History
 from dance.gan.styled import Generator
+from dance.gan.styled.crossing import join_names
 from dance.gan.styled.runs import BEST, RunInfo
 from dance.gan.styled.variety import Collapse, find_collapses
 
@@ -17,7 +18,6 @@ _LOW_COVERAGE = 0.25
 _GOOD_COVERAGE = 0.6
 _KID_RATIO = 1.5  # of a generator that is much worse than the best
 _COVERAGE_LOSS = 0.15
-_MAX_NAMES = 10
 
 
 @dataclass(frozen=True)
@@ -77,16 +77,18 @@ def find_failures(
     step: int,
     site_names: Collection[str] = (),
     class_names: Collection[str] = (),
+    *,
+    all_classes: bool = False,
 ) -> Failures:
     """Judges the generator of ``step``: at these sites and classes, or else at all."""
-    site_names = site_names or [site.name for site in info.sites]
+    site_names = site_names or [site.name for site in info.styles]
     scored_step = max((each for each in history.scores if each <= step), default=0)
     scores = history.scores.get(scored_step, Scores(step, {}))
     coverages = {info.sites[rank - 1].name: row.coverage for rank, row in scores.sites.items()}
     covered_sites = [name for name, coverage in coverages.items() if coverage >= _GOOD_COVERAGE]
     low_coverages = {name: x for name, x in coverages.items() if x < _LOW_COVERAGE and name in site_names}
     return Failures(
-        find_collapses(net, info, site_names, covered_sites, class_names),
+        find_collapses(net, info, site_names, covered_sites, class_names, all_classes=all_classes),
         low_coverages if scored_step == step else {},
         _find_decline(history, scores),
         info.keeps_variety,
@@ -114,7 +116,5 @@ def _describe_collapse(collapse: Collapse) -> str:
     names = collapse.class_names
     subject = f"{collapse.site}'s samples"
     if names:
-        subject += f" of the {'classes' if names[1:] else 'class'} {', '.join(map(repr, names[:_MAX_NAMES]))}"
-    if names[_MAX_NAMES:]:
-        subject += f" and {len(names) - _MAX_NAMES:,} more"
+        subject += f" of the {'classes' if names[1:] else 'class'} {join_names(list(map(repr, names)))}"
     return f"{subject} have collapsed: they are nearly one image (which is right only if the real ones are)"

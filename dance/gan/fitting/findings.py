@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
@@ -76,6 +76,20 @@ class Findings:
     class_copies: list[ClassCopies] = field(default_factory=list)
     lessons: list[Lesson] = field(default_factory=list)
     areas: list[Area] = field(default_factory=list)
+
+    def leave_out(self, sites: Collection[str]) -> Findings:
+        return Findings(
+            [row for row in self.class_copies if row.site not in sites],
+            [row for row in self.lessons if row.site not in sites],
+            [row for row in self.areas if row.site not in sites],
+        )
+
+    def complete(self, earlier: Findings, present_sites: Collection[str]) -> Findings:
+        """Adds what the sites that are away have said before."""
+        absent = earlier.leave_out(present_sites)
+        return Findings(
+            self.class_copies + absent.class_copies, self.lessons + absent.lessons, self.areas + absent.areas
+        )
 
     @staticmethod
     def parse(values: Mapping[str, Any]) -> Findings:

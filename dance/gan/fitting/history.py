@@ -25,19 +25,30 @@ class History:
     def read(run: Path, info: RunInfo) -> History:
         """The folder `best` has the history of its run."""
         path = (run.parent if run.name == BEST and (run.parent / DESCRIPTION).exists() else run) / HISTORY
-        history = History()
         if not path.exists():
-            return history
+            return History()
         with reading(path, "restore or remove it"):
-            stored = json.loads(path.read_bytes())
-            history.best_step = stored["best_step"]
-            for step, rows in stored["scores"].items():
-                sites = {info.find_site(name) + 1: SiteScores(**row) for name, row in rows.items()}
-                sound_sites = {rank: row for rank, row in sites.items() if is_sound(row)}
-                history.scores[int(step)] = Scores(int(step), sound_sites)
-            if "findings" in stored:
-                history.findings = Findings.parse(stored["findings"])
+            return History.parse(path.read_bytes(), info)
+
+    @staticmethod
+    def parse(text: str | bytes, info: RunInfo) -> History:
+        stored = json.loads(text)
+        history = History(best_step=stored["best_step"])
+        for step, rows in stored["scores"].items():
+            sites = {info.find_site(name) + 1: SiteScores(**row) for name, row in rows.items()}
+            sound_sites = {rank: row for rank, row in sites.items() if is_sound(row)}
+            history.scores[int(step)] = Scores(int(step), sound_sites)
+        if "findings" in stored:
+            history.findings = Findings.parse(stored["findings"])
         return history
+
+    def store(self, info: RunInfo) -> dict[str, object]:
+        """Returns the values whose JSON `parse` reads."""
+        rows = {
+            step: {info.sites[rank - 1].name: asdict(row) for rank, row in scores.sites.items()}
+            for step, scores in self.scores.items()
+        }
+        return {"best_step": self.best_step, "scores": rows, "findings": asdict(self.findings)}
 
 
 def is_sound(scores: SiteScores) -> bool:

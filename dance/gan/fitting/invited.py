@@ -13,10 +13,12 @@ from dance.base.launch import EXIT_INTERRUPTED
 from dance.data.patients import may_be_patients
 from dance.errors import DanceError
 from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
+from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.folders import read_folders
 from dance.gan.fitting.preparing import MAX_RESTARTS, RANK_MODULE, Work, find_earlier_run, prepare_machine
 from dance.gan.fitting.preview import view_site, write_page
 from dance.gan.fitting.terminal import say
+from dance.gan.styled.runs import RunInfo
 from dance.sites import invitation, running
 from dance.sites.plan import FIT_SETTINGS, Job, Plan
 
@@ -37,6 +39,12 @@ def run_invited(config: FitConfig, path: Path, flags: Collection[str]) -> bool:
     return code == EXIT_INTERRUPTED
 
 
+def _list_served_sites(config: FitConfig, info: RunInfo) -> list[str]:
+    """Returns the sites without which a finished run can bring its generator to the others."""
+    unserved = Consents.read(Path(config.out), info).list_unserved(info, config.steps)
+    return [site.name for site in info.sites if site.name not in unserved] if unserved else []
+
+
 class _FitJob(Job):
     restarts = MAX_RESTARTS
     grows = False  # the generator has a style for each site
@@ -52,6 +60,8 @@ class _FitJob(Job):
                 raise ValueError(
                     f"the run in {config.out} had other folders here; give those, or another --out"
                 )
+            if config.share_generator:
+                self.optional_sites = _list_served_sites(config, earlier_run)
         self._folders = read_folders(config, [name] * len(config.folders), earlier_run)
         self._networks = prepare_machine(config)
         if self._folders:
@@ -83,12 +93,24 @@ class _FitJob(Job):
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         config = self._adopt_settings(plan)
         if self._folders:
-            self._write_page(replace(config, masks=self._config.masks))
+            self._write_page(
+                replace(config, masks=self._config.masks, share_generator=self._config.share_generator)
+            )
         if config.masks and not self._config.masks and any(own.index.masks for own in self._folders):
             say("the hub's run has --masks, but this site annotates no samples unless it passes that too")
+        if self._config.share_generator and not config.share_generator:
+            say("warning: no site gets the generator, unless the hub passes --share-generator too")
         indexes = {own.name: own.index for own in self._folders}
         gives_scores = config.evaluate and self._config.evaluate
-        work = Work(config, plan.ranks[1:], indexes, gives_scores, self._config.masks, self._networks)
+        work = Work(
+            config,
+            plan.ranks[1:],
+            indexes,
+            gives_scores,
+            self._config.masks,
+            self._networks,
+            self._config.share_generator,
+        )
         return ["-m", RANK_MODULE, work.write(folder)]
 
     def _write_page(self, config: FitConfig) -> Path:
@@ -104,7 +126,7 @@ class _FitJob(Job):
         settings = {name: tuple(x) if isinstance(x, list) else x for name, x in settings.items()}
         for name, value in settings.items():
             own_value = getattr(self._config, name)
-            is_own_choice = name == "evaluate" or (name == "masks" and not own_value)
+            is_own_choice = name in ("evaluate", "share_generator") or (name == "masks" and not own_value)
             if name in self._flags and own_value != value and not is_own_choice:
                 raise ValueError(f"{name_flag(name)}: the hub's run has {value}, not {own_value}; drop it")
         config = replace(self._config, **settings)

@@ -20,6 +20,7 @@ from dance.errors import PeerError
 from dance.gan.fitting.inheriting import describe_parent
 from dance.gan.fitting.preparing import Work, find_earlier_run
 from dance.gan.fitting.terminal import say
+from dance.gan.styled.crossing import describe_unlinked_sites
 from dance.gan.styled.runs import DESCRIPTION, MAX_CLASSES, RunInfo, SiteInfo, read_info, write_folders
 
 _WAIT_S = 600.0
@@ -47,6 +48,7 @@ def describe_run(work: Work, members: Members) -> RunInfo:
                 raise
     elif config.invitation is None:  # a distant site may be away when a run resumes
         _read_sites(work, members)
+    _warn_of_unlinked_sites(info)
     write_folders(Path(config.out), info)
     members.notes().set("fit/0", info.to_json())
     _await_conversions(members)
@@ -82,9 +84,17 @@ def join_run(work: Work, site: SiteInfo, members: Members) -> Iterator[RunInfo]:
     notes = members.notes()
     notes.set(f"fit/busy/{members.node}", "1")
     notes.set(f"fit/{members.node}", json.dumps(asdict(site)))
-    yield _read_run(work, members)
+    info = _read_run(work, members)
+    if os.environ["LOCAL_RANK"] == "0":  # otherwise the hub shares its terminal
+        _warn_of_unlinked_sites(info)
+    yield info
     notes.set(f"fit/busy/{members.node}", "0")
     _await_conversions(members)
+
+
+def _warn_of_unlinked_sites(info: RunInfo) -> None:
+    if warning := describe_unlinked_sites(info.sites):
+        say(f"warning: {warning}")
 
 
 def _read_sites(work: Work, members: Members) -> list[SiteInfo]:

@@ -35,6 +35,7 @@ class Work:
     gives_scores: bool
     gives_masks: bool
     networks: dict[str, str]  # the SHA-256 of the pretrained weights that this machine uses
+    shares_style: bool = False
     divides_cores: bool = field(default_factory=lambda: "OMP_NUM_THREADS" not in os.environ)
 
     def write(self, private_folder: Path) -> str:
@@ -101,6 +102,11 @@ def find_earlier_run(config: FitConfig) -> RunInfo | None:
             raise ValueError(f"--out: {out} holds another kind of run; choose another")
         describe_parent(config)  # refuses a wrong folder before any process starts
         return None
+    if info.recipient is not None:
+        raise ValueError(
+            f"--out: {out} holds the copy of a run that {info.recipient} has received; choose another, and "
+            "inherit this generator with --start-from"
+        )
     check_resumed_parent(config, info)
     for flag, earlier, present in (
         ("--image-size", info.image_size, config.image_size),

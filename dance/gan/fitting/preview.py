@@ -161,6 +161,10 @@ def _list_shared(config: FitConfig, folder: SiteFolder) -> list[str]:
         texts.append(f"The class of each image in a batch, and the names of its classes: {names}.")
     if config.masks and index.masks:
         texts.append("Masks that its own segmenter draws on generated images. The segmenter stays here.")
+    if config.share_generator:
+        texts.append(
+            "Through the hub, other sites get its style, its masks of samples and its scores by class."
+        )
     if config.evaluate and config.share_scores:
         texts.append(
             "Its scores, also by class, with the numbers of their images. --no-share-scores keeps them here."

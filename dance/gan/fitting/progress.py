@@ -7,26 +7,22 @@ import time
 from functools import partial
 from pathlib import Path
 
-import torch
-
-from dance.base.files import write_file
 from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
-from dance.gan.common.pictures import rows_png
-from dance.gan.common.trained import PROGRAM, export, export_parameters
+from dance.gan.common.trained import export
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.report import PICTURE, Traffic, format_ending
+from dance.gan.fitting.outputs import save_generator
+from dance.gan.fitting.report import Traffic, format_ending
 from dance.gan.fitting.scoring import HubScoring, SiteScoring
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.status import describe_sites, format_status
 from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
-from dance.gan.styled.runs import BEST, DESCRIPTION, WEIGHTS, RunInfo, load_fitted, wrap_generator
+from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo, load_fitted
 
 _EVALUATION_STEPS = 400
-_COLUMNS = 12
 _SILENCE_S = 60.0
 
 
@@ -122,20 +118,7 @@ class Progress:
         say(format_status(step, self._config.steps, step_s * (self._config.steps - step), sites))
 
     def _save(self, folder: Path) -> None:
-        """Writes the moving average, and a picture with a row of its samples for each site."""
-        net = copy.deepcopy(self._average).cpu()
-        (folder / PROGRAM).unlink(missing_ok=True)  # that of a run which has since been continued
-        export_parameters(wrap_generator(net, self._info, self._gan.step), folder / WEIGHTS)
-        write_file(folder / DESCRIPTION, self._info.to_json().encode())
-        noise = torch.randn(_COLUMNS, net.noise_size, generator=torch.Generator().manual_seed(0))
-        rows = {}
-        for number, site in enumerate(self._info.sites):
-            names = site.class_names[:_COLUMNS]
-            classes = torch.tensor([self._info.class_names.index(name) for name in names] or [0])
-            labels = classes[torch.arange(_COLUMNS) * len(classes) // _COLUMNS]
-            title = f"{site.name}: {', '.join(names)}" if names else site.name
-            rows[title] = net(noise, torch.full_like(labels, number), labels)
-        write_file(folder / PICTURE, rows_png(rows))
+        save_generator(folder, copy.deepcopy(self._average).cpu(), self._info, self._gan.step)
 
 
 def _is_reachable(notes: Notes) -> bool:

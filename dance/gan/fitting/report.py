@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
@@ -19,15 +19,17 @@ from dance.gan.attached import AttachedGan
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.copies import estimate_share_error
 from dance.gan.common.page import assign_css_classes, load_template
-from dance.gan.fitting.failures import Failures
+from dance.gan.fitting.failures import Failures, find_failures
 from dance.gan.fitting.findings import ClassCopies, Findings
 from dance.gan.fitting.history import HISTORY, History, is_sound
+from dance.gan.fitting.outputs import MAX_GRID_SIDE, PICTURE, draw_class_grid
 from dance.gan.fitting.status import MIN_STEP_SHARE
 from dance.gan.fitting.terminal import say
+from dance.gan.styled import Generator
+from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
 from dance.gan.styled.runs import RunInfo, SiteInfo
 
 PAGE = "report.html"
-PICTURE = "samples.png"
 _FULL_STEPS = 4000  # shorter runs give a first look
 _MAX_COPIES = 0.05
 _MAX_COLOUR = 0.06  # 15 real images reach about half of this
@@ -95,12 +97,21 @@ def _has_copies(scores: SiteScores) -> bool:
 
 
 class Report:
-    def __init__(self, folder: Path, info: RunInfo) -> None:
+    def __init__(self, folder: Path, info: RunInfo, history: History | None = None) -> None:
         self._folder = folder
         self._info = info
         self._names = {rank: site.name for rank, site in enumerate(info.sites, 1)}
-        self.history = History.read(folder, info)
+        self.history = history or History.read(folder, info)
         self.failures = Failures()  # of the latest generator
+        self._class_grid = b""
+
+    def inspect(self, net: Generator, step: int, *, is_final: bool) -> None:
+        """Takes what the page says of the generator itself."""
+        self.failures = find_failures(net, self._info, self.history, step)
+        if not is_final:  # a young run covers little
+            self.failures = replace(self.failures, low_coverages={})
+        if list_lacking_classes(self._info, [site.name for site in self._info.styles]):
+            self._class_grid = draw_class_grid(net, self._info)
 
     def add(self, scores: Scores) -> bool:
         """Returns whether their mean KID is the best so far, at the sites that have scored both."""
@@ -131,17 +142,9 @@ class Report:
     def write(self, traffic: Traffic, step_shares: Mapping[int, float], findings: Findings) -> None:
         """Writes the scores and the page."""
         latest = self.history.scores[max(self.history.scores)]
-        rows = {
-            step: {self._names[rank]: asdict(row) for rank, row in scores.sites.items()}
-            for step, scores in self.history.scores.items()
-        }
+        self.history.findings = findings
         counts = {name: traffic.fetch(rank) for rank, name in self._names.items()}
-        stored = {
-            "best_step": self.history.best_step,
-            "scores": rows,
-            "traffic": counts,
-            "findings": asdict(findings),
-        }
+        stored = self.history.store(self._info) | {"traffic": counts}
         write_file(self._folder / HISTORY, json.dumps(stored, indent=2).encode())
         page = load_template(Path(__file__).with_name("report.html.jinja")).render(
             stored,
@@ -160,6 +163,9 @@ class Report:
             step_shares=step_shares,
             colours=assign_css_classes(self._names.values()),
             picture=base64.b64encode((self._folder / PICTURE).read_bytes()).decode(),
+            class_grid=base64.b64encode(self._class_grid).decode(),
+            max_grid_side=MAX_GRID_SIDE,
+            unlinked_sites=describe_unlinked_sites(self._info.sites),
             draw_chart=self._draw_chart,
         )
         write_file(self._folder / PAGE, page.encode())

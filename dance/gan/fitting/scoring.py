@@ -6,7 +6,6 @@ Hub and sites must make the same calls of `gan.evaluate` and `gan.ask`, so the t
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 from torch import Tensor
@@ -16,10 +15,11 @@ from dance.gan.attached.evaluation.scores import Scores
 from dance.gan.fitting.annotating import Annotations, Annotator, annotate_at_hub, annotate_at_site
 from dance.gan.fitting.class_copies import CopyTest, add_copies, draw_thumbnails, read_copies
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.failures import Failures, find_failures
+from dance.gan.fitting.failures import Failures
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.lessons import Answer, Question, School, read_lessons, take_exam
 from dance.gan.fitting.report import PAGE, Report, Traffic, format_scores, list_copy_warnings
+from dance.gan.fitting.sharing import Receiver, Sender
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
@@ -32,6 +32,10 @@ _SAMPLES = 150
 
 def _has_lessons(config: FitConfig, info: RunInfo) -> bool:
     return config.evaluate and (config.masks or len(info.class_names) > 1)
+
+
+def _shares_generator(config: FitConfig) -> bool:
+    return config.share_generator and config.invitation is not None
 
 
 class HubScoring:
@@ -52,6 +56,10 @@ class HubScoring:
         self._save_best = save_best
         self._findings = Findings()
         self._report = Report(Path(config.out), info)
+        history = self._report.history
+        self._earlier_findings = history.findings if gan.step in history.scores else Findings()
+        self._earlier_step = gan.step
+        self._sender = Sender(gan, Path(config.out), info) if _shares_generator(config) else None
 
     @property
     def failures(self) -> Failures:
@@ -61,12 +69,14 @@ class HubScoring:
         """Without scores, the hub can still see a collapse."""
         report = self._report
         step = self._gan.step
-        scores = self._ask_for_scores() if self._config.evaluate else report.history.scores.get(step)
-        if report.add(scores or Scores(step, {})) and self._config.evaluate:
+        if self._sender is not None:
+            self._sender.agree()
+        sites = dict(report.history.scores.get(step, Scores(step, {})).sites)  # if a finished run is repeated
+        if self._config.evaluate:
+            sites |= self._ask_for_scores().sites
+        if report.add(Scores(step, sites)) and self._config.evaluate:
             self._save_best()
-        report.failures = find_failures(self._average, self._info, report.history, step)
-        if step < self._config.steps:  # a young run covers little
-            report.failures = replace(report.failures, low_coverages={})
+        report.inspect(self._average, step, is_final=step >= self._config.steps)
         report.print_scores(self._gan.stats()["step_shares"], self._findings)
         self._write_report()
 
@@ -104,7 +114,12 @@ class HubScoring:
         elif config.masks:
             say("warning: no site has annotated samples; a site that has masks must pass --masks too")
         self._findings.areas = annotations.list_areas(info)
+        if self._gan.step == self._earlier_step:
+            present_sites = [info.sites[rank - 1].name for rank in self._gan.stats()["nodes"] if rank]
+            self._findings = self._findings.complete(self._earlier_findings, present_sites)
         self._report_findings()
+        if self._sender is not None:
+            self._sender.deliver(self._report.history)
 
     def _report_findings(self) -> None:
         for area in self._findings.areas:
@@ -137,12 +152,17 @@ class SiteScoring:
         self._copy_test = CopyTest(site, info)
         self._copies: list[float] | None = None
         self._prints = config.invitation is not None or not config.share_scores
+        self._receiver = None
+        if _shares_generator(config):
+            self._receiver = Receiver(gan, Path(config.out), info, site, traffic)
 
     def score(self) -> None:
+        if self._receiver is not None:
+            self._receiver.agree()
+        self._traffic.publish()
         if not self._config.evaluate:
             return
         site = self._site
-        self._traffic.publish()
         train = None if self._info.class_names else site.copy_sources
         share = self._config.share_scores
         own = self._gan.evaluate(
@@ -164,6 +184,8 @@ class SiteScoring:
             annotate_at_site(self._gan, self._config, self._annotator)
         if _has_lessons(self._config, self._info):
             self._gan.ask(answer=self._take_exam)
+        if self._receiver is not None:
+            self._receiver.deliver()
 
     def _test_for_copies(self, thumbnails: Tensor) -> list[float] | None:
         self._copies = self._copy_test.measure(thumbnails)

@@ -51,7 +51,7 @@ class Site:
         for row in train_rows:
             rows_by_class[images[row].class_name].append(row)
         self.held_out = _select(dataset, held_out_rows) if work.gives_scores else None
-        self._source_rows = _share_out(list(rows_by_class.values()), _MAX_SOURCES)
+        self._source_rows = share_out(list(rows_by_class.values()), _MAX_SOURCES)
         self.copy_sources = _select(dataset, self._source_rows)
         self._train_rows = train_rows
         self._held_out_rows = rows[len(train_rows) :] if work.gives_scores else []
@@ -66,6 +66,7 @@ class Site:
         self._rng = np.random.default_rng(None if config.invitation else [config.seed, info.find_site(name)])
         self._noise_rng = torch.Generator().manual_seed(secrets.randbits(63)) if config.invitation else None
         self.number = info.find_site(name)
+        self.shares_style = work.shares_style
         self.symmetry = Symmetry(config.mirror, config.turn)
         self._config = config
         self.device = device
@@ -149,7 +150,7 @@ def _try_to_read(dataset: FolderDataset, row: int, name: str) -> bool:
     return True
 
 
-def _share_out(groups: Sequence[Sequence[int]], count: int) -> list[int]:
+def share_out(groups: Sequence[Sequence[int]], count: int) -> list[int]:
     """Returns up to ``count`` rows, among which small groups are whole."""
     rows: list[int] = []
     for number, group in enumerate(sorted(groups, key=len)):

@@ -82,24 +82,35 @@ class Pairs:
             masks = {number: file.get_tensor(name) for number, name in names.items() if name in file.keys()}  # noqa: SIM118
             return Pairs(info, about["step"], net, masks, segmenter, Symmetry(**about["symmetry"]))
 
-    def list_sites(self, site: str | None, classes: Sequence[int]) -> list[int]:
+    def list_sites(self, site: str | None, classes: Sequence[int], *, all_classes: bool = False) -> list[int]:
         """Returns that site, or those that have annotated. Raises ValueError if none has these classes."""
-        numbers = sorted(self.masks) if site is None else [self.info.find_site(site)]
-        numbers = [number for number in numbers if not classes or self._keep_classes(number, classes)]
+        numbers = sorted(self.masks) or [self.info.find_site(style.name) for style in self.info.styles]
+        if site is not None:
+            numbers = [self.info.find_site(site)]
+        if classes and not all_classes:
+            numbers = [number for number in numbers if self._keep_classes(number, classes)]
         if not numbers:
             raise ValueError(
-                "--classes: no chosen site with masks has them; change --site, or pass --no-masks"
+                "--classes: no chosen site with masks has them; change --site, or pass --all-classes"
             )
         return numbers
 
     def draw(
-        self, count: int, sites: Sequence[int], seed: int, classes: Sequence[int]
+        self,
+        count: int,
+        sites: Sequence[int],
+        seed: int,
+        classes: Sequence[int],
+        *,
+        all_classes: bool = False,
     ) -> Iterator[PairBlock]:
         """Yields ``count`` pairs, of one site after the other. The sites' masks belong to the seed 0."""
+        if all_classes:
+            classes = classes or range(len(self.info.class_names))
         for position, number in enumerate(sites):
             own_count = (count + len(sites) - 1 - position) // len(sites)
             site_masks = self.masks.get(number, ()) if seed == 0 and not classes else ()
-            own_classes = self._keep_classes(number, classes)
+            own_classes = classes if all_classes else self._keep_classes(number, classes)
             blocks = (
                 draw_for_site(self.net, self.info, number, own_count, seed, own_classes) if own_count else ()
             )

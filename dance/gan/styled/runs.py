@@ -79,6 +79,13 @@ class RunInfo:
     keeps_variety: bool = False  # by fixed noise, and by a `DistanceFloor`
     layout: Layout | None = None  # of the folders
     parent: Parent | None = None
+    recipient: str | None = None  # the site that has received this copy of the run
+    withheld_styles: list[str] = field(default_factory=list)  # the sites whose styles the copy lacks
+
+    @property
+    def styles(self) -> list[SiteInfo]:
+        """The sites that can be drawn."""
+        return [site for site in self.sites if site.name not in self.withheld_styles]
 
     @property
     def channels(self) -> int:
@@ -96,6 +103,12 @@ class RunInfo:
         if name not in names:
             raise ValueError(f"--site: unknown {name!r}; choose from {', '.join(names)}")
         return names.index(name)
+
+    def find_style(self, name: str) -> SiteInfo:
+        if name in self.withheld_styles:
+            names = ", ".join(site.name for site in self.styles)
+            raise ValueError(f"--site: {name} has not shared its style; choose from {names}")
+        return self.sites[self.find_site(name)]
 
     def to_json(self) -> str:
         return json.dumps({"version": _VERSION, **asdict(self), "folders": []}, indent=2) + "\n"
@@ -129,16 +142,18 @@ def write_folders(folder: Path, info: RunInfo) -> None:
 
 
 class SiteMixture(ClassLearner):
-    """Further columns of noise choose a class, and one of the ``sites`` that have it."""
+    """Further columns of noise choose a class, and one of the ``sites`` that have it, or of them all."""
 
     has_class: Tensor  # (classes, sites); one row without labels
-    missing_class_remedy = "take a site that has images of it"
+    missing_class_remedy = "take a site that has images of it, or pass --all-classes (all_classes=True)"
     _lacks_classes = False  # for pickles
 
-    def __init__(self, net: Generator, info: RunInfo, sites: list[SiteInfo]) -> None:
+    def __init__(
+        self, net: Generator, info: RunInfo, sites: list[SiteInfo], all_classes: bool = False
+    ) -> None:
         super().__init__()
         self.net = net
-        rows = [[name in site.class_names for site in info.sites] for name in info.class_names]
+        rows = [[all_classes or name in site.class_names for site in info.sites] for name in info.class_names]
         is_chosen = torch.tensor([site in sites for site in info.sites])
         self.register_buffer("has_class", torch.tensor(rows or [[True]]) & is_chosen)
         self.noise_size = net.noise_size + sum(self.has_class.shape)
@@ -166,15 +181,17 @@ class SiteMixture(ClassLearner):
             raise ValueError(text)
 
 
-def wrap_generator(net: Generator, info: RunInfo, step: int, site: str | None = None) -> TrainedGenerator:
+def wrap_generator(
+    net: Generator, info: RunInfo, step: int, site: str | None = None, *, all_classes: bool = False
+) -> TrainedGenerator:
     """Returns a generator of one site's images, or of all sites' in equal shares."""
-    sites = info.sites if site is None else [info.sites[info.find_site(site)]]
+    sites = info.styles if site is None else [info.find_style(site)]
     value_range = None
     if sites[0].value_range and all(each.value_range == sites[0].value_range for each in sites):
         black, white = sites[0].value_range
         value_range = (black, white)
     shape = (info.channels, info.image_size, info.image_size)
-    mixture = SiteMixture(net, info, sites)
+    mixture = SiteMixture(net, info, sites, all_classes)
     unit = sites[0].unit if value_range and all(each.unit == sites[0].unit for each in sites) else ""
     return TrainedGenerator(
         mixture, shape, class_names=info.class_names, value_range=value_range, round=step, unit=unit
@@ -184,14 +201,17 @@ def wrap_generator(net: Generator, info: RunInfo, step: int, site: str | None = 
 def draw_for_site(
     net: Generator, info: RunInfo, number: int, count: int, seed: int = 0, classes: Sequence[int] = ()
 ) -> Iterator[tuple[Tensor, Tensor | None]]:
-    """Yields blocks of a site's samples, with its classes in turn. Stored masks rely on this noise."""
-    generator = wrap_generator(net, info, 0, info.sites[number].name).to(next(net.parameters()).device)
+    """Yields blocks of a site's samples, with its classes or any in turn. Stored masks rely on this noise."""
+    generator = wrap_generator(net, info, 0, info.sites[number].name, all_classes=bool(classes))
+    generator.to(next(net.parameters()).device)
     return generator.blocks(count, seed=seed * len(info.sites) + number, classes=classes)
 
 
-def load_fitted(folder: Path, info: RunInfo, site: str | None = None) -> TrainedGenerator:
+def load_fitted(
+    folder: Path, info: RunInfo, site: str | None = None, *, all_classes: bool = False
+) -> TrainedGenerator:
     net, step = load_network(folder, info)
-    return wrap_generator(net, info, step, site).eval()
+    return wrap_generator(net, info, step, site, all_classes=all_classes).eval()
 
 
 def load_network(folder: Path, info: RunInfo) -> tuple[Generator, int]:

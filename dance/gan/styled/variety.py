@@ -42,15 +42,18 @@ def find_collapses(
     site_names: Collection[str],
     covered_sites: Collection[str] = (),
     class_names: Collection[str] = (),
+    *,
+    all_classes: bool = False,
 ) -> list[Collapse]:
-    """Tests the own classes of these sites, or those among ``class_names``.
+    """Tests the own classes of these sites, or all classes; or only those among ``class_names``.
 
     The samples of ``covered_sites`` cover their real images, which may be alike themselves. There, only a
     class that falls far behind the others has collapsed.
     """
     collapses = []
     for number, site in enumerate(info.sites):
-        names = [name for name in site.class_names if not class_names or name in class_names]
+        names = info.class_names if all_classes else site.class_names
+        names = [name for name in names if not class_names or name in class_names]
         if site.name not in site_names or (site.class_names and not names):
             continue
         labels = [info.class_names.index(name) for name in names] or [0]

@@ -4,12 +4,13 @@ import json
 import math
 import shutil
 from collections import defaultdict
-from dataclasses import asdict, replace
+from dataclasses import replace
 from statistics import fmean
 
 import numpy as np
 import pytest
 import torch
+from fitted_runs import describe_run, write_run
 from safetensors.torch import load_file
 
 from benchmarks.findings import RESULTS
@@ -17,12 +18,11 @@ from benchmarks.fitting.collapses import count_failures, read_outcomes, write_ou
 from benchmarks.gpu.fit import COLOURS, write_discs
 from dance.cli import main
 from dance.gan import Scores, SiteScores, fit
-from dance.gan.common.trained import export_parameters
 from dance.gan.fitting.failures import find_failures
 from dance.gan.fitting.history import History
 from dance.gan.fitting.report import format_ending
 from dance.gan.styled import DistanceFloor, Generator
-from dance.gan.styled.runs import RunInfo, SiteInfo, read_info, wrap_generator
+from dance.gan.styled.runs import read_info
 from dance.gan.styled.variety import measure_variety
 
 NOISE_WEIGHT = "levels.0.noise_maps.weight"
@@ -108,14 +108,6 @@ def test_blank_images_and_nan_have_no_variety():
     assert [measure_variety(torch.full((4, 1, 32, 32), value)) for value in (1.0, math.nan)] == [0, 0]
 
 
-def describe_run(classes_by_site, **fields):
-    sites = [
-        SiteInfo(name=name, channels=3, class_names=classes, value_range=None, holds_out=True)
-        for name, classes in classes_by_site.items()
-    ]
-    return RunInfo(number=7, image_size=32, pad=False, sites=sites, folders=[], keeps_variety=True, **fields)
-
-
 def build_collapsed(info, row):
     """The site or class with this number among both shuts the noise out of the last layer."""
     torch.manual_seed(0)
@@ -124,14 +116,6 @@ def build_collapsed(info, row):
     if row is not None:
         net.last_norm.weight[16 + row] = torch.tensor([-1 / 3] * 24 + [1.0] * 24)
     return net
-
-
-def write_run(folder, info, net, scores, best_step=None):
-    export_parameters(wrap_generator(net, info, 800), folder / "generator.safetensors")
-    (folder / "fit.json").write_text(info.to_json())
-    rows = {step: {"a": asdict(row)} for step, row in scores.items()}
-    if rows:
-        (folder / "scores.json").write_text(json.dumps({"best_step": best_step, "scores": rows}))
 
 
 @pytest.mark.parametrize(

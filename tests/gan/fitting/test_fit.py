@@ -81,12 +81,12 @@ def test_dance_evaluate_finds_the_images_of_the_run(run, site):
     assert judged.rows[str(run)].kid > judged.real.kid
 
 
-def test_the_page_has_all_sites_as_text_and_only_the_generated_picture(run):
+def test_the_page_has_all_sites_as_text_and_only_generated_pictures(run):
     page = (run / "report.html").read_text()
     assert MARKUP not in page
     assert "&lt;b&gt;red &amp; 1" in page
     assert "against its training images" in page
-    assert page.count("<img") == 1
+    assert page.count("<img") == page.count("generated images for") + page.count("generated images of") == 2
     stored = json.loads((run / "scores.json").read_text())
     assert list(stored["scores"]["60"]) == [MARKUP, "scans"]
     assert all(counts["bytes_sent"] > 0 for counts in stored["traffic"].values())

@@ -1,0 +1,60 @@
+"""The files of a generator in a run's folder, and the pictures of its samples."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from dance.base.files import write_file
+from dance.gan.common.pictures import rows_png
+from dance.gan.common.trained import PROGRAM, export_parameters
+from dance.gan.styled import Generator
+from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, wrap_generator
+
+PICTURE = "samples.png"
+MAX_GRID_SIDE = 12  # in sites and in classes
+_COLUMNS = 12
+_PAIR_SAMPLES = 2
+_FRAME_COLOUR = (1.0, -0.1, -1.0)
+_FRAME_SHARE = 1 / 20  # of the side
+
+
+def save_generator(folder: Path, net: Generator, info: RunInfo, step: int) -> None:
+    """Writes a generator that is on the CPU, and a picture with a row of its samples for each site."""
+    (folder / PROGRAM).unlink(missing_ok=True)  # that of a run which has since been continued
+    export_parameters(wrap_generator(net, info, step), folder / WEIGHTS)
+    write_file(folder / DESCRIPTION, info.to_json().encode())
+    rows = {}
+    for site in info.styles:
+        names = site.class_names[:_COLUMNS]
+        classes = torch.tensor([info.class_names.index(name) for name in names] or [0])
+        labels = classes[torch.arange(_COLUMNS) * len(classes) // _COLUMNS]
+        title = f"{site.name}: {', '.join(names)}" if names else site.name
+        rows[title] = _draw_row(net, info.find_site(site.name), labels)
+    write_file(folder / PICTURE, rows_png(rows))
+
+
+def draw_class_grid(net: Generator, info: RunInfo) -> bytes:
+    """Returns the PNG of each class in each style, with a frame where the site lacks the class."""
+    names = [name for name in info.class_names[:MAX_GRID_SIDE] for _ in range(_PAIR_SAMPLES)]
+    labels = torch.arange(len(names)) // _PAIR_SAMPLES
+    width = round(_FRAME_SHARE * info.image_size)
+    is_frame = torch.ones(info.image_size, info.image_size, dtype=torch.bool)
+    is_frame[width:-width, width:-width] = False
+    rows = {}
+    for site in info.styles[:MAX_GRID_SIDE]:
+        images = _draw_row(net, info.find_site(site.name), labels)
+        is_lacking = torch.tensor([name not in site.class_names for name in names])
+        colour = torch.tensor(_FRAME_COLOUR)[:, None, None]
+        rows[site.name] = torch.where(is_lacking[:, None, None, None] & is_frame, colour, images)
+    return rows_png(rows, names)
+
+
+@torch.no_grad()
+def _draw_row(net: Generator, site: int, labels: Tensor) -> Tensor:
+    noise = torch.randn(len(labels), net.noise_size, generator=torch.Generator().manual_seed(0))
+    inputs = (noise, torch.full_like(labels, site), labels)
+    images: Tensor = net(*(tensor.to(net.tints.device) for tensor in inputs))
+    return images.cpu()
