@@ -99,6 +99,12 @@ def _run_sample(arguments: list[str]) -> int:
     return sample.sample(arguments)
 
 
+def _run_learn(arguments: list[str]) -> int:
+    from dance.cli import learn
+
+    return learn.learn(arguments)
+
+
 def _run_evaluate(arguments: list[str]) -> int:
     from dance.cli import evaluate
 
@@ -213,6 +219,7 @@ def _collect_config_classes() -> dict[str, type[Any]]:
     )
     from dance.cli.race import RaceConfig
     from dance.gan.builtin.compare import command
+    from dance.gan.learning.config import LearnConfig
 
     return {
         "info": measuring.InfoConfig,
@@ -225,6 +232,7 @@ def _collect_config_classes() -> dict[str, type[Any]]:
         "fit": FitConfig,
         "train": gans.TrainConfig,
         "sample": sample.SampleConfig,
+        "learn": LearnConfig,
         "evaluate": evaluate.EvaluateConfig,
         "run": run.RunConfig,
         "invite": sites.InviteConfig,
@@ -259,6 +267,7 @@ _OTHER_TRAINING = "other ways to train"
 COMMANDS = {
     "fit": Command("train one generator on the image folders of several sites", fit.fit, _MAIN),
     "sample": Command("generate images with a trained generator", _run_sample, _MAIN),
+    "learn": Command("train a site's own network on samples and on its images", _run_learn, _MAIN),
     "bench": Command("benchmark the codecs on this machine", measuring.run_bench, _MAIN),
     "data": Command("list or download data sets; show privacy budgets", _run_data, _IMAGES),
     "evaluate": Command("score generators by DINOv2, and test for copies", _run_evaluate, _IMAGES),

@@ -1,6 +1,7 @@
 """Training GANs over edge nodes: on folders with `fit`, in your own script with `attach`, or with `run`.
 
     fitting    `fit` and `dance fit`: a program on `attach`, with the networks of `styled`
+    learning   `learn` and `dance learn`: a site's own network, from the samples of `fit`
     attached   `attach`: AC-GAN and other methods in your own script
     builtin    `run` and `dance train`: an engine of its own, with further algorithms; it gets only repairs
 
@@ -42,6 +43,10 @@ if TYPE_CHECKING:
     from dance.gan.common.trained import TrainedGenerator as TrainedGenerator
     from dance.gan.fitting.config import FitConfig as FitConfig
     from dance.gan.fitting.launching import fit as fit
+    from dance.gan.learning.batches import MixedBatches as MixedBatches
+    from dance.gan.learning.command import Learned as Learned
+    from dance.gan.learning.command import learn as learn
+    from dance.gan.learning.config import LearnConfig as LearnConfig
     from dance.gan.loading import load_generator as load_generator
 
 __all__ = [
@@ -51,7 +56,10 @@ __all__ = [
     "FitConfig",
     "FlganConfig",
     "GossipganConfig",
+    "LearnConfig",
+    "Learned",
     "MdganConfig",
+    "MixedBatches",
     "Result",
     "RunConfig",
     "Scores",
@@ -60,6 +68,7 @@ __all__ = [
     "attach",
     "evaluate",
     "fit",
+    "learn",
     "load_generator",
     "run",
 ]
@@ -82,7 +91,10 @@ _LAZY_MODULES = {
     "FitConfig": "fitting.config",
     "FlganConfig": "builtin.config.settings",
     "GossipganConfig": "builtin.config.settings",
+    "LearnConfig": "learning.config",
+    "Learned": "learning.command",
     "MdganConfig": "builtin.config.settings",
+    "MixedBatches": "learning.batches",
     "Result": "builtin.runner.engine",
     "RunConfig": "builtin.config",
     "Scores": "attached.evaluation.scores",
@@ -91,6 +103,7 @@ _LAZY_MODULES = {
     "attach": "attached",
     "evaluate": "builtin.output.judging",
     "fit": "fitting.launching",
+    "learn": "learning.command",
     "load_generator": "loading",
     "run": "builtin.runner.engine",
 }

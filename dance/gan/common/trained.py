@@ -12,7 +12,7 @@ import io
 import json
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,7 @@ PROGRAM = "generator.pt2"
 ABOUT = "about.json"  # the description's name within generator.pt2
 # The fixed batch size of sampling: a batch of another size may round differently.
 BLOCK = 100
-_MAX_BATCH_SIZE = 2**31 - 1  # of the exported program; torch 2.6 refuses to export one without a bound
+MAX_BATCH_SIZE = 2**31 - 1  # of the exported program; torch 2.6 refuses to export one without a bound
 
 
 class ClassLearner(nn.Module, ABC):
@@ -170,7 +170,7 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
     name: of the program's file; the parameters have the same one, ending in .safetensors.
     """
     export_parameters(generator, (folder / name).with_suffix(".safetensors"))
-    _export_program(generator, folder / name)
+    _export_generator(generator, folder / name)
 
 
 def export_parameters(generator: TrainedGenerator, path: Path) -> None:
@@ -183,20 +183,28 @@ def export_parameters(generator: TrainedGenerator, path: Path) -> None:
     write_file(path, save(tensors, metadata=metadata))
 
 
-def _export_program(generator: TrainedGenerator, path: Path) -> None:
+def _export_generator(generator: TrainedGenerator, path: Path) -> None:
     # The example has two images, because torch.export treats a size of 1 as a constant.
     inputs = [torch.zeros(2, generator.noise_size)]
     if generator.class_names:
         inputs.append(torch.zeros(2, dtype=torch.int64))
-    batch_dim = torch.export.Dim("images", max=_MAX_BATCH_SIZE)
+    batch_dim = torch.export.Dim("images", max=MAX_BATCH_SIZE)
     dynamic_shapes = tuple({0: batch_dim} for _ in inputs)
+    export_program(generator.module, tuple(inputs), dynamic_shapes, generator.about(), path)
+
+
+def export_program(
+    module: nn.Module,
+    inputs: tuple[Tensor, ...],
+    dynamic_shapes: tuple[object, ...],
+    about: Mapping[str, object],
+    path: Path,
+) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns about its own internals
-        program = torch.export.export(
-            generator.module, tuple(inputs), dynamic_shapes=dynamic_shapes, strict=False
-        )
+        program = torch.export.export(module, inputs, dynamic_shapes=dynamic_shapes, strict=False)
         for node in program.graph.nodes:  # places in this machine's source files, of no use elsewhere
             node.meta.pop("stack_trace", None)
         buffer = io.BytesIO()
-        torch.export.save(program, buffer, extra_files={ABOUT: json.dumps(generator.about())})
+        torch.export.save(program, buffer, extra_files={ABOUT: json.dumps(about)})
     write_file(path, buffer.getvalue())

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
@@ -63,6 +65,12 @@ class Examples:
     @property
     def segments(self) -> bool:
         return self.targets.dim() > 1
+
+
+class Batch(NamedTuple):
+    images: Tensor
+    targets: Tensor
+    offsets: Tensor  # of the logits
 
 
 def to_bytes(images: Tensor) -> Tensor:
@@ -153,29 +161,47 @@ def train_student(
     return student.requires_grad_(False)
 
 
-@torch.enable_grad()
 def step_student(student: Student, examples: Examples, steps: int, symmetry: Symmetry) -> Iterator[None]:
-    """Yields after each step. All classes are equally frequent, as are masks with and without an object."""
+    """Yields after each step."""
+    return step_on_batches(student, _draw_batches(examples, symmetry), steps)
+
+
+@torch.enable_grad()
+def step_on_batches(student: Student, batches: Iterable[Batch], steps: int) -> Iterator[None]:
+    """Yields after each step."""
     student.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     device = next(student.parameters()).device
     optimizer = Muon(student.parameters(), _RATE, _BETAS)  # in so few steps, Adam learns much less
-    groups = examples.targets.flatten(1).any(1).long() if examples.segments else examples.targets
-    counts = groups.bincount()
-    if examples.segments:  # but a few empty masks stay few
-        counts[0] = counts.max()
-    weights = 1 / counts[groups]
-    for step in range(steps):
+    for step, batch in enumerate(islice(batches, steps)):
         share = (step + 0.5) / steps
         optimizer.param_groups[0]["lr"] = _RATE * min(share / _WARM_SHARE, (1 - share) / (1 - _WARM_SHARE))
-        rows = torch.multinomial(weights, _BATCH_SIZES[examples.segments], replacement=True)
-        images, targets = _augment(from_bytes(examples.images[rows]), examples.targets[rows], symmetry)
+        images, targets, offsets = (tensor.to(device) for tensor in batch)
         optimizer.zero_grad()
-        _compute_loss(student(images.to(device)), targets.long().to(device)).backward()  # type: ignore[no-untyped-call]
+        _compute_loss(student(images) + offsets, targets).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         yield
 
 
-def _augment(images: Tensor, targets: Tensor, symmetry: Symmetry) -> tuple[Tensor, Tensor]:
+def weigh_evenly(examples: Examples) -> Tensor:
+    """Returns weights by which all classes are equally frequent, as are masks with and without an object."""
+    groups = examples.targets.flatten(1).any(1).long() if examples.segments else examples.targets
+    counts = groups.bincount()
+    if examples.segments:  # but a few empty masks stay few
+        counts[0] = counts.max()
+    return counts[groups].reciprocal()
+
+
+def _draw_batches(examples: Examples, symmetry: Symmetry) -> Iterator[Batch]:
+    weights = weigh_evenly(examples)
+    while True:
+        rows = torch.multinomial(weights, _BATCH_SIZES[examples.segments], replacement=True)
+        images, targets = augment(from_bytes(examples.images[rows]), examples.targets[rows], symmetry)
+        yield Batch(images, targets.long(), torch.zeros(()))
+
+
+def augment(
+    images: Tensor, targets: Tensor, symmetry: Symmetry, changes_stain: bool = True
+) -> tuple[Tensor, Tensor]:
     """Moves a batch as a whole, and changes each image's stain, as another site would."""
     flips = symmetry.list_flips()
     axes = flips[int(torch.randint(len(flips), ()))]
@@ -189,9 +215,10 @@ def _augment(images: Tensor, targets: Tensor, symmetry: Symmetry) -> tuple[Tenso
         tensor = tensor.index_select(-2, rows).index_select(-1, columns).flip(axes)
         return tensor.mT if transposes else tensor
 
-    means = images.mean((2, 3), keepdim=True)
-    contrast = _draw_changes(means, _CONTRAST_SPREADS).exp()
-    images = torch.addcmul(means + _draw_changes(means, _BRIGHTNESS_SPREADS), images - means, contrast)
+    if changes_stain:
+        means = images.mean((2, 3), keepdim=True)
+        contrast = _draw_changes(means, _CONTRAST_SPREADS).exp()
+        images = torch.addcmul(means + _draw_changes(means, _BRIGHTNESS_SPREADS), images - means, contrast)
     return move(images), move(targets) if targets.dim() > 1 else targets
 
 

@@ -1,0 +1,216 @@
+"""`learn`: trains a site's network, scores it beside one without samples, and writes it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from dance.base.files import make_folder
+from dance.base.write_text import print_rows
+from dance.data import FolderIndex
+from dance.data.layout import Layout
+from dance.data.reading import track_progress
+from dance.gan.common.devices import choose_device
+from dance.gan.common.torch_defaults import plain_torch, seeded
+from dance.gan.fitting.failures import find_failures
+from dance.gan.fitting.history import History
+from dance.gan.fitting.terminal import say
+from dance.gan.learning.config import LearnConfig, make_config
+from dance.gan.learning.model import About, SiteModel, load_model, save_model
+from dance.gan.learning.own_images import find_layout, find_style, index_like_run
+from dance.gan.learning.predicting import locate_predictions, write_predictions
+from dance.gan.learning.recipe import Recipe, has_masks, open_run
+from dance.gan.styled.crossing import describe_unlinked_sites, join_names
+from dance.gan.styled.runs import RunInfo, SiteInfo, load_network
+from dance.gan.styled.students import Batch, Examples, Student, from_bytes, score_predictions, step_on_batches
+
+_PREDICTED_ROWS = 50
+_MIN_RELIABLE_IMAGES = 10  # of a class
+
+
+@dataclass(frozen=True)
+class ClassResult:
+    """A class's recall, or its Dice for masks, on ``count`` held-out images that show it."""
+
+    class_name: str
+    with_samples: float
+    without_samples: float | None  # None if the site has nothing to train on
+    count: int
+
+
+@dataclass(frozen=True)
+class Learned:
+    """The result of `learn`.
+
+    Attributes:
+        network: The network of the file, on the CPU.
+        class_names: The classes in the order of its logits.
+        scores: For each class with held-out images, its ``class_name``, ``with_samples``,
+            ``without_samples`` and ``count``. A file that was reused has none.
+    """
+
+    network: nn.Module
+    class_names: Sequence[str]
+    scores: Sequence[ClassResult] = ()
+
+
+@plain_torch()
+def learn(run: str | Path, folder: str | Path, **settings: Any) -> Learned:
+    """Trains a site's own classifier or segmenter on samples and on its images, as `dance learn` does.
+
+    Args:
+        run: The folder of a run of `dance fit` with labels or masks, or a site's copy of it.
+        folder: The site's real images.
+        settings: The other fields of `LearnConfig`, such as ``out``, ``site`` and ``predict``.
+
+    Returns:
+        The network that it has written to ``out``, and its scores.
+
+    Raises:
+        ValueError: A setting is invalid, ``out`` exists, or the folder does not suit the run.
+        DanceError: The folder or the run cannot be read.
+
+    Example::
+
+        learned = dance.gan.learn("run", "lab-a", out="model.pt2")
+        classes = learned.network(images).argmax(1)
+    """
+    config = make_config(run, folder, **settings)
+    device = choose_device(config.device, None)
+    info = open_run(config.run)
+    site = find_style(config, info)
+    out = Path(config.out)
+    if out.exists() and config.predict is None:
+        raise ValueError(f"--out: {out} exists; choose another, or remove it first")
+    new_images = _index_new_images(config, info, site)
+    if out.exists():
+        network, about = _reuse_model(config, info, site)
+        learned = Learned(network, about.class_names)
+    else:
+        make_folder(out.parent)
+        learned, about = _train_and_score(config, info, Recipe(config), device)
+    if new_images is not None and config.predict is not None:
+        path = locate_predictions(out, config.predict, segments=about.segments)
+        root = Path(config.predict).absolute()
+        count = write_predictions(learned.network, about, new_images, root, path, pad=info.pad)
+        say(f"the predictions for {count:,} images: {path}")
+    return learned
+
+
+def _index_new_images(config: LearnConfig, info: RunInfo, site: SiteInfo) -> FolderIndex | None:
+    """Finds any mistake before the training. Of the site's layout, it takes only the choice of scans."""
+    if config.predict is None:
+        return None
+    path = locate_predictions(Path(config.out), config.predict, segments=has_masks(config))
+    if path.exists():
+        raise ValueError(f"--predict: {path} exists; remove it first")
+    layout = find_layout(config, info, site)
+    return index_like_run(
+        config.predict, site, Layout(modality=layout.modality, channel=layout.channel), labels=False
+    )
+
+
+def _reuse_model(config: LearnConfig, info: RunInfo, site: SiteInfo) -> tuple[nn.Module, About]:
+    network, about = load_model(Path(config.out))
+    if (about.run, about.site, about.segments) != (info.number, site.name, has_masks(config)):
+        raise ValueError(f"--out: {config.out} is of another run, site or task; choose another")
+    say(f"{config.out} exists, and predicts as it is; for a new network, choose another --out")
+    return network, about
+
+
+def _train_and_score(
+    config: LearnConfig, info: RunInfo, recipe: Recipe, device: torch.device
+) -> tuple[Learned, About]:
+    """Writes the network before it trains the one for comparison, which Ctrl-C may therefore end."""
+    _announce(config, info, recipe)
+    own = recipe.own
+    model = _train(config, recipe, recipe.draw_batches(), device, "training")
+    shape = [info.channels, info.image_size, info.image_size]
+    about = About(info.number, recipe.site.name, recipe.class_names, recipe.segments, shape)
+    save_model(model, about, Path(config.out))
+    say(f"the network, for torch.export.load: {config.out}")
+    scores = []
+    if own.held_out is not None:
+        scores = _score(model, own.held_out, recipe.class_names)
+    if own.held_out is not None and own.train is not None:
+        rival = _train(config, recipe, recipe.draw_without_samples(), device, "training without samples")
+        rival_scores = _score(rival, own.held_out, recipe.class_names)
+        scores = [
+            replace(x, without_samples=y.with_samples) for x, y in zip(scores, rival_scores, strict=True)
+        ]
+    _print_scores(scores, recipe)
+    return Learned(model, recipe.class_names, scores), about
+
+
+def _announce(config: LearnConfig, info: RunInfo, recipe: Recipe) -> None:
+    run = Path(config.run)
+    net, step = load_network(run, info)
+    warnings = find_failures(net, info, History.read(run, info), step).describe(run)
+    for text in filter(None, [*warnings, not recipe.segments and describe_unlinked_sites(info.sites)]):
+        say(f"warning: {text}")
+    if recipe.own.train is None:
+        say(f"warning: {config.folder} has no masks, so only samples teach; --mask-files names masks")
+    kind = "segmenter" if recipe.segments else "classifier"
+    count = len(recipe.own.train.images) if recipe.own.train else 0
+    changes = "turned" if recipe.symmetry.turns else "mirrored" if recipe.symmetry.mirrors else "not mirrored"
+    colours = "standardized" if recipe.standardizes else "kept"
+    say(
+        f"{recipe.site.name}: training a {kind} on samples and on {count:,} real images; they are "
+        f"{changes}, and their colours are {colours}"
+    )
+
+
+def _train(
+    config: LearnConfig, recipe: Recipe, batches: Iterable[Batch], device: torch.device, title: str
+) -> SiteModel:
+    _, channels, side, _ = recipe.own.images.images.shape
+    with seeded(config.seed, device):
+        student = Student(channels, len(recipe.class_names), segments=recipe.segments).to(device)
+        for _ in track_progress(
+            step_on_batches(student, batches, config.steps), config.steps, title, logs=True
+        ):
+            pass
+    return SiteModel(recipe.colours, student.cpu(), recipe.symmetry, side).requires_grad_(False).eval()
+
+
+def _score(model: SiteModel, examples: Examples, class_names: Sequence[str]) -> list[ClassResult]:
+    batches: Sequence[Tensor] = torch.split(examples.images, _PREDICTED_ROWS)
+    predictions = torch.cat([model(from_bytes(images)).argmax(1) for images in batches])
+    classes = range(int(examples.segments), len(class_names))
+    targets = examples.targets.view(len(examples.targets), -1)
+    return [
+        ClassResult(class_names[label], score, None, int((targets == label).any(1).sum()))
+        for label, score in zip(
+            classes, score_predictions(predictions, examples.targets, classes), strict=True
+        )
+        if score is not None
+    ]
+
+
+def _print_scores(scores: Sequence[ClassResult], recipe: Recipe) -> None:
+    def format_share(share: float | None) -> str:
+        return "-" if share is None else f"{share:.0%}"
+
+    if scores:
+        rival_shares = [x.without_samples for x in scores if x.without_samples is not None]
+        means = (fmean(x.with_samples for x in scores), fmean(rival_shares) if rival_shares else None)
+        rows = [*scores, ClassResult("mean", *means, sum(x.count for x in scores))]
+        measure = "Dice" if recipe.segments else "recall"
+        print_rows(
+            ["class", f"{measure} with samples", "without samples", "held-out images"],
+            [
+                [x.class_name, format_share(x.with_samples), format_share(x.without_samples), str(x.count)]
+                for x in rows
+            ],
+        )
+    if rough_names := [x.class_name for x in scores if x.count < _MIN_RELIABLE_IMAGES]:
+        say(f"rough, from under {_MIN_RELIABLE_IMAGES} images: {join_names(rough_names)}")
+    tested_names = {x.class_name for x in scores}
+    if names := [name for name in recipe.class_names[recipe.segments :] if name not in tested_names]:
+        say(f"not tested, since no held-out image shows them: {join_names(names)}; test them before any use")

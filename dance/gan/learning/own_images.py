@@ -1,0 +1,143 @@
+"""A site's folder, read as the run did: with the same layout, range, classes and held-out images."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dance.data import Fit, FolderDataset, FolderIndex, index_folder
+from dance.data.class_names import match_spellings
+from dance.data.folder_dataset import MaskReader
+from dance.data.folder_index import IndexedImage
+from dance.data.held_out import hold_out
+from dance.data.layout import Layout, copy_layout
+from dance.data.reading import thin_out, track_progress
+from dance.gan.fitting.records import read_settings
+from dance.gan.fitting.site import share_out
+from dance.gan.fitting.terminal import say
+from dance.gan.learning.config import LearnConfig
+from dance.gan.styled.crossing import join_names
+from dance.gan.styled.runs import RunInfo, SiteInfo
+from dance.gan.styled.students import Examples, Symmetry
+
+_MAX_TRAIN_IMAGES = 10_000
+_MAX_TEST_IMAGES = 2000
+_READ_ROWS = 50
+
+
+@dataclass(frozen=True)
+class OwnImages:
+    """A site without masks has no ``train`` for a segmenter, but its ``images`` still give its colours."""
+
+    train: Examples | None
+    held_out: Examples | None
+    images: Examples
+
+
+def find_style(config: LearnConfig, info: RunInfo) -> SiteInfo:
+    """Raises ValueError unless a flag, the copy or the folder's name tells the site."""
+    if name := config.site or info.recipient:
+        return info.find_style(name)
+    path = Path(config.folder).absolute().as_posix()
+    sites = [site for site in info.sites if path.endswith(f"/{site.name}")] or info.sites
+    if len(sites) > 1:
+        names = join_names([site.name for site in sites])
+        raise ValueError(f"--site: {config.folder} is named like no site of the run; choose from {names}")
+    return sites[0]
+
+
+def find_symmetry(config: LearnConfig, info: RunInfo, site: SiteInfo, default: Symmetry) -> Symmetry:
+    settings = read_settings(Path(config.run), info, site.name)
+    mirrors = settings.get("mirror", default.mirrors) if config.mirror is None else config.mirror
+    turns = settings.get("turn", default.turns) if config.turn is None else config.turn
+    return Symmetry(bool(mirrors), bool(turns))
+
+
+def find_layout(config: LearnConfig, info: RunInfo, site: SiteInfo) -> Layout:
+    """Returns the site's layout in the run, with the flags that are given now."""
+    defaults = asdict(Layout())
+    settings = asdict(info.layout or Layout()) | read_settings(Path(config.run), info, site.name)
+    settings |= {
+        name: value for name, value in asdict(copy_layout(config)).items() if value != defaults[name]
+    }
+    return Layout(**{name: settings[name] for name in defaults})
+
+
+def index_like_run(folder: str, site: SiteInfo, layout: Layout, *, labels: bool) -> FolderIndex:
+    value_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
+    index = index_folder(folder, labels=labels, value_range=value_range, layout=layout)
+    for text in index.left_out:
+        say(f"{folder}: left out: {text}")
+    for text in index.warnings:
+        say(f"{folder}: warning: {text}")
+    if index.unit != site.unit:
+        raise ValueError(
+            f"{folder} has {index.unit or 'no unit'}, but {site.name} has {site.unit or 'none'} in the run; "
+            "give images of the same kind"
+        )
+    return index
+
+
+def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, *, segments: bool) -> OwnImages:
+    """Raises ValueError for a class that the run lacks."""
+    layout = find_layout(config, info, site)
+    index = index_like_run(config.folder, site, layout, labels=bool(site.class_names))
+    split = hold_out(index)
+    train = split.train
+    held_out = sorted({*split.held_out, *thin_out(index.test, _MAX_TEST_IMAGES)})  # also of other classes
+    if not site.holds_out and len(train) < len(index.train):
+        say("warning: the generator has trained on the held-out images, so the scores may be too good")
+    if not segments:
+        train, held_out = _spell_classes(config.folder, info, train, held_out)
+    fit = Fit(size=info.image_size, channels=info.channels, value_range=index.value_range, pad=info.pad)
+
+    def read(images: Sequence[IndexedImage], *, masks: bool) -> Examples | None:
+        images = [image for image in images if not masks or image.page.path in index.masks]
+        return Examples.collect(_read_batches(images, index, fit, info, masks)) if images else None
+
+    train_examples = read(_limit(train, index), masks=segments)
+    any_examples = train_examples or read(thin_out(train, _MAX_TEST_IMAGES), masks=False)
+    assert any_examples is not None
+    return OwnImages(train_examples, read(held_out, masks=segments), any_examples)
+
+
+def _spell_classes(
+    folder: str, info: RunInfo, train: Sequence[IndexedImage], held_out: Sequence[IndexedImage]
+) -> tuple[list[IndexedImage], list[IndexedImage]]:
+    spellings = match_spellings({image.class_name for image in (*train, *held_out)}, info.class_names)
+    if unknown_names := sorted({image.class_name for image in train} - spellings.keys()):
+        raise ValueError(
+            f"{folder} has the classes {join_names(unknown_names)}, but the run has only "
+            f"{join_names(info.class_names)}; rename them, or leave them out with --skip-files"
+        )
+    first, second = (
+        [x._replace(class_name=spellings[x.class_name]) for x in images if x.class_name in spellings]
+        for images in (train, held_out)
+    )
+    return first, second
+
+
+def _limit(images: Sequence[IndexedImage], index: FolderIndex) -> list[IndexedImage]:
+    """Keeps small classes whole, and likewise the images with masks if they are few."""
+    groups: dict[tuple[str, bool], list[int]] = {}
+    for row, image in enumerate(images):
+        groups.setdefault((image.class_name, image.page.path in index.masks), []).append(row)
+    return [images[row] for row in sorted(share_out(list(groups.values()), _MAX_TRAIN_IMAGES))]
+
+
+def _read_batches(
+    images: Sequence[IndexedImage], index: FolderIndex, fit: Fit, info: RunInfo, masks: bool
+) -> Iterator[tuple[Tensor, Tensor]]:
+    dataset = FolderDataset(images, fit, info.class_names)
+    reader = MaskReader([image.page for image in images], index, fit)
+    starts = range(0, len(images), _READ_ROWS)
+    for start in track_progress(starts, len(starts), "reading images", logs=True):
+        rows = range(start, min(start + _READ_ROWS, len(images)))
+        pixels, labels = zip(*(dataset[row] for row in rows), strict=True)
+        targets = np.array([reader.read(images[row].page) for row in rows] if masks else labels)
+        yield torch.stack(pixels), torch.from_numpy(targets)

@@ -1,0 +1,100 @@
+"""`dance learn --predict`: a table of classes, or a mask for each new image."""
+
+from __future__ import annotations
+
+import csv
+import io
+import os
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
+from PIL import Image, ImageOps
+from torch import Tensor, nn
+
+from dance.base.files import write_file
+from dance.base.write_text import escape_for_spreadsheet
+from dance.data import Fit, FolderDataset, FolderIndex
+from dance.data.pages import Page, allow_large_images
+from dance.data.picture import contain
+from dance.data.reading import reading, track_progress
+from dance.data.scans.slices import Slice
+from dance.gan.common.pictures import png_of
+from dance.gan.learning.model import About
+from dance.gan.sampling import write_image
+
+_BATCH_SIZE = 25
+_MAX_LOGIT_SIDE = 1024  # a larger mask is enlarged after the choice of its classes
+
+
+def locate_predictions(model_path: Path, folder: str, *, segments: bool) -> Path:
+    name = f"{model_path.stem}_{Path(os.path.abspath(folder)).name}"
+    return model_path.with_name(f"{name}_masks" if segments else f"{name}.csv")
+
+
+def write_predictions(
+    model: nn.Module, about: About, index: FolderIndex, root: Path, out: Path, *, pad: bool
+) -> int:
+    """Returns the number of images. After Ctrl-C, the results so far are written."""
+    channels, side, _ = about.image_shape
+    fit = Fit(size=side, channels=channels, value_range=index.value_range, pad=pad)
+    images = sorted([*index.train, *index.test])
+    pages = [image.page for image in images]
+    results = zip(pages, _compute_logits(model, FolderDataset(images, fit)), strict=True)
+    if about.segments:
+        names = dict(zip(pages, _name_masks(pages, root), strict=True))
+        for page, logits in results:
+            write_image(out / names[page], png_of(_draw_mask(logits, page, pad)))
+        return len(pages)
+    rows = [["file", "slice", "class", *map(escape_for_spreadsheet, about.class_names)]]
+    try:
+        for page, logits in results:
+            texts = [os.path.relpath(page.path, root), about.class_names[int(logits.argmax())]]
+            path, name = map(escape_for_spreadsheet, texts)
+            rows.append([path, str(page.number), name, *(f"{x:.4f}" for x in logits.softmax(0).tolist())])
+    finally:
+        text = io.StringIO()
+        csv.writer(text).writerows(rows)
+        write_file(out, text.getvalue().encode("utf-8-sig", "backslashreplace"))
+    return len(pages)
+
+
+@torch.no_grad()
+def _compute_logits(model: nn.Module, dataset: FolderDataset) -> Iterator[Tensor]:
+    starts = range(0, len(dataset), _BATCH_SIZE)
+    for start in track_progress(starts, len(starts), "predicting", logs=True):
+        rows = range(start, min(start + _BATCH_SIZE, len(dataset)))
+        yield from model(torch.stack([dataset[row][0] for row in rows]))
+
+
+def _name_masks(pages: Sequence[Page | Slice], root: Path) -> list[str]:
+    """A mask is named like its image, with the format and the slice where names would otherwise be equal."""
+    paths = [os.path.relpath(page.path, root) for page in pages]
+    stems = [os.path.splitext(path)[0] for path in paths]
+    counts = Counter(stems)
+    rows = zip(pages, paths, stems, strict=True)
+    return [
+        f"{stem}.png" if counts[stem] == 1 else f"{path}_{page.number:04d}.png" for page, path, stem in rows
+    ]
+
+
+def _draw_mask(logits: Tensor, page: Page | Slice, pad: bool) -> Image.Image:
+    """A picture's mask has its size, with background where it was cropped. A slice's is as it was read."""
+    side = logits.shape[1]
+    if isinstance(page, Slice):
+        return Image.fromarray(logits.argmax(0).byte().numpy())
+    with reading(page.path), allow_large_images(), Image.open(page.path) as picture:
+        picture.seek(page.number)
+        size = ImageOps.exif_transpose(picture).size
+    if pad:
+        width, height = contain(size, side)
+        logits = logits.narrow(1, (side - height) // 2, height).narrow(2, (side - width) // 2, width)
+    seen_size = size if pad else (min(size), min(size))
+    fine_shape = [min(length, _MAX_LOGIT_SIDE) for length in reversed(seen_size)]
+    classes = F.interpolate(logits[None], fine_shape, mode="bilinear")[0].argmax(0)
+    seen_mask = Image.fromarray(classes.byte().numpy()).resize(seen_size, Image.Resampling.NEAREST)
+    mask = Image.new("L", size)
+    mask.paste(seen_mask, ((size[0] - seen_size[0]) // 2, (size[1] - seen_size[1]) // 2))
+    return mask

@@ -1,0 +1,268 @@
+"""`dance learn`, on generators that a regression has taught three shapes in two looks."""
+
+import csv
+import json
+import os
+import re
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import simulated_gpu
+import torch
+from fitted_runs import describe_run, write_run
+from PIL import Image
+from processes import HANGS_S
+from scan_files import write_nifti, write_picture
+from sklearn.metrics import recall_score
+
+from dance.cli import main
+from dance.gan import MixedBatches, learn
+from dance.gan.learning.colours import Colours
+from dance.gan.styled import Muon
+from dance.gan.styled.pairs import Pairs
+from dance.gan.styled.runs import draw_for_site, load_network, read_info
+from dance.gan.styled.students import Student, Symmetry
+
+pytestmark = pytest.mark.medium
+CLASSES = ["=bar", "disc", "ring"]
+SITES = {"a": ["disc", "ring"], "b": ["=bar", "disc"]}
+LOOKS = {"a": (30, 150), "b": (140, 60)}  # background and contrast
+
+
+def draw_mask(name, centre=(0.5, 0.5)):
+    rows, columns = (np.indices((32, 32)) + 0.5) / 32 - np.reshape(centre, (2, 1, 1))
+    radii = np.hypot(rows, columns)
+    return {"=bar": abs(rows) < 0.1, "disc": radii < 0.3, "ring": (radii < 0.3) & (radii > 0.18)}[name]
+
+
+def draw_image(site, name, number):
+    rng = np.random.default_rng([number, CLASSES.index(name)])
+    mask = draw_mask(name, rng.uniform(0.46, 0.54, 2))
+    background, contrast = LOOKS[site]
+    return (background + contrast * mask + rng.integers(6, size=mask.shape)).astype(np.uint8), mask
+
+
+def to_tensor(images):
+    return torch.tensor(np.array(images))[:, None] / 127.5 - 1
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    root = tmp_path_factory.mktemp("learn")
+    info = describe_run(SITES, channels=1)
+    torch.manual_seed(0)
+    net = info.build_generator()
+    optimizer = Muon(net.parameters(), 5e-3)
+    sites, labels = torch.cartesian_prod(torch.arange(2), torch.arange(3)).T
+    wanted = to_tensor([draw_image(site, name, 0)[0] for site in SITES for name in CLASSES])
+    for _ in range(100):
+        optimizer.zero_grad()
+        (net(torch.randn(6, 64), sites, labels) - wanted).square().mean().backward()
+        optimizer.step()
+    write_run(root / "run", info, net, {})
+    for name in CLASSES:
+        for number in range(20):
+            image, mask = draw_image("a", name, number)
+            if name in SITES["a"]:
+                write_picture(root / "a" / name / f"{number}.png", image)
+                write_picture(root / "outlined" / name / f"{name}{number}.png", image)
+                write_picture(root / "outlined" / name / f"{name}{number}_mask.png", mask)
+                write_picture(root / "tested" / "train" / name / f"{number}.png", image)
+            write_picture(
+                root / "tested" / "test" / name / f"{number}.png", draw_image("a", name, 99 - number)[0]
+            )
+    return root
+
+
+@pytest.fixture(autouse=True)
+def _few_samples(monkeypatch, tmp_path):
+    monkeypatch.setattr("dance.gan.learning.recipe._SAMPLES", 200)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def mask_run(root):
+    """The masks are the bright pixels."""
+    info = read_info(root / "run")
+    net, step = load_network(root / "run", info)
+    write_run(root / "mask_run", info, net, {})
+    masks = {}
+    for number, (background, contrast) in enumerate(LOOKS.values()):
+        [(images, _)] = draw_for_site(net, info, number, 100)
+        masks[number] = (images[:, 0] > (background + contrast / 2) / 127.5 - 1).byte()
+    segmenter = Student(1, 2, segments=True)
+    Pairs(info, step, net, masks, segmenter, Symmetry()).save(root / "mask_run")
+    return root / "mask_run"
+
+
+def test_a_site_learns_the_class_that_it_lacks_and_the_file_needs_only_torch(root, capsys):
+    learned = learn(root / "run", root / "tested", site="a", steps=120, mirror=True)
+    images = to_tensor([draw_image("a", name, 99 - number)[0] for name in CLASSES for number in range(20)])
+    torch.save(images, "images.pt")
+    code = (
+        "import sys, torch; sys.modules['dance'] = None; images = torch.load('images.pt')\n"
+        "model = torch.export.load('model.pt2').module()\n"
+        "assert model(images[:1]).shape == model(torch.zeros(1, 1, 50, 70)).shape == (1, 3)\n"
+        "print(model(images).argmax(1).tolist())"
+    )
+    predictions = json.loads(subprocess.check_output([sys.executable, "-c", code], timeout=HANGS_S))
+    recalls = recall_score(np.arange(60) // 20, predictions, average=None)
+    assert [row.class_name for row in learned.scores] == list(learned.class_names) == CLASSES
+    assert [row.with_samples for row in learned.scores] == pytest.approx(recalls)
+    assert min(recalls) >= 0.9
+    assert learned.scores[0].without_samples == 0
+    assert re.search(r"=bar +\d+% +0% +20", capsys.readouterr().out)
+
+
+def test_it_names_untested_classes_and_predicts_with_a_file_that_exists(root, capsys):
+    command = ["learn", str(root / "run"), str(root / "a"), "--steps", "120"]
+    assert main(command) == 0
+    assert "not tested, since no held-out image shows them: =bar, disc, ring" in capsys.readouterr().out
+    stored = Path("model.pt2").read_bytes()
+    assert main(command) == 2
+    for name in CLASSES:
+        write_picture(Path("new", f"{name}.png"), draw_image("a", name, 50)[0])
+    assert main([*command, "--predict", "new"]) == 0
+    assert Path("model.pt2").read_bytes() == stored
+    with open("model_new.csv", encoding="utf-8-sig", newline="") as file:
+        heading, *rows = csv.reader(file)
+    assert heading == ["file", "slice", "class", "'=bar", "disc", "ring"]
+    assert [row[:3] for row in rows] == [[f"{name}.png", "0", name] for name in heading[3:]]
+    assert sum(map(float, rows[0][3:])) == pytest.approx(1, abs=2e-4)
+    assert main([*command, "--predict", "new"]) == 2
+    assert main([*command, "--predict", str(root / "a"), "--site", "b"]) == 2
+    assert "of another run, site or task" in capsys.readouterr().err
+
+
+def test_half_of_a_batch_is_real_and_has_only_the_sites_classes(root):
+    torch.manual_seed(0)
+    batches = iter(MixedBatches(root / "run", root / "a"))
+    images, targets, offsets = map(torch.stack, zip(*(next(batches) for _ in range(40)), strict=True))
+    assert not offsets[:, :16].any()
+    assert set(targets[:, :16].flatten().tolist()) == {0, 1, 2}
+    assert set(targets[:, 16:].flatten().tolist()) == {1, 2}
+    assert (offsets[:, 16:].softmax(2)[..., 0] == 0).all()
+    for part in (images[:, :16], images[:, 16:]):  # unstandardized, the two looks have -0.5 and 0.2
+        assert float(part.mean((2, 3, 4)).std()) < 0.25
+        assert float(part.mean()) == pytest.approx(0, abs=0.06)
+
+
+def test_standardized_colours_have_no_mean_and_no_correlation():
+    torch.manual_seed(0)
+    images = torch.einsum("ij,njhw->nihw", torch.eye(3) + torch.rand(3, 3), torch.randn(20, 3, 16, 16)) + 0.3
+    pixels = Colours.standardize(images)(images).transpose(0, 1).flatten(1).numpy()
+    assert pixels.mean(1) == pytest.approx(0, abs=1e-5)
+    assert np.cov(pixels) == pytest.approx(0.4**2 * np.eye(3), abs=1e-3)
+    assert Colours.standardize(torch.ones(2, 1, 8, 8))(images[:, :1]).isfinite().all()
+
+
+def test_hounsfield_units_are_kept(root):
+    info = describe_run({"ward": ["disc", "ring"]}, channels=1, value_range=[0.0, 200.0], unit="HU")
+    write_run(Path("ct"), info, info.build_generator(), {})
+    for name, value in (("disc", 50), ("ring", 150)):
+        volume = np.full((32, 32, 4), value, np.int16)
+        volume[:8] = -1000
+        write_nifti(Path("ward", name, "scan.nii"), volume)
+    images, targets, _ = next(iter(MixedBatches("ct", "ward", modality="CT")))
+    assert images[16:].amax((1, 2, 3)).tolist() == pytest.approx((targets[16:] - 0.5).tolist(), abs=0.01)
+    with pytest.raises(ValueError, match="has no unit, but ward has HU"):
+        MixedBatches("ct", root / "a")
+
+
+@pytest.mark.parametrize(("pad", "folder"), [(False, "outlined"), (True, "outlined"), (False, "a")])
+def test_a_segmenter_draws_masks_that_fit_the_new_pictures(root, mask_run, capsys, pad, folder):
+    """The folder `a` has no masks, and learns from samples alone."""
+    run = Path("run")
+    run.mkdir()
+    for name in ("generator.safetensors", "pairs.safetensors"):
+        (run / name).symlink_to(mask_run / name)
+    (run / "fit.json").write_text(replace(read_info(mask_run), pad=pad).to_json())
+    image, mask = (np.kron(x, np.ones((2, 2), np.uint8)) for x in draw_image("a", "disc", 50))
+    margins = ((0, 0), (6, 6))
+    write_picture(Path("new", "one", "wide.png"), np.pad(image, margins, "edge"))
+    learned = learn(run, root / folder, site="a", steps=80, predict="new")
+    assert learned.class_names == ["background", "mask_1"]
+    assert ("has no masks" in capsys.readouterr().out) == (folder == "a")
+    predicted = np.asarray(Image.open("model_new_masks/one/wide.png"))
+    truth = np.pad(mask, margins)
+    assert 2 * (predicted & truth).sum() / (predicted.sum() + truth.sum()) > 0.85
+    assert torch.export.load("model.pt2").module()(torch.zeros(1, 1, 45, 32)).shape == (1, 2, 45, 32)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("a a", "--share-generator"),
+        ("run tested", "--site: tested is named like no site of the run; choose from a, b"),
+        ("run a --site c", "choose from a, b"),
+        ("run a --out model.pth", "model.pt2"),
+        ("run a --steps 0", "--steps: expected 1"),
+        ("run a --predict missing", "does not exist"),
+        ("run a --device gpu", "choose from"),
+        ("run odd --site a", "has the classes cube, but the run has only"),
+        ("plain a", "neither two classes nor masks"),
+    ],
+)
+def test_mistakes_are_named_before_the_training(root, capsys, arguments, words):
+    for name in ("run", "a", "tested"):
+        Path(name).symlink_to(root / name)
+    for name in ("Disc", "cube"):
+        write_picture(Path("odd", name, "0.png"), draw_image("a", "disc", 0)[0])
+    info = describe_run({"a": []})
+    write_run(Path("plain"), info, info.build_generator(), {})
+    assert main(["learn", *arguments.split()]) in (1, 2)
+    assert words in capsys.readouterr().err
+    assert not Path("model.pt2").exists()
+
+
+@pytest.mark.parametrize(("call", "has_file"), [(1, False), (2, True)])
+def test_ctrl_c_leaves_a_whole_network_or_none(root, monkeypatch, call, has_file):
+    calls = []
+
+    def interrupt(*_):
+        calls.append(1)
+        if len(calls) == call:
+            raise KeyboardInterrupt
+        return ()
+
+    monkeypatch.setattr("dance.gan.learning.command.step_on_batches", interrupt)
+    assert main(["learn", str(root / "run"), str(root / "tested"), "--site", "a"]) == 130
+    assert [path.name for path in Path().iterdir()] == ["model.pt2"] * has_file
+
+
+def test_the_recipe_of_the_manual_trains_ones_own_network(root):
+    page = (simulated_gpu.ROOT / "docs" / "learn.md").read_text()
+    [code] = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    Path("run").symlink_to(root / "run")
+    Path("a").symlink_to(root / "a")
+    torch.manual_seed(0)
+    network = Student(1, 3, segments=False)
+    names = {"network": network, "optimizer": Muon(network.parameters(), 1e-3, (0.9, 0.99))}
+    exec(code.replace("lab-a", "a").replace("1500", "80"), names)
+    assert names["model"](to_tensor([draw_image("a", x, 50)[0] for x in CLASSES])).argmax(1).tolist() == [
+        0,
+        1,
+        2,
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("masks", [False, True])
+def test_it_trains_on_the_simulated_gpu(root, mask_run, masks):
+    simulated_gpu.require()
+    code = (
+        f"import sys; sys.path.append('{simulated_gpu.ROOT}/tests/support')\n"
+        "import simulated_gpu; simulated_gpu.start(simulated_gpu.build()); import dance.gan\n"
+        f"dance.gan.learn('{mask_run}', '{root}/outlined', site='a', steps=3, device='cuda', masks={masks},"
+        f" predict='{root}/a')\n"
+        "print('GPU', simulated_gpu.host_waits() > 0, simulated_gpu.faults())"
+    )
+    printed = subprocess.check_output(
+        [sys.executable, "-c", code], env=os.environ, text=True, timeout=HANGS_S
+    )
+    assert "GPU True []" in printed
