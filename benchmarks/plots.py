@@ -235,23 +235,21 @@ def cells(results: Path) -> Figure:
     """Returns each method's KID at five laboratories over time, as the mean of its seeds."""
     stored = _read(results / "cells.json")
     figure = _figure("Generators of blood cells at five laboratories", stored, 3.8)
-    equal = group_runs(cell_races.EQUAL, Findings(**stored))
-    long = {name: runs[:1] for name, runs in equal.items() if cell_races.EQUAL.entries[name].is_long}
     shown = {
-        "equal sites": (cell_races.EQUAL, equal),
-        "the same, one seed for longer": (cell_races.EQUAL, long),
-        "unequal sites on 3G": (cell_races.UNEQUAL, group_runs(cell_races.UNEQUAL, Findings(**stored))),
+        "equal sites": (cell_races.EQUAL, stored),
+        "with the floor, on an EPYC": (cell_races.LONG, _read(results / "cells_long.json")),
+        "unequal sites on 3G": (cell_races.UNEQUAL, stored),
     }
     panels = figure.subplots(1, len(shown), sharey=True)
-    for axes, (title, (race, groups)) in zip(panels, shown.items(), strict=True):
+    for axes, (title, (race, findings)) in zip(panels, shown.items(), strict=True):
+        groups = group_runs(race, Findings(**findings))
         names = [name for name in groups if name in GAN_LINES]
         for name in names:
             label, colour, style = GAN_LINES[name]
             curve = make_curve(race, groups[name])
             width = 2.8 if name == races.AC_GAN else 1.5
             axes.plot(curve.times_s, curve.distances, style, color=colour, lw=width, label=label)
-        end_s = race.times_s[-1] if groups is long else race.seconds
-        axes.set(title=title, xlabel="seconds", xlim=(0, end_s), yscale="log")
+        axes.set(title=title, xlabel="seconds", xlim=(0, race.seconds), yscale="log")
         axes.grid()
     panels[0].set_yticks([1, 2, 5, 10, 20])
     _plain(panels[0].yaxis)

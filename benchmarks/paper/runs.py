@@ -41,13 +41,10 @@ class Run:
     step_times_s: Sequence[float] = ()
     """For each site, how long its discriminator's work takes. Pauses fill that time."""
     num_snapshots: int = NUM_SNAPSHOTS
-    later_times_s: Sequence[float] = ()
-    """The run goes on after ``seconds``, for snapshots at these times."""
 
     @property
     def snapshot_times_s(self) -> list[float]:
-        times_s = [self.seconds * (index + 1) / self.num_snapshots for index in range(self.num_snapshots)]
-        return [*times_s, *self.later_times_s]
+        return [self.seconds * (index + 1) / self.num_snapshots for index in range(self.num_snapshots)]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from benchmarks.paper.gans import Gan
 from benchmarks.paper.images import Images
-from dance.gan.styled import Discriminator, Features, Generator, Muon
+from dance.gan.styled import Discriminator, DistanceFloor, Features, Generator, Muon
 
 
 class StyledGan(Gan):
@@ -15,8 +15,12 @@ class StyledGan(Gan):
     g: Generator
     d: Discriminator
 
-    def __init__(self, side: int, sites: int, learning_rate: float, features: Features) -> None:
-        super().__init__(Generator(3, side, sites), Discriminator(3, side, sites), learning_rate)
+    def __init__(
+        self, side: int, sites: int, learning_rate: float, features: Features, *, keeps_variety: bool = False
+    ) -> None:
+        generator = Generator(3, side, sites, fixed_noise=keeps_variety)
+        super().__init__(generator, Discriminator(3, side, sites), learning_rate)
+        self._floor = DistanceFloor(sites) if keeps_variety else None
         self.g_adam = Muon(self.g.parameters(), learning_rate, self.betas)
         self._features = features
         self._fake_maps: list[Tensor] = []
@@ -44,4 +48,7 @@ class StyledGan(Gan):
         return self.d.compute_loss(self._features(real.pixels), self._fake_maps, real.conditions)
 
     def _compute_generator_loss(self, real: Images, fake: Tensor) -> Tensor:
-        return self.d.compute_generator_loss(self._fake_maps, real.conditions)
+        loss = self.d.compute_generator_loss(self._fake_maps, real.conditions)
+        if self._floor is None:
+            return loss
+        return torch.add(loss, self._floor.compute_generator_loss(real.pixels, fake, real.conditions))

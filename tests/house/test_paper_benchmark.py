@@ -134,7 +134,7 @@ def test_a_style_is_what_only_its_site_trains():
     assert not grads[nets.mark_style(0) | nets.mark_style(2)].any()
 
 
-@pytest.mark.parametrize("name", ["cells", "cells_traces"])
+@pytest.mark.parametrize("name", ["cells", "cells_long", "cells_traces"])
 def test_the_tables_of_cells_are_those_of_the_stored_runs(tmp_path, name):
     cells_report.write_report(load(RESULTS / f"{name}.json"), tmp_path / f"{name}.json")
     assert (tmp_path / f"{name}.md").read_text() == (RESULTS / f"{name}.md").read_text()

@@ -66,7 +66,7 @@ def _list_links(config: Config, race: Race, name: str) -> list[Trace]:
 
 def _measure(config: Config, race: Race, name: str, seed: int) -> Record:
     entry = race.entries[name]
-    task = Cells(len(race.step_times_s), config.wbc)
+    task = Cells(len(race.step_times_s), config.wbc, keeps_variety=race.keeps_variety)
     run = Run(
         task=task,
         seed=seed,
@@ -75,7 +75,6 @@ def _measure(config: Config, race: Race, name: str, seed: int) -> Record:
         steps=race.steps,
         step_times_s=race.step_times_s,
         num_snapshots=race.num_snapshots,
-        later_times_s=race.later_times_s if entry.is_long and seed == 0 else (),
     )
     if name == CENTRAL:
         steps = round(race.seconds / min(race.step_times_s))

@@ -33,8 +33,6 @@ class Entry:
     seeds: int = 1
     mbps: float | None = None
     """In place of the race's links."""
-    is_long: bool = False
-    """Whether its first seed goes on for the race's later times."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,13 +47,13 @@ class Race:
     seconds: float = 0.0
     steps: int = 0
     num_snapshots: int = 1
-    later_times_s: tuple[float, ...] = ()
+    keeps_variety: bool = False
+    """Whether all entries have fixed noise and a floor under their distances, as `dance fit` does."""
     entries: Mapping[str, Entry]
 
     @property
     def times_s(self) -> list[float]:
-        times_s = [self.seconds * (index + 1) / self.num_snapshots for index in range(self.num_snapshots)]
-        return [*times_s, *self.later_times_s]
+        return [self.seconds * (index + 1) / self.num_snapshots for index in range(self.num_snapshots)]
 
     def __str__(self) -> str:
         times = ", ".join(f"{step_s:g}" for step_s in self.step_times_s)
@@ -63,7 +61,11 @@ class Race:
         if self.trace_scale != 1:
             links += f", at {self.trace_scale:g} times the recorded rates"
         length = f"{self.steps} steps" if self.steps else f"{self.seconds:g} seconds"
-        return f"The sites take {times} seconds per step, and their links {links}. They train for {length}."
+        cure = f"{'with' if self.keeps_variety else 'without'} fixed noise and the floor against collapses"
+        return (
+            f"The sites take {times} seconds per step, and their links {links}. They train for {length}, "
+            f"{cure}."
+        )
 
 
 def _fix_codecs(image: str, feedback: str, seeds: int = 1) -> Entry:
@@ -76,14 +78,20 @@ EQUAL = Race(
     mbps=10,
     seconds=160,
     num_snapshots=4,
-    later_times_s=(280, 400, 520),
     entries={
-        AC_GAN: Entry(_FIT, 3, is_long=True),
-        FL_GAN: Entry(_FL_GAN, 3, is_long=True),
+        AC_GAN: Entry(_FIT, 3),
+        FL_GAN: Entry(_FL_GAN, 3),
         MD_GAN: Entry(_MD_GAN),
-        ALONE: Entry(_ALONE, is_long=True),
+        ALONE: Entry(_ALONE),
         CENTRAL: Entry(_ALONE),
     },
+)
+LONG = replace(
+    EQUAL,
+    name="long",
+    seconds=520,
+    keeps_variety=True,
+    entries={AC_GAN: Entry(_FIT), FL_GAN: Entry(_FL_GAN), ALONE: Entry(_ALONE)},
 )
 UNEQUAL = Race(
     name="unequal",
@@ -124,4 +132,4 @@ TRACES = Race(
         "2 and 1 bits": _fix_codecs("eden:bits=2", "eden:bits=1"),
     },
 )
-RACES = {race.name: race for race in (EQUAL, UNEQUAL, BITS, TRACES)}
+RACES = {race.name: race for race in (EQUAL, LONG, UNEQUAL, BITS, TRACES)}

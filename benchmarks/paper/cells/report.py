@@ -69,10 +69,10 @@ def group_runs(race: Race, findings: Findings) -> dict[str, list[Record]]:
 
 
 def make_curve(race: Race, runs: Sequence[Record]) -> Curve:
-    """Returns the mean KID, for as long as all ``runs`` have lasted."""
-    by_snapshot = zip(*(run.scores for run in runs), strict=False)
+    """Returns the mean KID."""
+    by_snapshot = zip(*(run.scores for run in runs), strict=True)
     kids = [fmean(scores.kid for scores in seeds) for seeds in by_snapshot]
-    return Curve(race.times_s[: len(kids)], kids)
+    return Curve(race.times_s, kids)
 
 
 def write_report(findings: Findings, out: Path) -> None:
@@ -84,8 +84,7 @@ def write_report(findings: Findings, out: Path) -> None:
         if groups := group_runs(race, findings):
             parts += _describe_race(race, groups)
             for name, (run, *_) in groups.items():
-                length = ", long" if race.entries[name].is_long else ""
-                previews[f"{race.name}{length}: {name}"] = run.preview
+                previews[f"{race.name}: {name}"] = run.preview
     write_page(out, "Races on cells", *parts)
     draw_previews(previews, out.with_suffix(".jpg"))
 
@@ -94,16 +93,12 @@ def _describe_race(race: Race, groups: dict[str, list[Record]]) -> Iterator[str]
     yield f"## {race.name}"
     yield str(race)
     ours = groups.get(next(iter(race.entries)), [])
-    ends = {name: [run.scores[race.num_snapshots - 1] for run in runs] for name, runs in groups.items()}
+    ends = {name: [run.scores[-1] for run in runs] for name, runs in groups.items()}
     yield _tabulate({name: _list_scores(ends[name]) | _compare(race, ours, groups[name]) for name in groups})
     yield _tabulate({name: _list_kids(seeds) for name, seeds in ends.items()})
     yield _tabulate({name: _list_costs(runs) for name, runs in groups.items() if name != CENTRAL})
-    long_runs = {name: runs[0] for name, runs in groups.items() if len(runs[0].scores) > race.num_snapshots}
-    if long_runs:
-        yield f"One seed goes on until {race.times_s[-1]:g} seconds:"
-        yield _tabulate({name: _list_scores(run.scores[-1:]) for name, run in long_runs.items()})
-        yield _tabulate({name: _list_kids(run.scores[-1:]) for name, run in long_runs.items()})
-        yield _tabulate({name: _list_course(race, run) for name, run in long_runs.items()})
+    if race.num_snapshots > 1:
+        yield _tabulate({name: _list_course(race, runs) for name, runs in groups.items()})
     yield "\n".join(f"- {name}: `{race.entries[name].method}`" for name in groups)
 
 
@@ -127,7 +122,7 @@ def _list_scores(seeds: Sequence[Scores]) -> dict[str, str]:
 def _compare(race: Race, ours: Sequence[Record], theirs: Sequence[Record]) -> dict[str, str]:
     if not ours or ours is theirs or race.num_snapshots == 1:
         return {}
-    their_kid = make_curve(race, theirs).distances[race.num_snapshots - 1]
+    their_kid = make_curve(race, theirs).distances[-1]
     our_s = make_curve(race, ours).find_first_s(their_kid)
     return {"time": "never" if our_s is None else f"{our_s / race.seconds:.2f}"}
 
@@ -151,6 +146,7 @@ def _list_kids(seeds: Sequence[Scores]) -> dict[str, str]:
     }
 
 
-def _list_course(race: Race, run: Record) -> dict[str, str]:
-    course = list(zip(race.times_s, run.scores, strict=True))[race.num_snapshots - 1 :]
-    return {f"KID at {time_s:g} s": f"{scores.kid:.2f}" for time_s, scores in course}
+def _list_course(race: Race, runs: Sequence[Record]) -> dict[str, str]:
+    curve = make_curve(race, runs)
+    course = zip(curve.times_s, curve.distances, strict=True)
+    return {f"KID at {time_s:g} s": f"{kid:.2f}" for time_s, kid in course}

@@ -32,6 +32,7 @@ class Cells:
     sites: int
     wbc: Path | None = None
     is_central: bool = False
+    keeps_variety: bool = False
 
     def divide(self) -> list[Images]:
         parts = []
@@ -44,7 +45,7 @@ class Cells:
         return [_split(name, self.wbc)[1] for name in LABORATORIES[: self.sites]]
 
     def make_nets(self, learning_rate: float, *, augments: bool) -> StyledGan:
-        return StyledGan(SIDE, self.sites, learning_rate, _load_features())
+        return StyledGan(SIDE, self.sites, learning_rate, _load_features(), keeps_variety=self.keeps_variety)
 
     def draw_batch(self, images: Images) -> Images:
         """Returns a batch for each laboratory among ``images``, mirrored and turned at random."""
