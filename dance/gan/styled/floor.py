@@ -19,10 +19,10 @@ _STRENGTH = 3.0
 _LEAST_DISTANCE = 0.01  # about one level of 8 bits; it bounds the gradient of equal samples
 
 
-def shrink_shapes(images: Tensor, side: int) -> Tensor:
+def _make_thumbnails(images: Tensor) -> Tensor:
     """Returns thumbnails without their mean colours, which a generator could vary in place of shapes."""
-    factor, rest = divmod(images.shape[2], side)
-    thumbnails = F.adaptive_avg_pool2d(images, side) if rest else F.avg_pool2d(images, factor)
+    factor, rest = divmod(images.shape[2], _FINE_SIDE)
+    thumbnails = F.adaptive_avg_pool2d(images, _FINE_SIDE) if rest else F.avg_pool2d(images, factor)
     return thumbnails - thumbnails.mean((2, 3), keepdim=True)
 
 
@@ -56,7 +56,7 @@ class DistanceFloor:
         """
         if labels is None:
             labels = torch.zeros(len(real), dtype=torch.long, device=real.device)
-        thumbnails = torch.stack([shrink_shapes(x.float(), _FINE_SIDE) for x in (real.detach(), fake)], 1)
+        thumbnails = torch.stack([_make_thumbnails(x.float()) for x in (real.detach(), fake)], 1)
         previous, has_previous = self._swap_latest(thumbnails, labels)
         real_distances, distances = _measure_distances(thumbnails - previous).unbind(1)
         real_distances = F.pad(real_distances.detach(), (1, 0), value=1.0)

@@ -1,7 +1,7 @@
 """Finds the sites and classes whose samples are all alike. It needs no real image.
 
-The *variety* of images is the part of their contrast by which they differ: 0 for equal images, and 1 for
-unrelated ones. Real cells and brains have 0.4 to 0.85, and collapsed samples of them at most 0.25.
+The *variety* of images is the part of their edges by which they differ: 0 for equal images, and 1 for
+unrelated ones. Real cells and brains have over 0.8, sound samples over 0.7, and collapsed ones under 0.6.
 """
 
 from __future__ import annotations
@@ -11,15 +11,16 @@ from dataclasses import dataclass
 from statistics import median
 
 import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
-from dance.gan.styled.floor import shrink_shapes
 from dance.gan.styled.generator import Generator
 from dance.gan.styled.runs import RunInfo
 
-_MIN_VARIETY = 0.27
-_MIN_CLASS_RATIO = 0.6  # of a class's variety to the median of its site
+_MIN_VARIETY = 0.65
+_MIN_CLASS_RATIO = 0.7  # of a class's variety to the median of its site
 _SIDE = 16
+_LEAST_NORM = 0.01  # fainter edges are rounding errors
 _SAMPLES = 16  # of each site and class
 
 
@@ -31,8 +32,10 @@ class Collapse:
 
 def measure_variety(images: Tensor) -> float:
     """Returns 0 for blank images, and for images with NaN."""
-    thumbnails = shrink_shapes(images, _SIDE)
-    share = thumbnails.var(0).mean() / thumbnails.square().mean()
+    thumbnails = F.adaptive_avg_pool2d(images, _SIDE)
+    blurred = F.avg_pool2d(thumbnails, 3, 1, 1, count_include_pad=False)  # centred subjects all share this
+    edges = F.normalize((thumbnails - blurred).flatten(1), eps=_LEAST_NORM)
+    share = edges.var(0).sum()
     return float(share.nan_to_num(0, 0).sqrt())
 
 

@@ -98,10 +98,12 @@ def test_equal_samples_have_a_finite_gradient():
 
 
 @pytest.mark.parametrize("share", [0.0, 0.1, 0.5, 1.0])
-def test_variety_is_the_part_of_the_contrast_that_differs(share):
+def test_variety_is_the_part_of_the_edges_that_differs(share):
     torch.manual_seed(0)
     images = math.sqrt(1 - share**2) * torch.randn(1, 3, 16, 16) + share * torch.randn(200, 3, 16, 16)
-    assert measure_variety(images + torch.randn(200, 3, 1, 1)) == pytest.approx(share, rel=0.08, abs=1e-5)
+    assert measure_variety(
+        images * (1 + torch.rand(200, 1, 1, 1)) + torch.randn(200, 3, 1, 1)
+    ) == pytest.approx(share, rel=0.08, abs=1e-5)
 
 
 def test_blank_images_and_nan_have_no_variety():
@@ -227,3 +229,13 @@ def test_the_benchmark_counts_a_run_with_one_poor_class_and_its_table_has_the_st
     assert count_failures(runs) == 1
     write_outcomes(outcomes, tmp_path / stored.name)
     assert (tmp_path / "fit_collapses.md").read_text() == stored.with_suffix(".md").read_text()
+
+
+def test_one_shape_in_several_sizes_has_collapsed_but_several_shapes_in_one_blob_have_not():
+    torch.manual_seed(0)
+    rows, columns = torch.meshgrid(*[torch.linspace(-1, 1, 64)] * 2, indexing="ij")
+    radii = 0.5 + 0.02 * torch.randn(16, 1, 1, 1)
+    blobs = torch.sigmoid(10 * (radii - torch.hypot(rows, columns)))
+    textures = 0.15 * torch.nn.functional.interpolate(torch.randn(16, 1, 16, 16), 64)
+    assert measure_variety(blobs * (1 + textures[0])) < 0.6
+    assert measure_variety(blobs * (1 + textures)) > 0.7
