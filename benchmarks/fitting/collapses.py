@@ -5,9 +5,10 @@
 
 The file has classes, in the format of `benchmarks.fitting.teaching`. Finished runs are stored, and skipped.
 
-The first two cases have one class of the first site, and the default flags. The three sites have no labels.
-The rare class has 8 images, beside up to 100 of each other class at one site. Those two cases run with
-`--no-evaluate`. DINOv2 compares 100 samples of each site or class with up to 100 real images that the run has
+The first two cases have one class of the first site, and the three sites have no labels. The rare class has 8
+images, beside up to 100 of each other class at one site. Rows of 1,200 steps have the default flags. The
+others run with `--steps 600 --no-evaluate`, as all do under `--brief`.
+DINOv2 compares 100 samples of each site or class with up to 100 real images that the run has
 never read. A run's **coverage** and **KID** are means over its sites or classes. It has **failed** if the
 coverage of any of these is below half of its median over the seeds. It has **warned** if its last line says
 that it has failed or is getting worse.
@@ -20,7 +21,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import fmean, median
 from threading import Lock
@@ -166,6 +167,7 @@ def main(
     /,
     cases: tuple[str, ...] = _CASES,
     seeds: tuple[int, ...] = tuple(range(8)),
+    brief: bool = False,
     jobs: int = 1,
     python: str = sys.executable,
     runs: Path = Path("runs/collapses"),
@@ -180,6 +182,8 @@ def main(
     def measure(name: str, seed: int) -> None:
         say(f"{task.name}, {name}, seed {seed}")
         case = build_case(task, name)
+        if brief and not case.flags:
+            case = replace(case, flags=_SHORT_FLAGS)
         root = runs / f"{task.name}-{name}-{version}-{seed}"
         ending = _fit(case, seed, root, python)
         has_warned = "failed" in ending or "worse" in ending

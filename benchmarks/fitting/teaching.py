@@ -91,11 +91,15 @@ def train_network(task: Task, sets: Sequence[Examples], steps: int = _STUDENT_ST
     loops = [step_student(*pair, steps, task.symmetry) for pair in zip(students, sets, strict=True)]
     for step, _ in enumerate(zip(*loops, strict=True), 1):
         if step % _AVERAGE_STEPS == 0:
-            states = [student.state_dict() for student in students]
-            mean = {name: torch.stack([state[name] for state in states]).mean(0) for name in states[0]}
-            for student in students:
-                student.load_state_dict(mean)
+            average_students(students)
     return students[0]
+
+
+def average_students(students: Sequence[Student]) -> None:
+    states = [student.state_dict() for student in students]
+    mean = {name: torch.stack([state[name] for state in states]).mean(0) for name in states[0]}
+    for student in students:
+        student.load_state_dict(mean)
 
 
 def _score(student: Student, sets: Sequence[Examples]) -> float:
@@ -127,10 +131,12 @@ def _race_alone(task: Task) -> list[Outcome]:
     ]
 
 
-def _write_site(examples: Examples, folder: Path) -> Path:
+def write_site(examples: Examples, folder: Path) -> Path:
     for row, (image, target) in enumerate(zip(examples.images, examples.targets, strict=True)):
         pixels = image.permute(1, 2, 0).squeeze(2)
-        files = {"images": pixels, "masks": target.byte()} if examples.segments else {f"{target}": pixels}
+        files = (
+            {"images": pixels, "masks": target.byte()} if examples.segments else {f"class{target}": pixels}
+        )
         for name, array in files.items():
             (folder / name).mkdir(parents=True, exist_ok=True)
             Image.fromarray(array.numpy()).save(folder / name / f"{row}.png")
@@ -139,7 +145,7 @@ def _write_site(examples: Examples, folder: Path) -> Path:
 
 def _fit(task: Task, sites: Sequence[int], steps: int, seed: int, root: Path) -> float:
     """Returns the CPU time, with that of the shorter runs which it continues."""
-    folders = [_write_site(task.train[site], root / f"site{site}") for site in sites]
+    folders = [write_site(task.train[site], root / f"site{site}") for site in sites]
     clock = root / "cpu_s.json"
     times_s = json.loads(clock.read_text()) if clock.exists() else {}
     if str(steps) not in times_s:
@@ -161,7 +167,8 @@ def _draw(root: Path, count: int) -> Examples:
     images = torch.from_numpy(arrays["images"]).view(*arrays["images"].shape[:3], -1).permute(0, 3, 1, 2)
     if "masks" in arrays:
         return Examples(images, torch.from_numpy(arrays["masks"]))
-    classes = torch.tensor([int(name) for name in dance.gan.load_generator(root / "run").class_names])
+    names = dance.gan.load_generator(root / "run").class_names
+    classes = torch.tensor([int(name.removeprefix("class")) for name in names])
     return Examples(images, classes[arrays["labels"]])
 
 

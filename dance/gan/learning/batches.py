@@ -35,7 +35,7 @@ class MixedBatches:
 
     Example::
 
-        for images, targets, offsets in islice(dance.gan.MixedBatches("run", "lab-a"), 1500):
+        for images, targets, offsets in islice(dance.gan.MixedBatches("run", "lab-a"), 1000):
             loss = F.cross_entropy(network(images) + offsets, targets)
     """
 

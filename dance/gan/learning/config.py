@@ -24,7 +24,7 @@ class LearnConfig(Layout):
     """This site's name in the run; None: that of the folder, or of the copy's recipient."""
     predict: str | None = None
     """Folder of new images. Their table or masks are written beside --out; if that exists, it is reused."""
-    steps: int = 1500
+    steps: int = 1000
     """Training steps."""
     masks: bool = True
     """Train a segmenter if the run has masks. Otherwise a run with labels gives a classifier."""

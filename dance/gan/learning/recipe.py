@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from dance.gan.styled.runs import RunInfo, draw_for_site, load_network, read_inf
 from dance.gan.styled.students import Batch, Examples, Symmetry, weigh_evenly
 
 _SAMPLES = 4000  # of all styles together
+_OWN_STYLE_WEIGHT = 3.0
 _PART_SIZES = {False: 16, True: 4}  # of a classifier's batch, and of a segmenter's
 
 
@@ -88,19 +90,26 @@ class Recipe:
         return measure_colours(examples, weights) if self.standardizes else Colours(examples.images.shape[1])
 
     def _pool_classes(self, config: LearnConfig, info: RunInfo) -> Pool:
-        """A style's colours are those of its own classes, as are those of a site's real images."""
+        """A style's colours are those of its own classes, as are those of a site's real images.
+
+        The site's own style comes more often, and so does a class that few sites have.
+        """
         net, _ = load_network(Path(config.run), info)
         classes = range(len(info.class_names))
         count = max(len(classes), _SAMPLES // len(info.styles))
+        owners = Counter(name for site in info.sites for name in site.class_names)
+        class_weights = torch.tensor([owners[name] ** -0.5 for name in info.class_names])
         parts = []
         colours = []
+        weights = []
         for style in track_progress(info.styles, len(info.styles), "drawing samples"):
             blocks = draw_for_site(net, info, info.find_site(style.name), count, config.seed, classes)
             parts.append(Examples.collect((images, x) for images, x in blocks if x is not None))
             is_own = torch.tensor([name in style.class_names for name in info.class_names])
             colours.append(self._measure_colours(parts[-1], is_own[parts[-1].targets].float()))
-        weights = torch.cat([weigh_evenly(part) for part in parts])
-        return Pool(parts, colours, weights, torch.zeros(len(classes)))
+            style_weight = _OWN_STYLE_WEIGHT if style == self.site else 1.0
+            weights.append(style_weight * class_weights[parts[-1].targets] * weigh_evenly(parts[-1]))
+        return Pool(parts, colours, torch.cat(weights), torch.zeros(len(classes)))
 
     def _pool_pairs(self, pairs: Pairs) -> Pool:
         """Takes the samples that sites have annotated, and the style of this site in any case."""

@@ -242,7 +242,7 @@ def test_the_recipe_of_the_manual_trains_ones_own_network(root):
     torch.manual_seed(0)
     network = Student(1, 3, segments=False)
     names = {"network": network, "optimizer": Muon(network.parameters(), 1e-3, (0.9, 0.99))}
-    exec(code.replace("lab-a", "a").replace("1500", "80"), names)
+    exec(code.replace("lab-a", "a").replace("1000", "80"), names)
     assert names["model"](to_tensor([draw_image("a", x, 50)[0] for x in CLASSES])).argmax(1).tolist() == [
         0,
         1,
