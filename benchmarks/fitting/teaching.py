@@ -10,6 +10,7 @@ The last site never takes part. Every way trains the same small network for 500 
 mirrorings and changes of stain. FedAvg averages it every ten steps. A generator per site is `dance fit` on
 one folder, with equal steps. Each generator gives 750 samples per site, and trains five networks. Figures are
 balanced accuracies or Dice scores in per cent: the mean over the networks, and their standard deviation.
+Generators of version 0.12 have nothing that prevents a collapse.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ class Outcome:
     steps: int = 0  # of the generators
     cpu_s: float = 0.0
     processor: str = ""
+    version: str = ""  # of the generators
 
 
 def load_task(path: Path, turn: bool) -> Task:
@@ -183,7 +185,9 @@ def _race_generators(task: Task, way: str, steps: int, seed: int, runs: Path) ->
         sets.append(_draw(root, _SAMPLES * len(sites)))
     torch.manual_seed(seed)
     processor, _, _ = describe_machine().partition(",")
-    return Outcome(task.name, way, *_test_networks(task, [_pool(sets)]), seed, steps, cpu_s, processor)
+    return Outcome(
+        task.name, way, *_test_networks(task, [_pool(sets)]), seed, steps, cpu_s, processor, dance.__version__
+    )
 
 
 def _format_row(outcomes: Sequence[Outcome]) -> list[str]:
@@ -195,16 +199,16 @@ def _format_row(outcomes: Sequence[Outcome]) -> list[str]:
     at_unseen = [score for outcome in outcomes for score in outcome.at_unseen]
     row = [first.task, first.way, format_scores(at_sites), format_scores(at_unseen), str(len(at_sites))]
     if not first.steps:
-        return [*row, "", "", ""]
+        return [*row, "", "", "", ""]
     means = ", ".join(f"{fmean(outcome.at_sites):.1f}" for outcome in outcomes)
     makers = [re.split(r"\W", outcome.processor)[0] for outcome in outcomes]
     minutes = [f"{x.cpu_s / 60:.0f} ({maker})" for x, maker in zip(outcomes, makers, strict=True)]
-    return [*row, means, f"{first.steps:,}", ", ".join(minutes)]
+    return [*row, means, f"{first.steps:,}", ", ".join(minutes), first.version]
 
 
 def _store(*new_outcomes: Outcome) -> None:
     stored = [Outcome(**row) for row in json.loads(_FILE.read_text())] if _FILE.exists() else []
-    outcomes = {(x.task, x.steps, x.way, x.seed): x for x in (*stored, *new_outcomes)}
+    outcomes = {(x.task, x.steps, x.way, x.version, x.seed): x for x in (*stored, *new_outcomes)}
     groups: dict[object, list[Outcome]] = {}
     for key in sorted(outcomes):
         groups.setdefault(key[:-1], []).append(outcomes[key])
@@ -218,6 +222,7 @@ def _store(*new_outcomes: Outcome) -> None:
         "by seed",
         "steps",
         "CPU minutes",
+        "version",
     ]
     rows = [_format_row(group) for group in groups.values()]
     processors = " or ".join(sorted({outcome.processor for outcome in outcomes.values()} - {""}))
