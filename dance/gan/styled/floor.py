@@ -3,7 +3,7 @@
 The discriminator judges each sample alone, so it is content with one good image. Once all samples are alike,
 they all get the same gradient, and nothing in its loss parts them again.
 
-Oracle: a loop over the samples. Test: tests/gan/fitting/test_collapse.py.
+Oracle: a loop over the samples. Test: tests/gan/fitting/test_fit_collapse.py.
 """
 
 from __future__ import annotations
