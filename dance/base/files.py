@@ -62,6 +62,13 @@ def write_file(path: Path, data: bytes) -> None:
     write_atomic(path, data)
 
 
+def write_private_file(path: Path, data: bytes) -> None:
+    """As `write_file`, but only this user may enter the file's folder, if that is new."""
+    with explain_write_errors(path.parent):
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    write_atomic(path, data)
+
+
 def make_folder(folder: Path) -> None:
     with explain_write_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)

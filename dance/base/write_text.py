@@ -126,6 +126,12 @@ def make_file_name(text: str, *, fallback: str) -> str:
     return name
 
 
+def make_unique_file_name(text: str) -> str:
+    """As `make_file_name`, with a hash unless the text is such a name already."""
+    name = make_file_name(text, fallback="name")
+    return name if name == text else f"{name}-{hash_text(text)}"
+
+
 def hash_text(text: str) -> str:
     """Returns a hash of the text: eight letters and digits."""
     return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=4).hexdigest()

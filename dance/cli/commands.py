@@ -105,6 +105,18 @@ def _run_learn(arguments: list[str]) -> int:
     return learn.learn(arguments)
 
 
+def _run_check(arguments: list[str]) -> int:
+    from dance.cli import clearing
+
+    return clearing.check(arguments)
+
+
+def _run_clear(arguments: list[str]) -> int:
+    from dance.cli import clearing
+
+    return clearing.clear(arguments)
+
+
 def _run_evaluate(arguments: list[str]) -> int:
     from dance.cli import evaluate
 
@@ -219,6 +231,7 @@ def _collect_config_classes() -> dict[str, type[Any]]:
     )
     from dance.cli.race import RaceConfig
     from dance.gan.builtin.compare import command
+    from dance.gan.clearing.config import CheckConfig, ClearConfig
     from dance.gan.learning.config import LearnConfig
 
     return {
@@ -233,6 +246,8 @@ def _collect_config_classes() -> dict[str, type[Any]]:
         "train": gans.TrainConfig,
         "sample": sample.SampleConfig,
         "learn": LearnConfig,
+        "check": CheckConfig,
+        "clear": ClearConfig,
         "evaluate": evaluate.EvaluateConfig,
         "run": run.RunConfig,
         "invite": sites.InviteConfig,
@@ -258,6 +273,7 @@ def _collect_config_classes() -> dict[str, type[Any]]:
 # The headings of `dance --help`.
 _MAIN = "start here"
 _IMAGES = "get images and score them"
+_PUBLISHING = "publish samples"
 _SITES = "connect sites behind NAT"
 _CODECS = "choose a codec"
 _SETUP = "set up"
@@ -271,6 +287,8 @@ COMMANDS = {
     "bench": Command("benchmark the codecs on this machine", measuring.run_bench, _MAIN),
     "data": Command("list or download data sets; show privacy budgets", _run_data, _IMAGES),
     "evaluate": Command("score generators by DINOv2, and test for copies", _run_evaluate, _IMAGES),
+    "check": Command("at a site, test a drawn set for copies and membership", _run_check, _PUBLISHING),
+    "clear": Command("remove what the sites' checks have found from a drawn set", _run_clear, _PUBLISHING),
     "invite": Command("write invitations for a hub and its sites", _run_invite, _SITES),
     "join": Command("run a torch.distributed program with an invitation", _run_join, _SITES),
     "codecs": Command(

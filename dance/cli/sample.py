@@ -135,7 +135,7 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _D
 
 
 def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:
-    from dance.gan.fitting.card import describe_crossing, describe_values, write_card
+    from dance.gan.fitting.card import describe_crossing, describe_values, warn_of_copies, write_card
     from dance.gan.fitting.failures import find_failures
     from dance.gan.fitting.history import History
     from dance.gan.styled import Generator
@@ -156,7 +156,7 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
         class_names,
         all_classes=config.all_classes,
     )
-    for text in failures.describe(run):
+    for text in (*warn_of_copies(history, info, drawn.generator.round), *failures.describe(run)):
         print(escape_invisible(f"warning: {text}"))
     values = describe_values(info, drawn.generator, drawn.site_names, out)
     notes = [*drawn.notes, *filter(None, [values])]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 
 from dance.data.notes import Notes
@@ -69,6 +69,15 @@ class Layout:
 def copy_layout(settings: Layout) -> Layout:
     """Returns these fields alone, of settings that have more."""
     return Layout(**{field.name: getattr(settings, field.name) for field in fields(Layout)})
+
+
+def override_layout(stored: Mapping[str, object], flags: Layout) -> Layout:
+    """Returns the layout of stored settings, in which the ``flags`` that differ from their defaults win."""
+    values = {}
+    for field in fields(Layout):
+        flag = getattr(flags, field.name)
+        values[field.name] = stored.get(field.name, flag) if flag == field.default else flag
+    return Layout(**values)  # type: ignore[arg-type]  # stored settings are JSON
 
 
 def match_files(flag: str, patterns: str, paths: Sequence[str], notes: Notes) -> list[str]:

@@ -2,6 +2,7 @@
 
     fitting    `fit` and `dance fit`: a program on `attach`, with the networks of `styled`
     learning   `learn` and `dance learn`: a site's own network, from the samples of `fit`
+    clearing   `check` and `clear`: the tests of drawn samples before their publication
     attached   `attach`: AC-GAN and other methods in your own script
     builtin    `run` and `dance train`: an engine of its own, with further algorithms; it gets only repairs
 
@@ -40,6 +41,10 @@ if TYPE_CHECKING:
     from dance.gan.builtin.output.judging import evaluate as evaluate
     from dance.gan.builtin.runner.engine import Result as Result
     from dance.gan.builtin.runner.engine import run as run
+    from dance.gan.clearing.applying import clear as clear
+    from dance.gan.clearing.checking import check as check
+    from dance.gan.clearing.config import CheckConfig as CheckConfig
+    from dance.gan.clearing.verdict import Verdict as Verdict
     from dance.gan.common.trained import TrainedGenerator as TrainedGenerator
     from dance.gan.fitting.config import FitConfig as FitConfig
     from dance.gan.fitting.launching import fit as fit
@@ -52,6 +57,7 @@ if TYPE_CHECKING:
 __all__ = [
     "AcganConfig",
     "AttachedGan",
+    "CheckConfig",
     "ExpertsConfig",
     "FitConfig",
     "FlganConfig",
@@ -65,7 +71,10 @@ __all__ = [
     "Scores",
     "SiteScores",
     "TrainedGenerator",
+    "Verdict",
     "attach",
+    "check",
+    "clear",
     "evaluate",
     "fit",
     "learn",
@@ -87,6 +96,7 @@ _BUILTIN_PACKAGES = (
 _LAZY_MODULES = {
     "AcganConfig": "builtin.config.settings",
     "AttachedGan": "attached",
+    "CheckConfig": "clearing.config",
     "ExpertsConfig": "builtin.config.settings",
     "FitConfig": "fitting.config",
     "FlganConfig": "builtin.config.settings",
@@ -100,7 +110,10 @@ _LAZY_MODULES = {
     "Scores": "attached.evaluation.scores",
     "SiteScores": "attached.evaluation.scores",
     "TrainedGenerator": "common.trained",
+    "Verdict": "clearing.verdict",
     "attach": "attached",
+    "check": "clearing.checking",
+    "clear": "clearing.applying",
     "evaluate": "builtin.output.judging",
     "fit": "fitting.launching",
     "learn": "learning.command",

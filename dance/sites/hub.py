@@ -151,8 +151,12 @@ class Hub(End):
                 if door.name not in ranks and door.name in self.invitation.keys and self._may_grow():
                     ranks += self._list_ranks([door.name])
                 writer.write(Plan(settings=self.job.settings(ranks)).line())  # which the site may refuse
-                await reader.readline()  # its other connection is ready
-                if self.doors.get((door.name, CONTROL)) is door:
+                if not await _is_ready(reader):
+                    say(
+                        f"warning: {door.name} has left on seeing the run's settings; its version of dance "
+                        "or its flags probably differ, and its own terminal says how"
+                    )
+                elif self.doors.get((door.name, CONTROL)) is door:
                     await self._send_plans(door, reader, writer)
                     return
         writer.close()
@@ -272,6 +276,13 @@ class Hub(End):
                     if door.name == name:
                         self.leave(door)
         self.invitation = new
+
+
+async def _is_ready(reader: asyncssh.SSHReader[bytes]) -> bool:
+    """Waits until a site has opened its other connection. It gives no reason, which could name patients."""
+    with suppress(*FAILURES):
+        return bool(await reader.readline())
+    return False
 
 
 class Door(asyncssh.SSHServer, asyncssh.SSHListener):

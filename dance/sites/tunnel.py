@@ -13,7 +13,6 @@ import json
 import math
 import socket
 import struct
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -26,10 +25,10 @@ from typing import Any
 
 import asyncssh
 
+from dance.base import transcript
 from dance.base.site_names import PATH_ESTIMATE_FILE, PLAN_FILE, SOCKET_FILE, get_rank_address
 from dance.base.tcp.connection import Connection as TcpConnection
 from dance.base.tcp.monitor import MAX_CONNECTIONS, Monitor
-from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
 from dance.sites.invitation import Invitation
 from dance.sites.plan import Job, Plan
@@ -68,8 +67,7 @@ Connect = Callable[[Callable[[], "Pipe"]], Awaitable[object]]
 
 
 def say(text: str) -> None:
-    with suppress(OSError):  # the terminal may have been closed
-        print(escape_invisible(text), file=sys.stderr, flush=True)
+    transcript.say(text, to_stderr=True)
 
 
 def keep_open(connection: Connection, patience_s: float = _DEAD_S) -> None:

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch.distributed import ProcessGroup
 
+from dance.base.outbox import note_sent
 from dance.base.packing import pack, unpack
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
@@ -55,7 +56,7 @@ def transfer(
         return receive_state(group, nodes.index(donors[node]), most_nbytes)
     receiver_ranks = _find_receiver_ranks(node, nodes, donors)
     if receiver_ranks:
-        send_state(group, receiver_ranks, state())
+        _send_to_nodes(group, nodes, receiver_ranks, state())
     return None
 
 
@@ -72,7 +73,7 @@ def lacking(
         return dict(tensors)
     digests = {name: digest(tensor) for name, tensor in tensors.items()}
     if node in donors:
-        send_state(group, [nodes.index(donors[node])], digests)
+        _send_to_nodes(group, nodes, [nodes.index(donors[node])], digests)
         return dict(tensors)
     missing: dict[str, torch.Tensor | None] = dict.fromkeys(tensors)
     for peer_digests in receive_states(group, receiver_ranks, _NAME_NBYTES * (len(tensors) + 1)):
@@ -88,7 +89,17 @@ def _find_receiver_ranks(donor: int, nodes: Sequence[int], donors: Mapping[int, 
 
 def send_state(group: ProcessGroup, ranks: Sequence[int], state: object) -> None:
     """Sends ``state`` (see `dance.base.packing.pack`) to ``ranks``. Raises PeerError if one is lost."""
+    _send_packed(group, ranks, bytearray(compress_state(state)))
+
+
+def _send_to_nodes(group: ProcessGroup, nodes: Sequence[int], ranks: Sequence[int], state: object) -> None:
     packed = bytearray(compress_state(state))
+    for rank in ranks:
+        note_sent("state", nodes[rank], _HEAD_NBYTES + len(packed))
+    _send_packed(group, ranks, packed)
+
+
+def _send_packed(group: ProcessGroup, ranks: Sequence[int], packed: bytearray) -> None:
     head = bytearray(len(packed).to_bytes(_LENGTH_NBYTES, "little") + hashlib.sha256(packed).digest())
 
     def send(rank: int) -> None:

@@ -362,7 +362,11 @@ class AttachedGan:
         return self._evaluator.evaluate(evaluation)
 
     def ask(
-        self, question: Callable[[int], object] | None = None, answer: Callable[[Any], object] | None = None
+        self,
+        question: Callable[[int], object] | None = None,
+        answer: Callable[[Any], object] | None = None,
+        *,
+        max_nbytes: int | None = None,
     ) -> dict[int, Any]:
         """Sends each other site a question from rank 0. All ranks call it, between two epochs.
 
@@ -371,19 +375,20 @@ class AttachedGan:
         Args:
             question: At rank 0, returns the question for the site of a rank.
             answer: At a site, returns its answer to a question. Without it the site answers None.
+            max_nbytes: The largest question or answer that this rank accepts.
 
         Returns:
             At rank 0 the answers by rank, without those of sites that are away. Elsewhere nothing.
 
         Raises:
-            ValueError: It was called inside the loop.
+            ValueError: It was called inside the loop, or a message exceeds ``max_nbytes``.
 
         Example::
 
             answers = gan.ask(lambda rank: samples, lambda samples: classifier(samples).argmax(1))
         """
         self._leave_epoch("gan.ask")
-        return self._evaluator.ask(question, answer)
+        return self._evaluator.ask(question, answer, max_nbytes)
 
     def _leave_epoch(self, caller: str) -> None:
         if self._loop.in_body or self._is_closed:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from itertools import product
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
@@ -31,12 +32,25 @@ MIN_RELIABLE_IMAGES = 20
 _ROUNDING_TOLERANCE = 2e-3
 
 
+class Nearest(NamedTuple):
+    """For each image: its isolation, the ten nearest training images, and its own turn that matches each."""
+
+    isolation: Tensor
+    rows: Tensor
+    turns: Tensor
+
+
 def find_copies(images: Tensor, train_images: Tensor) -> Tensor:
     """Returns whether each image is a copy, by its pixels. Training images stand in for unseen ones."""
     order = torch.randperm(len(train_images), generator=torch.Generator().manual_seed(0))
     indices = order[:_MANY_IMAGES]
     baseline = isolation_in_pixels(train_images[indices], train_images, indices, turns=True)
     return _mark_copies(isolation_in_pixels(images, train_images, turns=True), baseline, len(train_images))
+
+
+def list_turns(images: Tensor) -> list[Tensor]:
+    """Returns square images and their mirror images, each turned by all right angles."""
+    return [view.rot90(count, (2, 3)) for view in (images, images.flip(3)) for count in range(4)]
 
 
 def estimate_share_error(share: float, count: int) -> float:
@@ -82,31 +96,47 @@ def isolation_in_features(
 def isolation_in_pixels(
     images: Tensor, train_images: Tensor, train_indices: Tensor | None = None, *, turns: bool = False
 ) -> Tensor:
-    """Returns the isolation of images (n, c, h, w) by their pixels; see `isolation_in_features`.
+    """Returns the isolation of images (n, c, h, w) by their pixels; see `isolation_in_features`."""
+    return find_nearest(images, train_images, train_indices, turns=turns).isolation
+
+
+def find_nearest(
+    images: Tensor,
+    train_images: Tensor,
+    train_indices: Tensor | None = None,
+    *,
+    turns: bool = False,
+    shifts: int = 3,
+) -> Nearest:
+    """Compares images (n, c, h, w) with training images by their pixels.
 
     The distance is the minimum over mirroring and over shifts by up to an eighth of the side. Brightness and
     contrast do not count, or every smooth image would single out the palest photograph of its colour.
-    With `turns`, square images are also tried turned by right angles.
+    With `turns`, square images are also tried turned by right angles. More `shifts` miss fewer candidates.
     """
     pool_size = math.ceil(min(train_images.shape[2:]) / _MAX_SIDE)
     images = _standardize(F.avg_pool2d(images, pool_size))
     train_images = _standardize(F.avg_pool2d(train_images, pool_size))
     height, width = train_images.shape[2:]
     margin = min(height, width) // 8
-    views = [images, images.flip(3)]
-    if turns:
-        views = [view.rot90(count, (2, 3)) for view in views for count in range(4)]
-    shortlists = _find_shortlists(views, train_images, margin, train_indices)
+    views = list_turns(images) if turns else [images, images.flip(3)]
+    shortlists = _find_shortlists(views, train_images, margin, train_indices, shifts)
 
     # The centre of a training image is compared with every window of that size in the image.
     centres = train_images[:, :, margin : height - margin, margin : width - margin]
     distances = []
+    best_views = []
     all_windows = torch.stack(views, 1).unfold(3, centres.shape[2], 1).unfold(4, centres.shape[3], 1)
     for own_windows, shortlist in zip(all_windows.movedim(2, 4), shortlists, strict=True):
         windows = own_windows.reshape(-1, centres[0].numel())
         window_distances = torch.cdist(centres[shortlist].flatten(1), windows)
-        distances.append(window_distances.amin(1))
-    return _compute_isolation(torch.stack(distances), shortlists.shape[1], images.flatten(1).norm(dim=1))
+        least_distances, best_windows = window_distances.min(1)
+        distances.append(least_distances)
+        best_views.append(best_windows * len(views) // len(windows))
+    table = torch.stack(distances)
+    isolation = _compute_isolation(table, shortlists.shape[1], images.flatten(1).norm(dim=1))
+    order = table.argsort(1)[:, :_NEIGHBOURS]
+    return Nearest(isolation, shortlists.gather(1, order), torch.stack(best_views).gather(1, order))
 
 
 def _standardize(images: Tensor) -> Tensor:
@@ -117,23 +147,24 @@ def _standardize(images: Tensor) -> Tensor:
 
 
 def _find_shortlists(
-    views: Sequence[Tensor], train_images: Tensor, margin: int, train_indices: Tensor | None
+    views: Sequence[Tensor], train_images: Tensor, margin: int, train_indices: Tensor | None, shifts: int
 ) -> Tensor:
     """Returns for each image the indices of the training images with the nearest thumbnails.
 
-    Each image is tried in all `views`, and at three shifts per axis that cover `margin` pixels either way.
+    Each image is tried in all `views`, and at `shifts` per axis that cover `margin` pixels either way.
     """
-    step = math.ceil(2 * margin / 3)
-    height = train_images.shape[2] - 2 * step
-    width = train_images.shape[3] - 2 * step
+    step = math.ceil(2 * margin / shifts)
+    reach = step * (shifts // 2)
+    height = train_images.shape[2] - 2 * reach
+    width = train_images.shape[3] - 2 * reach
 
     def crop_thumbnails(batch: Tensor, top: int, left: int) -> Tensor:
         crops = batch[:, :, top : top + height, left : left + width]
         return F.adaptive_avg_pool2d(crops, _THUMBNAIL_SIDE).flatten(1)
 
-    offsets = {0, step, 2 * step}  # tiny images have a step of 0
+    offsets = {step * count for count in range(shifts)}  # tiny images have a step of 0
     variants = [crop_thumbnails(view, top, left) for view, top, left in product(views, offsets, offsets)]
-    train_thumbnails = crop_thumbnails(train_images, step, step)
+    train_thumbnails = crop_thumbnails(train_images, reach, reach)
     train_half_squares = train_thumbnails.square().sum(1) / 2
     num_candidates = len(train_images) if train_indices is None else len(train_images) - 1
     length = min(_SHORTLIST_LENGTH, num_candidates)

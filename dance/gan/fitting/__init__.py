@@ -8,10 +8,15 @@ Rank 0 is the hub, and rank n + 1 has the folder of site n. **Begin with `traini
     records                   what a site remembers for a resume
     inheriting                a new run's start from an earlier generator
     rank, meeting             one process, and how it meets the others
-    training, site            the loop, and a site's batches
+    training, guards          the loop, and what keeps a site from spoiling the generator
+    site, order               a site's batches
+    scoring, questions        what the hub asks between epochs, and the limits of a site's answers
+    class_copies, lessons     two of those questions; `annotating` asks for masks, and `findings` has answers
+    disclosures, sent         what may leave a site, and its record of what has
     progress, report          what the hub prints and writes
     history, failures         the stored scores, and whether the run has failed
     outputs                   the generator's files and pictures
+    card, pair_files          the files of `dance sample` beside the images
     sharing, consents         the copy of the run that each site takes home
-    status, logs, terminal    the line of progress, the log, and other lines
+    status, logs              the line of progress, and the log
 """

@@ -11,18 +11,18 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
+from dance.base.transcript import say
 from dance.gan.attached import AttachedGan
 from dance.gan.common.trained import BLOCK
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.findings import Area, are_shares, name_mask_class
+from dance.gan.fitting.questions import MAX_ANNOTATED_SAMPLES, Respondent, check_images
 from dance.gan.fitting.site import Site
-from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo, draw_for_site
 from dance.gan.styled.students import Examples, to_bytes, train_student
 
 _MAX_SEGMENTER_STEPS = 1200
-_MAX_SAMPLES = 1000  # for each site
 MAX_MASK_CLASSES = 256
 _AREA_WEIGHT = 20.0
 _CONTRAST_WEIGHT = 10.0
@@ -93,10 +93,14 @@ class Annotator:
         sizes = (areas + _LEAST_AREA).sqrt()
         return sizes.sort(0).values, measure_contrasts(images, shares[:, 1:].detach()).sort(0).values
 
-    def answer(self, samples: Tensor | None) -> object:
-        """Returns the masks and the areas of samples; without any, the real area of each class."""
-        if samples is None:
-            return self._areas
+    def tell_areas(self, _: object) -> Sequence[float | None]:
+        return self._areas
+
+    def annotate(self, shape: tuple[int, ...], question: object) -> list[object] | None:
+        """Returns the masks and the areas of samples, if the hub has sent any. Raises QuestionError."""
+        if question is None:
+            return None
+        samples = check_images(question, shape)
         return list(draw_masks(self.segmenter.vote(samples, self._symmetry), self._areas))
 
 
@@ -125,9 +129,13 @@ class Annotations:
         return rows
 
 
-def annotate_at_site(gan: AttachedGan, config: FitConfig, annotator: Annotator | None) -> None:
-    for _ in range(1 + _count_blocks(config)):
-        gan.ask(answer=annotator.answer if annotator else None)
+def annotate_at_site(
+    respondent: Respondent, config: FitConfig, info: RunInfo, annotator: Annotator | None
+) -> None:
+    shape = (BLOCK, info.channels, info.image_size, info.image_size)
+    respondent.answer("areas", annotator.tell_areas if annotator else None)
+    for _ in range(_count_blocks(config)):
+        respondent.answer("masks", partial(annotator.annotate, shape) if annotator else None)
 
 
 def annotate_at_hub(gan: AttachedGan, config: FitConfig, info: RunInfo, average: Generator) -> Annotations:
@@ -161,7 +169,7 @@ def _draw_block(streams: dict[int, Iterator[tuple[Tensor, Tensor | None]]], rank
 
 def _count_blocks(config: FitConfig) -> int:
     """A short trial annotates fewer samples."""
-    return -(-min(config.steps, _MAX_SAMPLES) // BLOCK)
+    return -(-min(config.steps, MAX_ANNOTATED_SAMPLES) // BLOCK)
 
 
 def _is_block(masks: Tensor, areas: list[object], info: RunInfo, last_class: int) -> bool:

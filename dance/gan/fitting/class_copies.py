@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from dance.gan.attached.evaluation.scores import SiteScores
 from dance.gan.common.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
 from dance.gan.fitting.findings import ClassCopies, are_shares
+from dance.gan.fitting.questions import check_images
 from dance.gan.fitting.site import Site
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo, SiteInfo, draw_for_site
@@ -40,19 +41,22 @@ class CopyTest:
 
     def __init__(self, site: Site, info: RunInfo) -> None:
         self._site = site
-        self._num_classes = len(info.sites[site.number].class_names)
+        self._site_info = info.sites[site.number]
 
     @cached_property
     def _train_thumbnails(self) -> Tensor:
         batches = DataLoader(self._site.copy_sources, _BATCH_SIZE)
         return from_bytes(torch.cat([_make_thumbnails(images) for images, _ in batches]))
 
-    def measure(self, thumbnails: Tensor) -> list[float] | None:
-        """Returns the share of copies in each class."""
+    def measure(self, question: object) -> list[float] | None:
+        """Returns the share of copies in each class. Raises QuestionError."""
+        num_classes = len(self._site_info.class_names)
+        count = num_classes * _count_class_samples(self._site_info)
+        thumbnails = check_images(question, (count, 1, _THUMBNAIL_SIDE, _THUMBNAIL_SIDE))
         if self._site.held_out is None or len(self._site.copy_sources) < MIN_RELIABLE_IMAGES:
             return None
         are_copies = find_copies(from_bytes(thumbnails), self._train_thumbnails)
-        return [float(share) for share in are_copies.view(-1, self._num_classes).double().mean(0)]
+        return [float(share) for share in are_copies.view(-1, num_classes).double().mean(0)]
 
 
 def read_copies(info: RunInfo, answers: Mapping[int, object]) -> list[ClassCopies]:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import math
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
+from dance.gan.common.copies import estimate_share_error
+
 _TIE = 0.03  # two networks on the same images differ by this much
+_MAX_TIED_LOSS = 0.15  # a tie must rule out a larger one
+_MIN_IMAGES = 20
+_USELESS_DICE = 0.1
 _MIN_AREA_RATIO = 2 / 3
 
 
@@ -49,12 +55,31 @@ class Lesson:
             f"{self.site}: a {network} from samples alone has a {score} of {self.from_samples:.0%}, and one "
             f"from the site's own images {self.from_own:.0%}"
         )
-        if self.from_samples > self.from_own + _TIE:
+        counts = [row.count for row in self.classes]
+        count = max(counts) if self.segments else sum(counts)
+        if count < _MIN_IMAGES:
+            return f"{text}, but {count} held-out images support no conclusion"
+        if not self.segments and len(self.classes) < 2:
+            return f"{text}, but held-out images of one class support no conclusion"
+        error = _estimate_error([row.from_samples for row in self.classes], counts)
+        if self.from_samples - 2 * error <= (_USELESS_DICE if self.segments else 1 / len(self.classes)):
+            return f"{text}; the first may be mere guessing, so nothing shows that the samples teach"
+        gap = self.from_samples - self.from_own
+        margin = 2 * math.hypot(error, _estimate_error([row.from_own for row in self.classes], counts))
+        if gap > max(_TIE, margin):
             return f"{text}, so the samples teach this site more than its own images"
-        if self.from_samples > self.from_own - _TIE:
-            return f"{text}, so the samples teach about as well"
-        weakest = min(self.classes, key=lambda row: row.from_samples - row.from_own)
-        return f"{text}, so use samples beside real images, not instead; {weakest.class_name} loses most"
+        if gap < -max(_TIE, margin):
+            weakest = min(self.classes, key=lambda row: row.from_samples - row.from_own)
+            return f"{text}, so use samples beside real images, not instead; {weakest.class_name} loses most"
+        if gap - margin < -_MAX_TIED_LOSS:
+            return f"{text}, but {count} held-out images are too few to compare them"
+        return f"{text}, so the samples teach about as well"
+
+
+def _estimate_error(shares: Sequence[float], counts: Sequence[int]) -> float:
+    """Returns the standard error of the mean of the classes' scores. For a Dice it is an upper bound."""
+    errors = [estimate_share_error(share, max(count, 1)) for share, count in zip(shares, counts, strict=True)]
+    return math.hypot(*errors) / len(errors)
 
 
 @dataclass(frozen=True)

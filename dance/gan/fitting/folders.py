@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dance.base.transcript import say
 from dance.data.folder_index import HOUNSFIELD, FolderIndex, FolderSurvey
 from dance.data.layout import copy_layout
 from dance.data.scans.slices import Slice
 from dance.data.value_range import UnclearRangeError
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.terminal import say
 
 if TYPE_CHECKING:  # a dry run needs no torch
     from dance.gan.styled.runs import RunInfo, SiteInfo

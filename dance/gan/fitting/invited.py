@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
 from dance.base.files import lock_folder, make_folder
 from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.transcript import say
 from dance.data.patients import may_be_patients
 from dance.errors import DanceError
 from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
@@ -17,13 +18,13 @@ from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.folders import read_folders
 from dance.gan.fitting.preparing import MAX_RESTARTS, RANK_MODULE, Work, find_earlier_run, prepare_machine
 from dance.gan.fitting.preview import view_site, write_page
-from dance.gan.fitting.terminal import say
+from dance.gan.fitting.sent import locate_record
 from dance.gan.styled.runs import RunInfo
 from dance.sites import invitation, running
 from dance.sites.plan import FIT_SETTINGS, Job, Plan
 
 
-def run_invited(config: FitConfig, path: Path, flags: Collection[str]) -> bool:
+def run_invited(config: FitConfig, path: Path, flags: Collection[str], open_log: Callable[[], None]) -> bool:
     """Returns whether the run was interrupted. ``flags`` are the settings that the user has given."""
     party = invitation.read(path)
     if not party.is_hub and not config.folders:
@@ -33,7 +34,10 @@ def run_invited(config: FitConfig, path: Path, flags: Collection[str]) -> bool:
     job = _FitJob(config, party.name, flags)
     make_folder(Path(config.out))
     with lock_folder(Path(config.out), uuid.uuid4().hex) if party.is_hub else nullcontext():
+        open_log()
         code = running.run(path, job)
+    if config.folders and (record := locate_record(Path(config.out), party.name)).exists():
+        say(f"what has left this site: {record}")
     if code not in (0, EXIT_INTERRUPTED):
         raise DanceError("the run has failed here, as the message above says; the same command resumes it")
     return code == EXIT_INTERRUPTED
@@ -65,7 +69,7 @@ class _FitJob(Job):
         self._folders = read_folders(config, [name] * len(config.folders), earlier_run)
         self._networks = prepare_machine(config)
         if self._folders:
-            say(f"the images, as they were read: {self._write_page(config)}")
+            say(f"how the folder was read, and what leaves this site: {self._write_page(config)}")
 
     def num_ranks(self, name: str, invited: int) -> int:
         return 1 + len(self._config.folders) if name == invitation.HUB else 1
@@ -92,16 +96,15 @@ class _FitJob(Job):
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         config = self._adopt_settings(plan)
+        gives_scores = config.evaluate and self._config.evaluate
         if self._folders:
-            self._write_page(
-                replace(config, masks=self._config.masks, share_generator=self._config.share_generator)
-            )
+            own_choices = {name: getattr(self._config, name) for name in ("masks", "share_generator")}
+            self._write_page(replace(config, evaluate=gives_scores, **own_choices))
         if config.masks and not self._config.masks and any(own.index.masks for own in self._folders):
             say("the hub's run has --masks, but this site annotates no samples unless it passes that too")
         if self._config.share_generator and not config.share_generator:
             say("warning: no site gets the generator, unless the hub passes --share-generator too")
         indexes = {own.name: own.index for own in self._folders}
-        gives_scores = config.evaluate and self._config.evaluate
         work = Work(
             config,
             plan.ranks[1:],

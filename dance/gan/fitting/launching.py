@@ -8,10 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from dance.base.transcript import say
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import name_sites, read_folders
+from dance.gan.fitting.logs import log_launcher
 from dance.gan.fitting.preview import view_site, write_page
-from dance.gan.fitting.terminal import say
 
 
 def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Path:
@@ -46,17 +47,19 @@ def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Pat
     if config.dry_run:
         _show_folders(config)
         return Path(config.out)
-    if config.invitation is None:
-        from dance.gan.fitting.local import run_locally  # it loads torch
+    with log_launcher(Path(config.out)) as open_log:
+        if config.invitation is None:
+            from dance.gan.fitting.local import run_locally  # it loads torch
 
-        was_interrupted = run_locally(config)
-    else:
-        from dance.gan.fitting.invited import run_invited  # it needs the extra `sites`
+            was_interrupted = run_locally(config, open_log)
+        else:
+            from dance.gan.fitting.invited import run_invited  # it needs the extra `sites`
 
-        was_interrupted = run_invited(config, Path(config.invitation).expanduser(), settings.keys())
-    if was_interrupted:
-        say(f"the same command resumes the run in {config.out}")
-        raise KeyboardInterrupt
+            invitation = Path(config.invitation).expanduser()
+            was_interrupted = run_invited(config, invitation, settings.keys(), open_log)
+        if was_interrupted:
+            say(f"the same command resumes the run in {config.out}")
+            raise KeyboardInterrupt
     return Path(config.out)
 
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from typing import cast
 
 import torch
 from torch import Tensor
 
 from dance.gan.common.trained import BLOCK
-from dance.gan.fitting.annotating import Annotations, Annotator, count_segmenter_steps
+from dance.gan.fitting.annotating import MAX_MASK_CLASSES, Annotations, Annotator, count_segmenter_steps
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.findings import ClassScores, Lesson, are_shares, name_mask_class
+from dance.gan.fitting.questions import QuestionError
 from dance.gan.fitting.site import Site
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo, draw_for_site
@@ -80,25 +82,41 @@ class School:
 
 
 def take_exam(
-    question: Question, site: Site, annotator: Annotator | None, config: FitConfig, info: RunInfo
+    question: object, site: Site, annotator: Annotator | None, config: FitConfig, info: RunInfo
 ) -> Answer:
-    """A site's part. It needs images that neither network has learned from."""
+    """A site's part. It needs images that neither network has learned from. Raises QuestionError."""
     answer = {}
-    for segments, (num_classes, weights) in question.items():
+    for student in _build_students(question, config, info):
+        segments = student.segments
         held_out = site.read_examples(masks=segments, held_out=True)
         own_student = _provide_own_student(site, annotator, config, info, segments) if held_out else None
         if held_out is None or own_student is None:
             continue
-        student = Student(info.channels, num_classes, segments=segments)
-        student.load_state_dict(weights)
-        classes = range(int(segments), num_classes)
+        classes = range(int(segments), student.num_classes)
         scores = [
-            score_predictions(each.predict(held_out.images, site.symmetry), held_out.targets, classes)
-            for each in (student.to(site.device), own_student)
+            score_predictions(network.predict(held_out.images, site.symmetry), held_out.targets, classes)
+            for network in (student.to(site.device), own_student)
         ]
         targets = held_out.targets.view(len(held_out.targets), -1)
         answer[segments] = (scores[0], scores[1], [int((targets == label).any(1).sum()) for label in classes])
     return answer
+
+
+def _build_students(question: object, config: FitConfig, info: RunInfo) -> list[Student]:
+    allowed_counts = {
+        False: [len(info.class_names)] if len(info.class_names) > 1 else [],
+        True: range(2, MAX_MASK_CLASSES + 1) if config.masks else [],
+    }
+    students = []
+    try:
+        for segments, (num_classes, weights) in cast(Question, question).items():
+            if type(num_classes) is not int or num_classes not in allowed_counts[segments]:
+                raise QuestionError(f"this run has no such network of {num_classes!r} classes")
+            students.append(Student(info.channels, num_classes, segments=bool(segments)))
+            students[-1].load_state_dict(weights)
+    except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+        raise QuestionError(f"expected the weights of students ({error})") from error
+    return students
 
 
 def _provide_own_student(

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import tempfile
 import uuid
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 from dance.base.files import lock_folder
 from dance.base.launch import launch, launch_forks
+from dance.base.transcript import say
 from dance.data.reading import read_memory_limit
 from dance.gan.common.devices import choose_device
 from dance.gan.fitting.config import PRIVATE, FitConfig
@@ -23,14 +25,13 @@ from dance.gan.fitting.preparing import (
     resume_site,
 )
 from dance.gan.fitting.preview import view_site, write_page
-from dance.gan.fitting.terminal import say
 from dance.gan.styled.runs import RunInfo
 
 _PROCESS_NBYTES = 250e6  # at least
 _FEW_SITES = 4
 
 
-def run_locally(config: FitConfig) -> bool:
+def run_locally(config: FitConfig, open_log: Callable[[], None]) -> bool:
     """Returns whether the run was interrupted."""
     names = name_sites(config.folders)
     max_sites = int(read_memory_limit() / _PROCESS_NBYTES) - 1
@@ -54,8 +55,9 @@ def run_locally(config: FitConfig) -> bool:
     # A fork cannot use CUDA if an import has asked for a GPU.
     start = launch_forks if choose_device(config.device, 0).type == "cpu" else launch
     with lock_folder(Path(config.out), uuid.uuid4().hex), tempfile.TemporaryDirectory() as work_folder:
+        open_log()
         page = write_page(config, [view_site(config, folder) for folder in shown_folders])
-        say(f"the images, as they were read: {page}")
+        say(f"how the folders were read, and what leaves each site: {page}")
         return start(
             RANK_MODULE,
             [work.write(Path(work_folder))],

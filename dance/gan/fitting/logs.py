@@ -1,15 +1,16 @@
-"""Where the messages of a rank go: all to the run's log, and those that need attention to the terminal."""
+"""Where messages go: all to the run's log, and those that need attention to the terminal."""
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+from dance.base.transcript import TRANSCRIPT
 from dance.base.write_text import escape_invisible
-from dance.gan.attached.diagnostics.report import is_diagnostic
+from dance.errors import DanceError
 
 LOG_FILE = "fit.log"
 # Matches "node 2", "sites 1, 2" and "nodes [1, 2]", unless an invitation has added the names already.
@@ -31,8 +32,35 @@ class _NamingFormatter(logging.Formatter):
         return f"{mention[0]} ({', '.join(names)})"
 
 
+class _LateFile(logging.Handler):
+    """Holds lines back until `open`, so that a command which is refused leaves no file."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self.setFormatter(logging.Formatter("%(asctime)s launcher: %(message)s"))
+        self._path = path
+        self._lines: list[str] = []
+        self._is_open = False
+
+    def open(self) -> None:
+        self._is_open = True
+        self._write()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._lines.append(self.format(record) + "\n")
+        if self._is_open:
+            self._write()
+
+    def _write(self) -> None:
+        lines, self._lines = self._lines, []
+        with suppress(OSError), open(self._path, "a", encoding="utf-8", errors="backslashreplace") as file:
+            file.writelines(lines)
+
+
 def route_messages(out: Path, rank: int, site_names: Sequence[str]) -> None:
     """Ranks of one machine append to one file. A run goes on without a log if it cannot be written."""
+    from dance.gan.attached.diagnostics.report import is_diagnostic  # it loads torch
+
     names = ["hub", *site_names]
     logger = logging.getLogger("dance")
     terminal = logging.StreamHandler()
@@ -44,3 +72,18 @@ def route_messages(out: Path, rank: int, site_names: Sequence[str]) -> None:
         file = logging.FileHandler(out / LOG_FILE, encoding="utf-8", errors="backslashreplace")
         file.setFormatter(_NamingFormatter(f"%(asctime)s node {rank}: %(message)s", names))
         logger.addHandler(file)
+        TRANSCRIPT.addHandler(file)
+
+
+@contextmanager
+def log_launcher(out: Path) -> Iterator[Callable[[], None]]:
+    """Keeps the lines of the process that starts the ranks. Gives the function that begins to write them."""
+    with closing(_LateFile(out / LOG_FILE)) as lines:
+        TRANSCRIPT.addHandler(lines)
+        try:
+            yield lines.open
+        except (DanceError, ValueError) as error:
+            TRANSCRIPT.info(escape_invisible(f"dance: {error}"))
+            raise
+        finally:
+            TRANSCRIPT.removeHandler(lines)

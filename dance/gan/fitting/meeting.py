@@ -13,13 +13,14 @@ from itertools import combinations
 from pathlib import Path
 
 from dance.base.files import write_file
+from dance.base.outbox import note_sent
+from dance.base.transcript import say
 from dance.data.class_names import find_similar_classes, join_spellings, sort_classes
 from dance.data.layout import copy_layout
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan.fitting.inheriting import describe_parent
 from dance.gan.fitting.preparing import Work, find_earlier_run
-from dance.gan.fitting.terminal import say
 from dance.gan.styled.crossing import describe_unlinked_sites
 from dance.gan.styled.runs import DESCRIPTION, MAX_CLASSES, RunInfo, SiteInfo, read_info, write_folders
 
@@ -83,7 +84,9 @@ def join_run(work: Work, site: SiteInfo, members: Members) -> Iterator[RunInfo]:
     """At a site, gives the run. The others wait while the block converts scans, however long that takes."""
     notes = members.notes()
     notes.set(f"fit/busy/{members.node}", "1")
-    notes.set(f"fit/{members.node}", json.dumps(asdict(site)))
+    description = json.dumps(asdict(site))
+    note_sent("description", 0, len(description))
+    notes.set(f"fit/{members.node}", description)
     info = _read_run(work, members)
     if os.environ["LOCAL_RANK"] == "0":  # otherwise the hub shares its terminal
         _warn_of_unlinked_sites(info)

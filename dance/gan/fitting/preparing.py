@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from dance.base.transcript import say
 from dance.data import FolderIndex
 from dance.data.class_names import match_spellings
 from dance.data.download import compute_sha256
@@ -20,7 +21,6 @@ from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import keep_range
 from dance.gan.fitting.inheriting import check_resumed_parent, describe_parent
 from dance.gan.fitting.records import compare_with_record, digest_files
-from dance.gan.fitting.terminal import say
 from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
 
 RANK_MODULE = "dance.gan.fitting.rank"

@@ -1,4 +1,4 @@
-"""The page that shows a site its images as they were read. It has real images, and so never travels."""
+"""The page that tells a site how its folder was read. Only that of a dry run shows real images."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.base.files import explain_write_errors, write_file
+from dance.base.files import write_private_file
 from dance.data.class_names import sort_classes
 from dance.data.folder_dataset import ImageReader, MaskReader
 from dance.data.folder_index import HOUNSFIELD, FolderIndex, IndexedImage
@@ -25,6 +25,7 @@ from dance.errors import DanceError
 from dance.gan.common.page import load_template
 from dance.gan.common.pictures import png_of
 from dance.gan.fitting.config import PRIVATE, FitConfig
+from dance.gan.fitting.disclosures import KINDS, list_kinds
 from dance.gan.fitting.folders import SiteFolder, has_scans
 
 _PAGE = "images.html"
@@ -61,7 +62,7 @@ class SiteView:
     tiles: Sequence[_Tile]
     warnings: Sequence[str]
     left_out: Sequence[str]
-    shared: Sequence[str]
+    shared: dict[str, str]  # the description of each kind
 
 
 def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
@@ -73,7 +74,7 @@ def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
         ", one for each volume" if unit == "volume" else unit.removeprefix("patient")
     )
     damaged = [text for text in folder.survey.damaged[:_MAX_ROWS] if text not in index.left_out]
-    tiles, failures = _draw_tiles(config, folder, _choose_images(split.train))
+    tiles, failures = _draw_tiles(config, folder, _choose_images(split.train)) if config.dry_run else ([], [])
     return SiteView(
         name=folder.name,
         facts=_list_facts(index, split, patients if has_patients else None),
@@ -81,22 +82,24 @@ def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
         tiles=tiles,
         warnings=[*index.warnings, *dict.fromkeys(failures)],
         left_out=[*index.left_out, *damaged],
-        shared=_list_shared(config, folder),
+        shared={kind: KINDS[kind] for kind in list_kinds(config, index)},
     )
 
 
 def write_page(config: FitConfig, views: Sequence[SiteView]) -> Path:
     path = Path(config.out, PRIVATE, _PAGE)
+    content = (
+        "This page shows real images, until a run in this folder replaces it."
+        if config.dry_run
+        else "To see some, add --dry-run and another --out. This page may name files."
+    )
     page = load_template(Path(__file__).with_name("preview.html.jinja")).render(
         title=f"dance fit: the images of {', '.join(view.name for view in views)}",
-        lead=f"As the training gets them: {'padded' if config.pad else 'cropped'} to a square of "
-        f"{config.image_size} pixels. This page shows real images, and stays on this machine. Do not pass on "
-        f"the folder “{PRIVATE}” with a run.",
+        lead=f"The training gets them {'padded' if config.pad else 'cropped'} to a square of "
+        f"{config.image_size} pixels. {content} Do not pass on the folder “{PRIVATE}” with a run.",
         sites=views,
     )
-    with explain_write_errors(path.parent):
-        path.parent.mkdir(0o700, parents=True, exist_ok=True)
-    write_file(path, page.encode())
+    write_private_file(path, page.encode())
     return path
 
 
@@ -146,30 +149,6 @@ def _count_classes(
         _ClassRow(name, train[name], held_out[name], None if patients is None else num_patients[name])
         for name in sort_classes(index.class_names)
     ]
-
-
-def _list_shared(config: FitConfig, folder: SiteFolder) -> list[str]:
-    index = folder.index
-    texts = [
-        f"Its name, “{folder.name}”, whether its images have colours, their range and unit, and its traffic.",
-        "Feedback on each batch of samples, and the weights of its discriminator. Both are computed from its "
-        "images, so a hub that has an image can tell whether this site trains on it.",
-        "The feedback also shows how far apart its images are on average, within each class.",
-    ]
-    if index.class_names:
-        names = ", ".join(index.class_names[:_MAX_ROWS])
-        texts.append(f"The class of each image in a batch, and the names of its classes: {names}.")
-    if config.masks and index.masks:
-        texts.append("Masks that its own segmenter draws on generated images. The segmenter stays here.")
-    if config.share_generator:
-        texts.append(
-            "Through the hub, other sites get its style, its masks of samples and its scores by class."
-        )
-    if config.evaluate and config.share_scores:
-        texts.append(
-            "Its scores, also by class, with the numbers of their images. --no-share-scores keeps them here."
-        )
-    return texts
 
 
 def _choose_images(images: Sequence[IndexedImage]) -> list[IndexedImage]:

@@ -7,6 +7,7 @@ import time
 from functools import partial
 from pathlib import Path
 
+from dance.base.transcript import say
 from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
@@ -18,7 +19,6 @@ from dance.gan.fitting.report import Traffic, format_ending
 from dance.gan.fitting.scoring import HubScoring, SiteScoring
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.status import describe_sites, format_status
-from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo, load_fitted
 
@@ -109,6 +109,8 @@ class Progress:
 
     def _print_line(self) -> None:
         self._line_s = time.monotonic()
+        if self._site is not None:
+            self._site.record.write()
         if self._site is not None and self._config.invitation is None:
             return
         step = self._gan.step

@@ -14,6 +14,7 @@ import torch
 
 from dance.base.launch import EXIT_INTERRUPTED, EXIT_PEERS_LOST, interrupt_on_stop_signals
 from dance.base.threads import count_usable_cores, use_torch_threads
+from dance.base.transcript import say
 from dance.data.class_names import sort_classes
 from dance.data.held_out import Split, hold_out
 from dance.distributed.members import Members
@@ -25,8 +26,8 @@ from dance.gan.fitting.logs import route_messages
 from dance.gan.fitting.meeting import describe_run, join_run
 from dance.gan.fitting.preparing import Work, resume_site
 from dance.gan.fitting.records import digest_files, write_record
+from dance.gan.fitting.sent import SentRecord
 from dance.gan.fitting.site import Site
-from dance.gan.fitting.terminal import say
 from dance.gan.fitting.training import train
 from dance.gan.styled.runs import RunInfo, SiteInfo
 
@@ -62,10 +63,11 @@ def run_rank(work: Work) -> None:
         train(work.config, describe_run(work, members), None, None, members, device)
         return
     name = work.site_names[members.node - 1]
-    with join_run(work, _describe_site(work, name), members) as info:
-        site = _open_site(work, info, name, device)
-        annotator = _train_annotator(work, site, name) if work.gives_masks else None
-    train(work.config, info, site, annotator, members, device)
+    with SentRecord(work, name) as record:
+        with join_run(work, _describe_site(work, name), members) as info:
+            site = _open_site(work, info, name, device, record)
+            annotator = _train_annotator(work, site, name) if work.gives_masks else None
+        train(work.config, info, site, annotator, members, device)
 
 
 def _train_annotator(work: Work, site: Site, name: str) -> Annotator | None:
@@ -92,7 +94,7 @@ def _describe_site(work: Work, name: str) -> SiteInfo:
     )
 
 
-def _open_site(work: Work, info: RunInfo, name: str, device: torch.device) -> Site:
+def _open_site(work: Work, info: RunInfo, name: str, device: torch.device, record: SentRecord) -> Site:
     split = hold_out(work.indexes[name])  # by the site's own spellings, which name its folders
     index, warnings = resume_site(work.config, info, name, work.indexes[name])
     for text in warnings:
@@ -105,7 +107,7 @@ def _open_site(work: Work, info: RunInfo, name: str, device: torch.device) -> Si
         split = Split(index.train, [], "none held out")
     classes = f" of {', '.join(sort_classes(index.class_names))}" if index.class_names else ""
     say(f"{name}: {len(split.train):,} training images{classes}; {split.description}")
-    return Site(work, info, name, index, split, device)
+    return Site(work, info, name, index, split, device, record)
 
 
 def main() -> int:

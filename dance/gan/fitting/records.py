@@ -44,7 +44,7 @@ def digest_files(index: FolderIndex) -> frozenset[str]:
 
 def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Collection[str]) -> list[str]:
     """Returns warnings of what has changed. Raises ValueError for another folder with other images."""
-    path = _locate(Path(config.out), info, name)
+    path = _locate(Path(config.out), info.number, info.find_site(name))
     if not path.exists():
         return []
     with reading(path, "remove it"):
@@ -77,13 +77,14 @@ def write_record(config: FitConfig, info: RunInfo, name: str, digests: Collectio
     record = _Record(
         len(digests), sorted(digests)[:_KEPT_DIGESTS], _list_settings(config), _find_folder(config, name)
     )
-    write_file(_locate(Path(config.out), info, name), json.dumps(asdict(record)).encode())
+    path = _locate(Path(config.out), info.number, info.find_site(name))
+    write_file(path, json.dumps(asdict(record)).encode())
 
 
-def read_settings(run: Path, info: RunInfo, name: str) -> dict[str, object]:
+def read_settings(run: Path, run_number: int, site_number: int) -> dict[str, object]:
     """Returns a site's flags, if it has trained with this folder or with the one above its `best`."""
-    for path in (_locate(folder, info, name) for folder in (run, run.parent)):
-        if path.exists():
+    for path in (_locate(folder, run_number, site_number) for folder in (run, run.parent)):
+        if os.path.exists(path):  # another user may not enter the folder
             with reading(path, "remove it"):
                 return _Record(**json.loads(path.read_bytes())).settings
     return {}
@@ -99,5 +100,5 @@ def _list_settings(config: FitConfig) -> dict[str, object]:
     return {name: getattr(config, name) for name in _SETTINGS} | asdict(copy_layout(config))
 
 
-def _locate(run: Path, info: RunInfo, name: str) -> Path:
-    return Path(run, PRIVATE, f"{info.number:08x}-{info.find_site(name) + 1}.json")
+def _locate(run: Path, run_number: int, site_number: int) -> Path:
+    return Path(run, PRIVATE, f"{run_number:08x}-{site_number + 1}.json")

@@ -13,6 +13,8 @@ from statistics import median
 
 from dance.base import charts
 from dance.base.files import write_file
+from dance.base.outbox import note_sent
+from dance.base.transcript import say
 from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
@@ -24,7 +26,6 @@ from dance.gan.fitting.findings import ClassCopies, Findings
 from dance.gan.fitting.history import HISTORY, History, is_sound
 from dance.gan.fitting.outputs import MAX_GRID_SIDE, PICTURE, draw_class_grid
 from dance.gan.fitting.status import MIN_STEP_SHARE
-from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
 from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
 from dance.gan.styled.runs import RunInfo, SiteInfo
@@ -53,8 +54,10 @@ class Traffic:
         self._earlier = dict(state)
 
     def publish(self) -> None:
+        note = json.dumps(self.state_dict())
+        note_sent("status", 0, len(note))
         with suppress(RuntimeError):
-            self._notes.set(f"fit/traffic/{self._gan.rank}", json.dumps(self.state_dict()))
+            self._notes.set(f"fit/traffic/{self._gan.rank}", note)
 
     def fetch(self, rank: int) -> dict[str, int]:
         with suppress(ValueError, TypeError, LookupError, OverflowError):  # a site's note may be anything
@@ -68,7 +71,7 @@ def format_scores(site: SiteInfo, scores: SiteScores) -> str:
     text = f"  {name}: " + ", ".join(f"{column} {cell}" for column, cell in scores.format_cells().items())
     if 0 < (site.num_scored or 0) < _MIN_SCORED_IMAGES:
         text += f"; rough, from only {site.num_scored} images"
-    return text + ("; warning: samples copy its training images" if _has_copies(scores) else "")
+    return text + ("; warning: samples copy its training images" if has_copies(scores) else "")
 
 
 def format_ending(run: Path, step: int, failures: Failures, has_scores: bool) -> str:
@@ -92,7 +95,7 @@ def list_copy_warnings(rows: Sequence[ClassCopies]) -> list[str]:
     ]
 
 
-def _has_copies(scores: SiteScores) -> bool:
+def has_copies(scores: SiteScores) -> bool:
     return (scores.copies or 0) - 2 * (scores.copies_error or 0) > _MAX_COPIES
 
 
@@ -159,7 +162,7 @@ class Report:
             rough_sites=[
                 site for site in self._info.sites if 0 < (site.num_scored or 0) < _MIN_SCORED_IMAGES
             ],
-            copied=[self._names[rank] for rank, row in latest.sites.items() if _has_copies(row)],
+            copied=[self._names[rank] for rank, row in latest.sites.items() if has_copies(row)],
             step_shares=step_shares,
             colours=assign_css_classes(self._names.values()),
             picture=base64.b64encode((self._folder / PICTURE).read_bytes()).decode(),

@@ -6,22 +6,27 @@ Hub and sites must make the same calls of `gan.evaluate` and `gan.ask`, so the t
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import cycle, islice
 from pathlib import Path
 
+import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
 
+from dance.base.transcript import say
 from dance.gan.attached import AttachedGan
-from dance.gan.attached.evaluation.scores import Scores
+from dance.gan.attached.evaluation.scores import Scores, SiteScores
+from dance.gan.common.scores import MIN_IMAGES
 from dance.gan.fitting.annotating import Annotations, Annotator, annotate_at_hub, annotate_at_site
 from dance.gan.fitting.class_copies import CopyTest, add_copies, draw_thumbnails, read_copies
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.failures import Failures
 from dance.gan.fitting.findings import Findings
-from dance.gan.fitting.lessons import Answer, Question, School, read_lessons, take_exam
+from dance.gan.fitting.lessons import Answer, School, read_lessons, take_exam
+from dance.gan.fitting.questions import Respondent
 from dance.gan.fitting.report import PAGE, Report, Traffic, format_scores, list_copy_warnings
 from dance.gan.fitting.sharing import Receiver, Sender
 from dance.gan.fitting.site import Site
-from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
 from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.runs import RunInfo
@@ -149,12 +154,13 @@ class SiteScoring:
         self._site = site
         self._annotator = annotator
         self._traffic = traffic
+        self._respondent = Respondent(gan, info, site.record)
         self._copy_test = CopyTest(site, info)
         self._copies: list[float] | None = None
         self._prints = config.invitation is not None or not config.share_scores
         self._receiver = None
         if _shares_generator(config):
-            self._receiver = Receiver(gan, Path(config.out), info, site, traffic)
+            self._receiver = Receiver(gan, self._respondent, Path(config.out), info, site, traffic)
 
     def score(self) -> None:
         if self._receiver is not None:
@@ -162,37 +168,49 @@ class SiteScoring:
         self._traffic.publish()
         if not self._config.evaluate:
             return
-        site = self._site
-        train = None if self._info.class_names else site.copy_sources
-        share = self._config.share_scores
-        own = self._gan.evaluate(
-            site.held_out, site.make_inputs, train=train, count=_SAMPLES, share=share
-        ).own
+        scores = self._evaluate()
         self._copies = None
         if self._info.class_names:
-            self._gan.ask(answer=self._test_for_copies)
-        if own is not None and self._prints:
-            site_info = self._info.sites[site.number]
+            self._respondent.answer("copies", self._test_for_copies)
+        if scores is not None and self._prints:
+            site_info = self._info.sites[self._site.number]
             rows = read_copies(self._info, {self._gan.rank: self._copies})
-            say(format_scores(site_info, add_copies(own, site_info, rows)))
+            say(format_scores(site_info, add_copies(scores, site_info, rows)))
             for text in list_copy_warnings(rows):
                 say(f"warning: {text}")
+
+    def _evaluate(self) -> SiteScores | None:
+        """Without `share_scores`, neither the labels nor the batches nor the noise depend on the images."""
+        site = self._site
+        train = None if self._info.class_names else site.copy_sources
+        if self._config.share_scores or site.held_out is None:
+            return self._gan.evaluate(site.held_out, site.make_inputs, train=train, count=_SAMPLES).own
+        names = self._info.sites[site.number].class_names
+        classes = cycle([self._info.class_names.index(name) for name in names] or [0])
+        rng = torch.Generator().manual_seed(site.number)
+
+        def make_inputs(_: object) -> tuple[Tensor, Tensor, Tensor]:
+            labels = torch.tensor(list(islice(classes, MIN_IMAGES)))
+            return site.make_inputs([labels, labels], rng)
+
+        batches = DataLoader(site.held_out, MIN_IMAGES)
+        return self._gan.evaluate(batches, make_inputs, train=train, count=_SAMPLES, share=False).own
 
     def finish(self) -> None:
         self.score()
         if self._config.masks:
-            annotate_at_site(self._gan, self._config, self._annotator)
+            annotate_at_site(self._respondent, self._config, self._info, self._annotator)
         if _has_lessons(self._config, self._info):
-            self._gan.ask(answer=self._take_exam)
+            self._respondent.answer("lessons", self._take_exam)
         if self._receiver is not None:
             self._receiver.deliver()
 
-    def _test_for_copies(self, thumbnails: Tensor) -> list[float] | None:
+    def _test_for_copies(self, thumbnails: object) -> list[float] | None:
         self._copies = self._copy_test.measure(thumbnails)
         return self._copies if self._config.share_scores else None
 
-    def _take_exam(self, question: Question) -> Answer | None:
+    def _take_exam(self, question: object) -> Answer | None:
         answer = take_exam(question, self._site, self._annotator, self._config, self._info)
         for lesson in read_lessons(self._info, {self._gan.rank: answer}) if self._prints else ():
             say(f"  {lesson.conclude()}")
-        return answer if self._config.share_scores else None
+        return answer if answer and self._config.share_scores else None

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from dance.base.transcript import say
 from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError
 from dance.gan.attached import AttachedGan
@@ -23,9 +24,9 @@ from dance.gan.fitting.annotating import MAX_MASK_CLASSES
 from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.history import History
 from dance.gan.fitting.outputs import save_generator
+from dance.gan.fitting.questions import Respondent
 from dance.gan.fitting.report import PAGE, Report, Traffic
 from dance.gan.fitting.site import Site
-from dance.gan.fitting.terminal import say
 from dance.gan.styled import Generator
 from dance.gan.styled.generator import transfer_weights
 from dance.gan.styled.pairs import PAIRS, Pairs
@@ -111,16 +112,17 @@ class Receiver:
     """A site's part."""
 
     gan: AttachedGan
+    respondent: Respondent
     out: Path
     info: RunInfo
     site: Site
     traffic: Traffic
 
     def agree(self) -> None:
-        self.gan.ask(answer=lambda _: self.site.shares_style)
+        self.respondent.answer("consent", lambda _: self.site.shares_style or None)
 
     def deliver(self) -> None:
-        self.gan.ask(answer=self._receive)
+        self.respondent.answer("status", self._receive)
 
     def _receive(self, fields: list[object]) -> bool:
         name = self.info.sites[self.site.number].name

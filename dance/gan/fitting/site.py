@@ -15,6 +15,7 @@ from torch.utils.data import (
     default_collate,
 )
 
+from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, FolderIndex
 from dance.data.folder_dataset import MaskReader
 from dance.data.folder_index import IndexedImage
@@ -24,19 +25,27 @@ from dance.errors import DanceError
 from dance.gan.fitting.folders import has_scans
 from dance.gan.fitting.order import Order, weigh_classes_evenly
 from dance.gan.fitting.preparing import Work
-from dance.gan.fitting.terminal import say
+from dance.gan.fitting.sent import SentRecord
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo
 from dance.gan.styled.students import Examples, Symmetry
 
 _MAX_STAND_INS = 200  # training images, at a site that holds none out
 _MAX_SOURCES = 2000  # training images, for students and for the test for copies
+_MIN_EVEN_IMAGES = 50
 _READ_ROWS = 50
 
 
 class Site:
     def __init__(
-        self, work: Work, info: RunInfo, name: str, index: FolderIndex, split: Split, device: torch.device
+        self,
+        work: Work,
+        info: RunInfo,
+        name: str,
+        index: FolderIndex,
+        split: Split,
+        device: torch.device,
+        record: SentRecord,
     ) -> None:
         config = work.config
         fit = Fit(
@@ -47,11 +56,10 @@ class Site:
         rows = _convert_scans(dataset, images, name) if has_scans(index) else range(len(images))
         train_rows = [row for row in rows if row < len(split.train)]
         held_out_rows = rows[len(train_rows) :] or thin_out(train_rows, _MAX_STAND_INS)
-        rows_by_class = defaultdict(list)
-        for row in train_rows:
-            rows_by_class[images[row].class_name].append(row)
+        if not config.share_scores:
+            held_out_rows = _even_out(_group_by_class(held_out_rows, images))
         self.held_out = _select(dataset, held_out_rows) if work.gives_scores else None
-        self._source_rows = share_out(list(rows_by_class.values()), _MAX_SOURCES)
+        self._source_rows = share_out(_group_by_class(train_rows, images), _MAX_SOURCES)
         self.copy_sources = _select(dataset, self._source_rows)
         self._train_rows = train_rows
         self._held_out_rows = rows[len(train_rows) :] if work.gives_scores else []
@@ -66,6 +74,7 @@ class Site:
         self._rng = np.random.default_rng(None if config.invitation else [config.seed, info.find_site(name)])
         self._noise_rng = torch.Generator().manual_seed(secrets.randbits(63)) if config.invitation else None
         self.number = info.find_site(name)
+        self.record = record
         self.shares_style = work.shares_style
         self.symmetry = Symmetry(config.mirror, config.turn)
         self._config = config
@@ -125,6 +134,18 @@ class Site:
         return Examples.collect(
             read_batch(rows[start : start + _READ_ROWS]) for start in range(0, len(rows), _READ_ROWS)
         )
+
+
+def _group_by_class(rows: Sequence[int], images: Sequence[IndexedImage]) -> list[list[int]]:
+    rows_by_class = defaultdict(list)
+    for row in rows:
+        rows_by_class[images[row].class_name].append(row)
+    return list(rows_by_class.values())
+
+
+def _even_out(groups: Sequence[Sequence[int]]) -> list[int]:
+    """A site that keeps its scores orders all classes equally often, and so compares them with even ones."""
+    return sorted(share_out(groups, max(_MIN_EVEN_IMAGES, len(groups) * min(map(len, groups)))))
 
 
 def _select(dataset: FolderDataset, rows: Sequence[int]) -> Subset[tuple[Tensor, int]]:

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from dance.base.threads import count_usable_cores
+from dance.base.transcript import say
 from dance.distributed.members import Members
 from dance.gan.attached import attach
 from dance.gan.fitting.annotating import Annotator
@@ -26,7 +27,6 @@ from dance.gan.fitting.inheriting import inherit
 from dance.gan.fitting.preparing import find_earlier_run
 from dance.gan.fitting.progress import Progress
 from dance.gan.fitting.site import Site
-from dance.gan.fitting.terminal import say
 from dance.gan.styled import Critic, Discriminator, DistanceFloor, Generator, Muon, Teacher
 from dance.gan.styled.runs import RunInfo
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.base.files import make_folder
+from dance.base.transcript import say
 from dance.base.write_text import print_rows
 from dance.data import FolderIndex
 from dance.data.layout import Layout
@@ -20,7 +21,6 @@ from dance.gan.common.devices import choose_device
 from dance.gan.common.torch_defaults import plain_torch, seeded
 from dance.gan.fitting.failures import find_failures
 from dance.gan.fitting.history import History
-from dance.gan.fitting.terminal import say
 from dance.gan.learning.config import LearnConfig, make_config
 from dance.gan.learning.model import About, SiteModel, load_model, save_model
 from dance.gan.learning.own_images import find_layout, find_style, index_like_run
@@ -28,9 +28,16 @@ from dance.gan.learning.predicting import locate_predictions, write_predictions
 from dance.gan.learning.recipe import Recipe, has_masks, open_run
 from dance.gan.styled.crossing import describe_unlinked_sites, join_names
 from dance.gan.styled.runs import RunInfo, SiteInfo, load_network
-from dance.gan.styled.students import Batch, Examples, Student, from_bytes, score_predictions, step_on_batches
+from dance.gan.styled.students import (
+    Batch,
+    Examples,
+    Student,
+    count_rows,
+    from_bytes,
+    score_predictions,
+    step_on_batches,
+)
 
-_PREDICTED_ROWS = 50
 _MIN_RELIABLE_IMAGES = 10  # of a class
 
 
@@ -180,7 +187,8 @@ def _train(
 
 
 def _score(model: SiteModel, examples: Examples, class_names: Sequence[str]) -> list[ClassResult]:
-    batches: Sequence[Tensor] = torch.split(examples.images, _PREDICTED_ROWS)
+    count = count_rows(len(class_names), examples.images.shape[2], examples.segments)
+    batches: Sequence[Tensor] = torch.split(examples.images, count)
     predictions = torch.cat([model(from_bytes(images)).argmax(1) for images in batches])
     classes = range(int(examples.segments), len(class_names))
     targets = examples.targets.view(len(examples.targets), -1)

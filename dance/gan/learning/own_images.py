@@ -10,16 +10,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, FolderIndex, index_folder
 from dance.data.class_names import match_spellings
 from dance.data.folder_dataset import MaskReader
 from dance.data.folder_index import IndexedImage
 from dance.data.held_out import hold_out
-from dance.data.layout import Layout, copy_layout
+from dance.data.layout import Layout, override_layout
 from dance.data.reading import thin_out, track_progress
 from dance.gan.fitting.records import read_settings
 from dance.gan.fitting.site import share_out
-from dance.gan.fitting.terminal import say
 from dance.gan.learning.config import LearnConfig
 from dance.gan.styled.crossing import join_names
 from dance.gan.styled.runs import RunInfo, SiteInfo
@@ -52,7 +52,7 @@ def find_style(config: LearnConfig, info: RunInfo) -> SiteInfo:
 
 
 def find_symmetry(config: LearnConfig, info: RunInfo, site: SiteInfo, default: Symmetry) -> Symmetry:
-    settings = read_settings(Path(config.run), info, site.name)
+    settings = read_settings(Path(config.run), info.number, info.find_site(site.name))
     mirrors = settings.get("mirror", default.mirrors) if config.mirror is None else config.mirror
     turns = settings.get("turn", default.turns) if config.turn is None else config.turn
     return Symmetry(bool(mirrors), bool(turns))
@@ -60,12 +60,8 @@ def find_symmetry(config: LearnConfig, info: RunInfo, site: SiteInfo, default: S
 
 def find_layout(config: LearnConfig, info: RunInfo, site: SiteInfo) -> Layout:
     """Returns the site's layout in the run, with the flags that are given now."""
-    defaults = asdict(Layout())
-    settings = asdict(info.layout or Layout()) | read_settings(Path(config.run), info, site.name)
-    settings |= {
-        name: value for name, value in asdict(copy_layout(config)).items() if value != defaults[name]
-    }
-    return Layout(**{name: settings[name] for name in defaults})
+    settings = read_settings(Path(config.run), info.number, info.find_site(site.name))
+    return override_layout(asdict(info.layout or Layout()) | settings, config)
 
 
 def index_like_run(folder: str, site: SiteInfo, layout: Layout, *, labels: bool) -> FolderIndex:

@@ -24,8 +24,8 @@ from dance.data.scans.slices import Slice
 from dance.gan.common.pictures import png_of
 from dance.gan.learning.model import About
 from dance.gan.sampling import write_image
+from dance.gan.styled.students import count_rows
 
-_BATCH_SIZE = 25
 _MAX_LOGIT_SIDE = 1024  # a larger mask is enlarged after the choice of its classes
 
 
@@ -42,7 +42,8 @@ def write_predictions(
     fit = Fit(size=side, channels=channels, value_range=index.value_range, pad=pad)
     images = sorted([*index.train, *index.test])
     pages = [image.page for image in images]
-    results = zip(pages, _compute_logits(model, FolderDataset(images, fit)), strict=True)
+    batch_size = count_rows(len(about.class_names), side, about.segments)
+    results = zip(pages, _compute_logits(model, FolderDataset(images, fit), batch_size), strict=True)
     if about.segments:
         names = dict(zip(pages, _name_masks(pages, root), strict=True))
         for page, logits in results:
@@ -62,10 +63,10 @@ def write_predictions(
 
 
 @torch.no_grad()
-def _compute_logits(model: nn.Module, dataset: FolderDataset) -> Iterator[Tensor]:
-    starts = range(0, len(dataset), _BATCH_SIZE)
+def _compute_logits(model: nn.Module, dataset: FolderDataset, batch_size: int) -> Iterator[Tensor]:
+    starts = range(0, len(dataset), batch_size)
     for start in track_progress(starts, len(starts), "predicting", logs=True):
-        rows = range(start, min(start + _BATCH_SIZE, len(dataset)))
+        rows = range(start, min(start + batch_size, len(dataset)))
         yield from model(torch.stack([dataset[row][0] for row in rows]))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -131,7 +132,8 @@ def read_info(folder: Path) -> RunInfo | None:
     with reading(folder / DESCRIPTION, "restore it, or train into another folder"):
         info = RunInfo.parse(read_text(folder / DESCRIPTION))
         for path in (folder / _FOLDERS, folder.parent / _FOLDERS):  # the second is for the folder `best`
-            if path.is_file() and (stored := json.loads(path.read_bytes()))["number"] == info.number:
+            is_readable = os.path.isfile(path)  # another user may not enter the folder
+            if is_readable and (stored := json.loads(path.read_bytes()))["number"] == info.number:
                 return replace(info, folders=stored["folders"])
         return info
 

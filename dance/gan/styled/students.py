@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from itertools import islice
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ _MAX_SHIFT = 1 / 16  # of the side
 _CONTRAST_SPREADS = (0.2, 0.1)  # of a whole image, and of each channel
 _BRIGHTNESS_SPREADS = (0.15, 0.1)
 _PREDICTED_ROWS = 50
+_MAX_LOGITS = 1 << 23
 
 
 @dataclass(frozen=True)
@@ -142,13 +144,19 @@ class Student(nn.Module):
     def vote(self, images: Tensor, symmetry: Symmetry) -> Iterator[Tensor]:
         """Yields the classes' probabilities, summed over mirror images, for a batch of images at a time."""
         device = next(self.parameters()).device
-        for rows in torch.split(images, _PREDICTED_ROWS):
+        for rows in torch.split(images, count_rows(self.num_classes, images.shape[2], self.segments)):
             batch = from_bytes(rows.to(device))
-            votes = [
+            votes = (
                 self(batch.flip(axes)).softmax(1).flip(axes if self.segments else ())
                 for axes in symmetry.list_flips()
-            ]
-            yield torch.stack(votes).sum(0)
+            )
+            yield reduce(Tensor.add_, votes)
+
+
+def count_rows(num_classes: int, side: int, segments: bool) -> int:
+    """Returns how many images to predict at once, so that the logits of many classes stay small."""
+    numel = num_classes * (side**2 if segments else 1)
+    return min(max(1, _MAX_LOGITS // numel), _PREDICTED_ROWS)
 
 
 def train_student(

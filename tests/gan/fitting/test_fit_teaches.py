@@ -23,7 +23,7 @@ from sklearn.metrics import f1_score, recall_score
 from dance.cli import main
 from dance.gan import fit, load_generator
 from dance.gan.fitting.annotating import draw_masks, measure_contrasts
-from dance.gan.fitting.findings import Area, ClassScores, Lesson
+from dance.gan.fitting.findings import Area
 from dance.gan.fitting.lessons import read_lessons
 from dance.gan.fitting.pair_files import write_pairs
 from dance.gan.styled.pairs import Pairs
@@ -66,16 +66,6 @@ def test_a_student_learns_and_is_scored_as_by_scikit_learn(segments, side):
     expected = (f1_score if segments else recall_score)(targets[60:].flatten(), predictions.flatten())
     assert (score, absent) == (pytest.approx(expected), None)
     assert (predictions == targets[60:]).float().mean() > 0.93
-
-
-@pytest.mark.parametrize(
-    ("score", "words"), [(0.5, "not instead; a loses"), (0.79, "as well"), (0.9, "more than")]
-)
-def test_a_lesson_says_what_follows(score, words):
-    assert (
-        words
-        in Lesson("x", False, [ClassScores("a", score, 0.8, 9), ClassScores("b", 0.8, 0.8, 9)]).conclude()
-    )
 
 
 def test_the_contrast_of_a_lesion_is_against_the_tissue_around_it():

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from dance.base.outbox import note_sent
 from dance.base.packing import pack, unpack
 from dance.distributed.members import Members
 from dance.gan.attached.base.role import LOG
@@ -92,14 +93,20 @@ class Board:
         if peer in self._absent_peers or self._is_cut_off():
             return
         key = f"{topic}/{self._milestone}/{self._rank}/{peer}"
+        note_sent("receipt" if message is None else topic, peer, len(data))
         starts = range(0, len(data), _CHUNK_NBYTES)
         with suppress(RuntimeError):
             for index, start in enumerate(starts):
                 self._notes.set(f"{key}/{index}", data[start : start + _CHUNK_NBYTES])
             self._notes.set(key, str(len(starts)))
 
-    def receive(self, peers: Sequence[int], topic: str) -> Iterator[tuple[int, Any]]:
-        """Yields each peer with its message as it arrives, until the remaining peers are absent."""
+    def receive(
+        self, peers: Sequence[int], topic: str, max_nbytes: int | None = None
+    ) -> Iterator[tuple[int, Any]]:
+        """Yields each peer with its message as it arrives, until the remaining peers are absent.
+
+        Raises ValueError for a message of more than ``max_nbytes``.
+        """
         awaited = [peer for peer in peers if peer not in self._absent_peers]
         poll_s = _FIRST_POLL_S
         reminder_s = time.monotonic() + self._reminder_s
@@ -107,7 +114,7 @@ class Board:
             for peer in list(awaited):
                 try:
                     is_absent = self._is_absent(peer)  # first, since a peer sends before it leaves
-                    data = self._take(f"{topic}/{self._milestone}/{peer}/{self._rank}")
+                    data = self._take(f"{topic}/{self._milestone}/{peer}/{self._rank}", max_nbytes)
                 except RuntimeError:
                     self._absent_peers.update(awaited)
                     return
@@ -127,7 +134,7 @@ class Board:
                 time.sleep(poll_s)
                 poll_s = min(1.3 * poll_s, _LAST_POLL_S)
 
-    def _take(self, key: str) -> bytearray | None:
+    def _take(self, key: str, max_nbytes: int | None) -> bytearray | None:
         count = self._notes.take(key)
         if count is None:
             return None
@@ -137,6 +144,11 @@ class Board:
             if chunk is None:
                 raise RuntimeError("the store has lost a part of a message")
             data += chunk
+            if max_nbytes is not None and len(data) > max_nbytes:
+                raise ValueError(
+                    f"attach: a message of {self._caller} has more than the {max_nbytes:,} bytes that this "
+                    "rank accepts; run the same program and version at all ranks"
+                )
         return data
 
     def _is_absent(self, peer: int) -> bool:

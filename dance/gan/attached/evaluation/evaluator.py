@@ -85,14 +85,17 @@ class Evaluator:
                 return self._evaluate_together(task, self._board)
 
     def ask(
-        self, question: Callable[[int], object] | None, answer: Callable[[Any], object] | None
+        self,
+        question: Callable[[int], object] | None,
+        answer: Callable[[Any], object] | None,
+        max_nbytes: int | None,
     ) -> dict[int, Any]:
         board = self._board
         if board is None or self._role.is_behind_run:
             return {}
         with board.meet(self._role.progress.epoch, "gan.ask", _ANSWER_S):
             if self._rank != MAIN_RANK:
-                for _, own_question in board.receive([MAIN_RANK], "question"):
+                for _, own_question in board.receive([MAIN_RANK], "question", max_nbytes):
                     board.send(MAIN_RANK, "answer", answer(own_question) if answer else None)
                 # A site that went on at once would soon give up waiting for rank 0 in its next call.
                 list(board.receive([MAIN_RANK], "end"))
@@ -101,7 +104,7 @@ class Evaluator:
             sites = [node for node in sorted(self._role.stats()["nodes"]) if node != MAIN_RANK]
             for site in sites:
                 board.send(site, "question", question(site) if question else None)
-            answers = dict(board.receive(sites, "answer"))
+            answers = dict(board.receive(sites, "answer", max_nbytes))
             for site in sites:
                 board.send(site, "end", None)
             list(board.receive(sites, "receipt"))
@@ -110,7 +113,7 @@ class Evaluator:
     def _evaluate_together(self, task: Evaluation, board: Board) -> Scores:
         leader, *followers = sorted(self._role.stats()["nodes"])
         if self._is_served and self._rank != MAIN_RANK:
-            own = self._score(task, lambda order: _fetch_summary(board, order))
+            own = self._score(task, lambda order: _fetch_summary(board, order, task.count))
         else:
             if self._is_served:
                 self._serve(task, board, followers)
@@ -183,6 +186,8 @@ class Evaluator:
     def _serve(self, task: Evaluation, board: Board, sites: Sequence[int]) -> None:
         task.check()
         for site, fields in board.receive(sites, "inputs"):
+            if fields is None:
+                continue
             try:
                 order = SampleOrder(*trees.join(fields[0], map(_widen, fields[1], fields[2])))
                 summary = self._draw(task, order)
@@ -225,12 +230,11 @@ def _generate(generator: nn.Module, order: SampleOrder, count: int) -> Iterable[
             return
 
 
-def _fetch_summary(board: Board, order: SampleOrder) -> Summary | None:
+def _fetch_summary(board: Board, order: SampleOrder, count: int) -> Summary | None:
     """Returns None if the G-Node is away, or if nothing was ordered."""
     structure, tensors = trees.split(tuple(order))
-    board.send(
-        MAIN_RANK, "inputs", [structure, list(map(_narrow, tensors)), [each.dtype for each in tensors]]
-    )
+    fields = [structure, list(map(_narrow, tensors)), [tensor.dtype for tensor in tensors]]
+    board.send(MAIN_RANK, "inputs", fields if order.calls else None)
     reply = dict(board.receive([MAIN_RANK], "summary")).get(MAIN_RANK) if order.calls else None
     if reply is None:
         return None
@@ -238,6 +242,8 @@ def _fetch_summary(board: Board, order: SampleOrder) -> Summary | None:
         raise ValueError(f"attach: gan.evaluate has failed at rank 0 for this site's inputs, with {reply}")
     with blame_sender(MAIN_RANK):
         unit, features, colours, thumbnails = reply
+        if any(part is not None and len(part) > count for part in (features, thumbnails)):
+            raise ValueError(f"it describes more than the {count} samples that were ordered")
         return Summary(unit * features.float(), colours, thumbnails)
 
 

@@ -23,6 +23,7 @@ import torch
 from torch.distributed import ProcessGroup
 
 from dance.base.interrupts import defer_interrupt
+from dance.base.outbox import note_sent
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Traffic
@@ -222,6 +223,7 @@ class Links:
             tensors_nbytes = sum(leaf.tensor.nbytes for leaf in drafts[peer].leaves)
             raw_nbytes = len(message) - sum(map(len, payloads)) + tensors_nbytes + saved_nbytes
             self.traffic.sent(self.node, "", len(message), raw_nbytes)
+            note_sent("gossip" if is_gossip else "requests", peer, len(message))
             if not is_gossip:
                 self.tallies[peer].sent.add(len(message), encodings, self._encoders[peer].matched_shapes)
             packed_messages[peer] = message

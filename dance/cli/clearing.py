@@ -1,0 +1,36 @@
+"""The commands `dance check` and `dance clear`, whose work is in `dance.gan.clearing`."""
+
+from __future__ import annotations
+
+from dance.cli.parsing import parse
+from dance.gan.clearing.config import CheckConfig, ClearConfig
+
+
+def check(arguments: list[str]) -> int:
+    description = """At a site, test the samples that are to be published against the real images. It finds
+near copies, and tests whether the samples tell who was trained on. It sends nothing. It writes a verdict for
+the hub, and a page of the nearest pairs that stays here. A passed test is no guarantee of privacy.
+
+examples:
+  dance check drawn lab-a
+  dance check drawn photos --run runs/fit    # reads the folder as that run did"""
+    config = parse(CheckConfig, "dance check", description, arguments)
+    config.check()
+    from dance.gan.clearing import checking
+
+    checking.check(**vars(config))
+    return 0
+
+
+def clear(arguments: list[str]) -> int:
+    description = """At the hub, apply the sites' verdicts from `dance check`. It deletes the samples that
+they name, with their masks, and writes on the card which sites have checked the set. Verdicts may come one
+by one.
+
+examples:
+  dance clear drawn lab-a.json lab-b.json"""
+    config = parse(ClearConfig, "dance clear", description, arguments)
+    from dance.gan.clearing import applying
+
+    applying.clear(config.drawn, config.verdicts)
+    return 0

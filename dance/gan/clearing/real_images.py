@@ -1,0 +1,105 @@
+"""A site's folder, read as the run did, and divided into the images that it trained on and the others."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from dance.base.transcript import say
+from dance.data import Fit, FolderDataset, index_folder
+from dance.data.folder_index import IndexedImage
+from dance.data.held_out import group_by_patient, hold_out
+from dance.data.layout import Layout, copy_layout, override_layout
+from dance.gan.clearing.config import CheckConfig
+from dance.gan.fitting.card import Origin, OriginSite
+from dance.gan.fitting.records import read_settings
+from dance.gan.styled.crossing import join_names
+
+MAX_IMAGES = 100_000
+
+
+@dataclass(frozen=True)
+class RealImages:
+    """``members`` and ``outsiders`` are rows of ``images``. No patient is in both."""
+
+    images: Sequence[IndexedImage]
+    dataset: FolderDataset
+    patients: Sequence[str]
+    unit: str  # "patient", or "volume" or "file" where the patients are unknown
+    members: Sequence[int]
+    outsiders: Sequence[int]
+
+
+def find_site(config: CheckConfig, origin: Origin | None) -> OriginSite:
+    """A site that has not taken part may check a set too."""
+    path = Path(config.folder).resolve()
+    sites = origin.sites if origin else []
+    for site in sites:
+        if site.name == config.site or (config.site is None and path.as_posix().endswith(f"/{site.name}")):
+            return site
+    if origin is not None and config.run is not None and config.site is None:
+        recorded = [x for n, x in enumerate(sites) if read_settings(Path(config.run), origin.run, n)]
+        if len(recorded) == 1:
+            return recorded[0]
+    name = config.site or path.name
+    if sites:
+        names = join_names([site.name for site in sites])
+        say(f"warning: {name} is no site of the run; if it is one of {names}, say which with --site")
+    return OriginSite(name, any(site.has_labels for site in sites), True, None)
+
+
+def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSite, side: int) -> RealImages:
+    layout = _find_layout(config, origin, site)
+    value_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
+    labels = site.has_labels or layout.names_classes
+    index = index_folder(config.folder, labels=labels, value_range=value_range, layout=layout)
+    for text in (
+        *(f"left out: {text}" for text in index.left_out),
+        *map("warning: {}".format, index.warnings),
+    ):
+        say(f"{config.folder}: {text}")
+    images = sorted([*index.train, *index.test])
+    if len(images) > MAX_IMAGES:
+        raise ValueError(
+            f"{config.folder} has {len(images):,} images, and a check takes {MAX_IMAGES:,}; check each part "
+            "under another --site"
+        )
+    trained = set(hold_out(index).train if site.holds_out else index.train)
+    patients: dict[IndexedImage, str] = {}
+    unit = ""
+    for part, part_images in (("test", index.test), ("train", index.train)):  # as `hold_out` groups them
+        if part_images:
+            groups, unit = group_by_patient(part_images, index.patients)
+            prefix = "" if index.patients else part
+            patients |= {image: prefix + name for name, group in groups.items() for image in group}
+    trained_patients = {patients[image] for image in trained}
+    pad = origin is not None and origin.pad
+    return RealImages(
+        images,
+        FolderDataset(images, Fit(size=side, channels=3, value_range=index.value_range, pad=pad)),
+        [patients[image] for image in images],
+        unit.partition(",")[0],  # the rest names a folder
+        [row for row, image in enumerate(images) if image in trained],
+        [row for row, image in enumerate(images) if patients[image] not in trained_patients],
+    )
+
+
+def _find_layout(config: CheckConfig, origin: Origin | None, site: OriginSite) -> Layout:
+    if origin is None:
+        say(
+            f"warning: {config.drawn} has no card that tells its run; the test of membership assumes a run "
+            "without --labels, --pad and --no-evaluate"
+        )
+    if origin is None or site not in origin.sites:
+        return copy_layout(config)
+    if config.run is None:
+        say("if the run had flags for this folder, such as --patient-column, repeat them or pass --run")
+        return copy_layout(config)
+    settings = read_settings(Path(config.run), origin.run, origin.sites.index(site))
+    if not settings:
+        raise ValueError(
+            f"--run: {config.run} has no record of {site.name} in the run {origin.run:08x}; give the --out "
+            "folder that this site has trained with, or repeat its flags instead"
+        )
+    return override_layout(settings, config)

@@ -1,0 +1,275 @@
+"""`dance check` and `dance clear`, on textures in place of patients."""
+
+import hashlib
+import json
+import os
+import shutil
+import signal
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from fitted_runs import describe_run, write_run
+from PIL import Image, ImageEnhance, ImageFilter
+from scan_files import write_picture
+from scipy.ndimage import gaussian_filter
+from scipy.signal import correlate2d
+from sklearn.metrics import roc_auc_score
+
+from dance.cli import main
+from dance.data import Layout, index_folder
+from dance.data.held_out import hold_out
+from dance.errors import DanceError
+from dance.gan import FitConfig, check, clear
+from dance.gan.attached.evaluation.scores import SiteScores
+from dance.gan.clearing.details import extract_details, match_details
+from dance.gan.clearing.drawn_set import DrawnSet
+from dance.gan.clearing.membership import estimate_auc
+from dance.gan.clearing.verdict import Auc, Membership, Verdict, store_verdict
+from dance.gan.fitting.records import write_record
+
+pytestmark = pytest.mark.usefixtures("networks")
+PASSED = Membership("file", 90, 30, Auc(0.5, 0.4, 0.6), Auc(0.5, 0.4, 0.6))
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def make_texture(*seed):
+    values = gaussian_filter(np.random.default_rng(seed).normal(size=(64, 64, 3)), (2, 2, 0))
+    return np.clip(128 + 300 * values, 0, 255).astype(np.uint8)
+
+
+def fill(folder, count, seed, name="{}.png"):
+    for number in range(count):
+        write_picture(Path(folder, name.format(number)), make_texture(seed, number))
+
+
+def draw_card(sites, **fields):
+    """Leaves a card in `drawn`, and no samples."""
+    info = describe_run(sites)
+    info = replace(info, sites=[replace(site, **fields) for site in info.sites])
+    write_run(Path("run"), info, info.build_generator(), {})
+    assert main(["sample", "run", "-n", "2", "--out", "drawn"]) == 0
+    for path in Path("drawn").rglob("*.png"):
+        path.unlink()
+    return info
+
+
+def write_verdict(site, remove, membership=PASSED):
+    drawn = DrawnSet.read(Path("drawn"))
+    counts = {"num_samples": len(drawn.samples), "num_real": 120, "num_planted": 9, "num_planted_found": 9}
+    verdict = Verdict(site=site, digest=drawn.digest, remove=remove, membership=membership, **counts)
+    Path(f"{site}.json").write_text(json.dumps(store_verdict(verdict)))
+    return f"{site}.json"
+
+
+def read_files(folder):
+    return {path: hashlib.sha256(path.read_bytes()).digest() for path in Path(folder).rglob("*.*")}
+
+
+@pytest.mark.medium
+def test_changed_copies_are_removed_and_nothing_real_is_in_the_verdict():
+    fill("clinic/<b>smith", 40, 0, "jones{}.png")
+    fill("drawn", 60, 1)
+    changes = {
+        "shifted.png": lambda x: x.transform(x.size, Image.Transform.AFFINE, (1, 0, 5, 0, 1, -3)),
+        "turned.png": lambda x: x.transpose(Image.Transpose.TRANSVERSE),
+        "recoloured.png": lambda x: ImageEnhance.Contrast(Image.merge("RGB", x.split()[::-1])).enhance(0.5),
+        "saved.jpg": lambda x: x.resize((100, 100)),
+        "deep.tif": lambda x: Image.fromarray(9 * np.asarray(x, np.int32).sum(2, np.int32) - 1000),
+    }
+    for number, (name, change) in enumerate(changes.items()):
+        change(Image.fromarray(make_texture(0, number))).save(f"drawn/{name}")
+    verdict = check("drawn", "clinic")
+    assert verdict.remove == sorted(changes)
+    assert (verdict.num_planted, verdict.num_planted_found) == (40, 40)
+    stored = Path("runs/check/clinic.json").read_text()
+    assert "smith" not in stored
+    assert "jones" not in stored
+    page = Path("runs/check/private/clinic.html").read_text()
+    assert "sample turned.png<br>real &lt;b&gt;smith/jones1.png" in page
+    assert clear("drawn", ["runs/check/clinic.json"]) == verdict.remove
+    assert len(list(Path("drawn").glob("*.png"))) == 60
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("holds_out", "outcome"), [(True, "failed"), (False, "undecided")])
+def test_blurred_training_images_fail_where_the_run_has_held_patients_out(holds_out, outcome):
+    """The site has its flag only in its record, and its folder is not named like it."""
+    info = draw_card({"a": [], "b": []}, holds_out=holds_out)
+    for patient in range(30):
+        fill("photos", 2, patient, f"P{patient}_{{}}.png")
+    write_record(FitConfig(folders=("photos",), out="at-b", patient_pattern="P[0-9]+"), info, "b", [])
+    trained = hold_out(index_folder("photos", layout=Layout(patient_pattern="P[0-9]+"))).train
+    noise = np.random.default_rng(0).normal(0, 15, (len(trained), 64, 64, 3))
+    for number, image in enumerate(trained):
+        blurred = np.asarray(Image.open(image.page.path).filter(ImageFilter.GaussianBlur(2)))
+        write_picture(f"drawn/{number}.png", (blurred + noise[number]).clip(0, 255).astype(np.uint8))
+    verdict = check("drawn", "photos", run="at-b")
+    assert (verdict.site, verdict.membership.unit, verdict.membership.outcome) == ("b", "patient", outcome)
+    assert verdict.membership.num_held_out == 5 * holds_out
+
+
+@pytest.mark.medium
+def test_unrelated_samples_pass_with_enough_patients():
+    fill("clinic/train", 30, 0)
+    fill("clinic/test", 20, 1)
+    fill("drawn", 30, 2)
+    verdict = check("drawn", "clinic")
+    assert (verdict.remove, verdict.membership.outcome) == ([], "passed")
+    assert replace(verdict.membership, num_held_out=19).outcome == "undecided"
+
+
+def test_the_likeness_is_the_best_correlation_over_turns_and_shifts():
+    images = torch.tensor(np.stack([make_texture(0, n) for n in range(4)])).permute(0, 3, 1, 2) / 127.5 - 1
+    query = (images[2] + 0.5 * images[3]).roll((3, -6), (1, 2)).rot90(1, (1, 2))
+    details = extract_details(torch.cat([images[:3], query[None]]))
+    matches = match_details(details[3:], details[:3], "")
+    centre = details[2, 0, 8:-8, 8:-8].double().numpy()
+    view = details[3, 0].rot90(-1).double().numpy()
+    norms = np.sqrt(correlate2d(view**2, np.ones_like(centre), "valid")) * np.linalg.norm(centre)
+    assert matches.rows.tolist() == [2]
+    assert float(matches.likeness) == pytest.approx((correlate2d(view, centre, "valid") / norms).max(), 1e-4)
+
+
+def test_the_auc_is_that_of_scikit_learn_within_each_class():
+    scores = torch.randn(80, generator=torch.Generator().manual_seed(0)).round(decimals=1)
+    is_member = torch.arange(80) < 60
+    is_ill = torch.arange(80) % 2 == 0
+    expected = np.mean([roc_auc_score(is_member[rows], scores[rows]) for rows in (is_ill, ~is_ill)])
+    auc = estimate_auc(scores + 100 * is_ill, 60, list(map(str, is_ill.tolist())), list(map(str, range(80))))
+    assert auc.value == pytest.approx(expected, abs=5e-4)
+
+
+def test_the_interval_allows_for_slices_of_one_patient():
+    """At a rate of 0.5 %, more than 5 alarms in 200 splits have a chance below 0.1 %."""
+    rng = torch.Generator().manual_seed(0)
+    patients = [str(row // 5) for row in range(400)]
+    alarms = []
+    for _ in range(200):
+        scores = torch.randn(80, generator=rng).repeat_interleave(5) + 0.1 * torch.randn(400, generator=rng)
+        aucs = [estimate_auc(scores, 300, [""] * 400, x) for x in (patients, list(map(str, range(400))))]
+        alarms.append([auc.low > 0.5 for auc in aucs])
+    by_patient, by_slice = np.sum(alarms, 0)
+    assert by_patient <= 5 < by_slice
+
+
+def test_verdicts_arrive_one_by_one_and_the_set_stays_one_of_nnunet():
+    draw_card({"a": [], "b": [], "c": []})
+    fill("drawn/imagesTr", 4, 0, "case{}_0000.png")
+    fill("drawn/labelsTr", 4, 1, "case{}.png")
+    Path("drawn/dataset.json").write_text('{"numTraining": 4, "file_ending": ".png"}')
+    Path("drawn/cases.json").write_text(json.dumps({f"case{number}": {} for number in range(4)}))
+    card = Path("drawn/README.txt")
+    assert "Not checked by: a, b, c." in card.read_text()
+    first = write_verdict("a", ["imagesTr/case0_0000.png"])
+    leak = replace(PASSED, features=Auc(0.9, 0.8, 1))
+    second = write_verdict("b", ["imagesTr/case0_0000.png", "imagesTr/case2_0000.png", "../a.json"], leak)
+    assert main(["clear", "drawn", first]) == 0
+    assert "Checked by: a.\nNot checked by: b, c." in card.read_text()
+    card.write_bytes(card.read_text().replace("\n", "\r\n").encode("utf-8-sig"))  # as Notepad saves it
+    assert main(["clear", "drawn", second]) == 0
+    assert Path("a.json").exists()
+    assert sorted(os.listdir("drawn/labelsTr")) == ["case1.png", "case3.png"]
+    assert sorted(os.listdir("drawn/imagesTr")) == ["case1_0000.png", "case3_0000.png"]
+    assert json.loads(Path("drawn/dataset.json").read_text()) == {"numTraining": 2, "file_ending": ".png"}
+    assert list(json.loads(Path("drawn/cases.json").read_text())) == ["case1", "case3"]
+    text = card.read_text()
+    for words in (
+        "Checked by: a, b.\nNot checked by: c.",
+        "Do not publish",
+        "Generator: run",
+        "are generated",
+    ):
+        assert text.count(words) == 1
+    assert clear("drawn", [first]) == []
+    assert card.read_text() == text
+
+    fill("drawn/imagesTr", 1, 5, "case9_0000.png")
+    clear("drawn", write_verdict("c", []))
+    assert "Checked by: c.\nNot checked by: a, b." in card.read_text()
+
+
+def test_a_card_of_version_0_12_loses_its_claim_and_an_empty_class_its_folder():
+    fill("drawn/ill", 1, 0)
+    fill("drawn/well", 1, 1)
+    head = (
+        "These images are generated. They show no real patient, and are not fit for diagnosis.\nThey may.\n"
+    )
+    Path("drawn/README.txt").write_text(f"{head}\nGenerator: run 7.\n")
+    clear("drawn", [write_verdict("a", ["ill/0.png"])])
+    card = Path("drawn/README.txt").read_text()
+    assert "no real patient" not in card
+    assert "Generator: run 7." in card
+    assert "unknown which other sites" in card
+    assert sorted(os.listdir("drawn")) == ["README.txt", "well"]
+
+
+def test_ctrl_c_during_the_removal_leaves_a_set_that_fits_its_card(monkeypatch):
+    fill("drawn", 3, 0)
+    verdict = write_verdict("a", ["0.png", "1.png"])
+    unlink = Path.unlink
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "unlink", lambda path: (unlink(path), signal.raise_signal(signal.SIGINT)))
+        with pytest.raises(KeyboardInterrupt):
+            clear("drawn", [verdict])
+    assert DrawnSet.read(Path("drawn")).digest in Path("drawn/README.txt").read_text()
+    assert clear("drawn", [verdict]) == []
+
+
+@pytest.mark.parametrize(
+    ("spoil", "words"),
+    [
+        (lambda: fill("drawn", 1, 7), "is of another set"),
+        (lambda: write_verdict("b", ["0.png", "1.png", "2.png"]), "all samples"),
+        (lambda: write_verdict("b", ["../a.json"]), "no sample"),
+        (lambda: write_verdict("b", [3]), "b.json: damaged"),
+        (lambda: Path("b.json").write_text("[]"), "b.json: damaged"),
+        (lambda: Path("b.json").write_text('{"version": 2}'), "upgrade"),
+        (lambda: Path("drawn/scan.dcm").touch(), "scan.dcm is no picture"),
+    ],
+)
+def test_a_refused_verdict_changes_nothing(spoil, words):
+    fill("drawn", 3, 0)
+    verdicts = [write_verdict("a", ["0.png"]), write_verdict("b", [])]
+    spoil()
+    before = read_files("drawn")
+    with pytest.raises((ValueError, DanceError), match=words):
+        clear("drawn", verdicts)
+    assert read_files("drawn") == before
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("drawn clinic --out drawn/check", "gets real images"),
+        ("drawn/0.png clinic", "is a file; give a folder"),
+        ("drawn few", "needs 20"),
+        ("drawn clinic --run few", "no record of clinic"),
+        ("broken clinic", "cut.png: damaged"),
+    ],
+)
+def test_a_refused_check_names_the_remedy(arguments, words, capsys):
+    draw_card({"clinic": []})
+    for folder, count in (("drawn", 2), ("clinic", 20), ("few", 3)):
+        fill(folder, count, count)
+    Path(shutil.copytree("drawn", "broken"), "cut.png").write_bytes(Path("drawn/0.png").read_bytes()[:99])
+    assert main(["check", *arguments.split()]) != 0
+    assert words in capsys.readouterr().err
+
+
+def test_the_card_and_the_terminal_warn_of_copies_and_name_sites_without_scores(capsys):
+    info = describe_run({"a": [], "b": []})
+    errors = {"kid_error": 0.1, "coverage_error": 0.1, "copies_error": 0.01}
+    scores = SiteScores(kid=0.1, coverage=0.9, colour=0.01, copies=1.0, **errors)
+    write_run(Path("run"), info, info.build_generator(), {800: scores})
+    assert main(["sample", "run", "-n", "2", "--out", "drawn"]) == 0
+    lines = Path("drawn/README.txt").read_text().splitlines()
+    assert "100% of a's samples copy" in lines[3]
+    assert "100% of a's samples copy" in capsys.readouterr().out
+    assert "  b: no scores" in lines
