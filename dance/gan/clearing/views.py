@@ -6,13 +6,16 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-import numpy as np
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
-from PIL import Image, ImageOps
+from PIL import Image
 from torch import Tensor
 
+from dance.data.pages import Page, PageFailure
+from dance.data.picture import Fit
+from dance.data.picture_survey import read_picture
 from dance.data.reading import reading, track_progress
+from dance.errors import DanceError
 from dance.gan.common.pretrained import FrozenResNet
 
 SIDE = 64
@@ -37,13 +40,14 @@ class Samples:
 
 def _read_picture(path: Path, side: int) -> Tensor:
     """Returns (3, side, side) in [-1, 1]. A picture of more than 8 bits is scaled by its own values."""
-    with reading(path, "remove it from the set"), Image.open(path) as file:
-        is_deep = file.mode.startswith(("I", "F"))
-        picture = (ImageOps.exif_transpose(file) or file).convert("F" if is_deep else "RGB")
-        pixels = np.array(ImageOps.fit(picture, (side, side), Image.Resampling.LANCZOS), np.float32)
-    image = torch.from_numpy(pixels).nan_to_num().view(side, side, -1).permute(2, 0, 1).expand(3, -1, -1)
-    black, white = (float(image.min()), float(image.max())) if is_deep else (0.0, 255.0)
-    return 2 * (image - black) / (white - black or 1) - 1
+    result = read_picture(Page(str(path), 0), Fit(size=side, channels=3))
+    if isinstance(result, PageFailure):
+        raise DanceError(result.message)
+    pixels = torch.tensor(result.image.pixels)
+    image = pixels.float().nan_to_num().permute(2, 0, 1).expand(3, -1, -1)
+    black, white = (0.0, 255.0) if pixels.dtype == torch.uint8 else (float(image.min()), float(image.max()))
+    image = 2 * (image - black) / (white - black or 1) - 1
+    return -image if result.image.is_inverted else image
 
 
 def read_batches(read: Callable[[int], Tensor], rows: Sequence[int], title: str) -> Iterator[Tensor]:

@@ -116,6 +116,29 @@ def test_blurred_training_images_fail_where_the_run_has_held_patients_out(holds_
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("kind", ["grey", "transparent", "exif", "flat"])
+def test_pictures_that_mislead_finders_of_duplicates(kind):
+    """As reported in Duplicate-Image-Finder#37 and #30, czkawka#1199, and videoduplicatefinder#62."""
+
+    def save(folder, number, seed):
+        picture = Image.fromarray(make_texture(seed, number)).convert("L")
+        exif = Image.Exif()
+        if kind == "transparent":  # black lines, which only the alpha channel shows
+            picture = Image.merge("RGBA", [Image.new("L", picture.size)] * 3 + [picture])
+        elif kind == "exif" and folder == "drawn":
+            exif[0x0112] = 6
+        elif kind == "flat" and number > 10:
+            picture = Image.new("L", picture.size, 3 * number + seed)
+        Path(folder).mkdir(exist_ok=True)
+        picture.save(f"{folder}/{number}.png", exif=exif)
+
+    for number in range(22):
+        save("clinic", number, 0)
+        save("drawn", number, int(number > 0))
+    assert check("drawn", "clinic", mask_files="none").remove == ["0.png"]
+
+
+@pytest.mark.medium
 def test_unrelated_samples_pass_with_enough_patients():
     fill("clinic/train", 30, 0)
     fill("clinic/test", 20, 1)
@@ -251,7 +274,7 @@ def test_a_refused_verdict_changes_nothing(spoil, words):
         ("drawn/0.png clinic", "is a file; give a folder"),
         ("drawn few", "needs 20"),
         ("drawn clinic --run few", "no record of clinic"),
-        ("broken clinic", "cut.png: damaged"),
+        ("broken clinic", "cut.png: not a readable"),
     ],
 )
 def test_a_refused_check_names_the_remedy(arguments, words, capsys):
