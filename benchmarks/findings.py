@@ -8,15 +8,17 @@ import os
 import platform
 import sys
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import dance
 from benchmarks.markdown import command_of
 
 RESULTS = Path(__file__).parent / "results"
+
+_Row = TypeVar("_Row")
 
 
 @dataclass(kw_only=True)
@@ -73,6 +75,16 @@ def _json(found: Findings) -> str:
 def load(path: Path) -> Findings | None:
     """Returns what was found, or None if nothing was."""
     return Findings(**json.loads(path.read_text())) if path.exists() else None
+
+
+def read_rows(path: Path, row_type: Callable[..., _Row]) -> list[_Row]:
+    """Returns the dataclasses in a JSON list, and none without the file."""
+    return [row_type(**row) for row in json.loads(path.read_text())] if path.exists() else []
+
+
+def write_rows(path: Path, rows: Iterable[Any]) -> None:
+    """Writes dataclasses, one per line."""
+    path.write_text("[\n" + ",\n".join(json.dumps(asdict(row)) for row in rows) + "\n]\n")
 
 
 def describe_machine() -> str:

@@ -16,12 +16,11 @@ that it has failed or is getting worse.
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, median
 from threading import Lock
@@ -32,7 +31,7 @@ import tyro
 from torch import Tensor
 
 import dance
-from benchmarks.findings import RESULTS, cpu_name, say
+from benchmarks.findings import RESULTS, cpu_name, read_rows, say, write_rows
 from benchmarks.fitting.teaching import Task, load_task
 from benchmarks.generators.sites import ask_version, score, write_images
 from benchmarks.markdown import table, write_page
@@ -130,22 +129,14 @@ def _format_row(runs: Sequence[Outcome]) -> list[str]:
     return [first.data, first.case, first.version, *cells]
 
 
-def read_outcomes(path: Path) -> list[Outcome]:
-    return [Outcome(**row) for row in json.loads(path.read_text())] if path.exists() else []
-
-
 def write_outcomes(outcomes: Sequence[Outcome], path: Path) -> None:
     """Keeps only the samples of each row's worst run."""
     rows: dict[str, list[Outcome]] = {}
     for run in sorted(outcomes, key=lambda x: (x.data, _CASES.index(x.case), x.version, x.seed)):
         rows.setdefault(f"{run.data}, {run.case}, {run.version}", []).append(run)
     worst_runs = {title: min(runs, key=lambda run: min(run.coverages)) for title, runs in rows.items()}
-    records = [
-        json.dumps(asdict(run) | ({} if run is worst_runs[title] else {"preview": ""}))
-        for title, runs in rows.items()
-        for run in runs
-    ]
-    path.write_text("[\n" + ",\n".join(records) + "\n]\n")
+    records = [x if x is worst_runs[title] else replace(x, preview="") for title in rows for x in rows[title]]
+    write_rows(path, records)
     draw_previews({title: run.preview for title, run in worst_runs.items()}, path.with_suffix(".jpg"))
     columns = ["images", "case", "version", "steps", "seeds", "failed", "warned", "median coverage"]
     columns += ["worst run's", "worst site's or class's", "median KID", "worst run's"]
@@ -195,9 +186,10 @@ def main(
             outcome = Outcome(
                 task.name, name, version, seed, steps, kids, coverages, has_warned, preview, cpu_name()
             )
-            write_outcomes([*read_outcomes(out), outcome], out)
+            write_outcomes([*read_rows(out, Outcome), outcome], out)
 
-    finished = {(x.case, x.seed) for x in read_outcomes(out) if (x.data, x.version) == (task.name, version)}
+    stored = read_rows(out, Outcome)
+    finished = {(x.case, x.seed) for x in stored if (x.data, x.version) == (task.name, version)}
     missing = [(name, seed) for name in cases for seed in seeds if (name, seed) not in finished]
     with ThreadPoolExecutor(jobs) as pool:
         list(pool.map(lambda pair: measure(*pair), missing))

@@ -19,13 +19,12 @@ from dance.gan.clearing.drawn_set import DrawnSet
 from dance.gan.clearing.membership import measure_membership
 from dance.gan.clearing.near_copies import find_near_copies
 from dance.gan.clearing.page import write_page
-from dance.gan.clearing.real_images import find_site, read_real_images
+from dance.gan.clearing.real_images import find_origin, find_site, read_real_images
 from dance.gan.clearing.verdict import Verdict, store_verdict
 from dance.gan.clearing.views import Samples, extract_features, read_batches
 from dance.gan.common.copies import MIN_RELIABLE_IMAGES
 from dance.gan.common.pretrained import resnet18
 from dance.gan.common.torch_defaults import plain_torch
-from dance.gan.fitting.card import read_origin
 from dance.gan.fitting.config import PRIVATE
 
 
@@ -54,7 +53,7 @@ def check(drawn: str | Path, folder: str | Path, **settings: Any) -> Verdict:
     config = _make_config(drawn, folder, **settings)
     resnet = resnet18()
     drawn_set = DrawnSet.read(Path(config.drawn))
-    origin = read_origin(drawn_set.root)
+    origin = find_origin(config)
     site = find_site(config, origin)
     samples = Samples(drawn_set.root, drawn_set.samples)
     real = read_real_images(config, origin, site, samples.side)

@@ -19,6 +19,8 @@ class CheckConfig(Layout):
     """The --out folder of `dance fit` at this site, whose flags then say how the images are read."""
     site: str | None = None
     """This site's name in the run; None: that of the folder."""
+    labels: bool | None = None
+    """Read the folder's classes, within which membership is tested; None: as the run did."""
     out: str = "runs/check"
     """Folder for the verdict, SITE.json, and for a private page of the nearest pairs."""
 

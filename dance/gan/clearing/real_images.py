@@ -12,9 +12,10 @@ from dance.data.folder_index import IndexedImage
 from dance.data.held_out import group_by_patient, hold_out
 from dance.data.layout import Layout, copy_layout, override_layout
 from dance.gan.clearing.config import CheckConfig
-from dance.gan.fitting.card import Origin, OriginSite
+from dance.gan.fitting.card import Origin, OriginSite, read_origin
 from dance.gan.fitting.records import read_settings
 from dance.gan.styled.crossing import join_names
+from dance.gan.styled.runs import read_info
 
 MAX_IMAGES = 100_000
 
@@ -29,6 +30,17 @@ class RealImages:
     unit: str  # "patient", or "volume" or "file" where the patients are unknown
     members: Sequence[int]
     outsiders: Sequence[int]
+
+
+def find_origin(config: CheckConfig) -> Origin | None:
+    """A set of version 0.12 does not tell its run."""
+    origin = read_origin(Path(config.drawn))
+    if origin is not None or config.run is None:
+        return origin
+    info = read_info(Path(config.run))
+    if info is None:
+        raise ValueError(f"--run: {config.drawn} has no card, and {config.run} no fit.json; drop the flag")
+    return Origin.describe(info)
 
 
 def find_site(config: CheckConfig, origin: Origin | None) -> OriginSite:
@@ -52,7 +64,7 @@ def find_site(config: CheckConfig, origin: Origin | None) -> OriginSite:
 def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSite, side: int) -> RealImages:
     layout = _find_layout(config, origin, site)
     value_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
-    labels = site.has_labels or layout.names_classes
+    labels = (site.has_labels or layout.names_classes) if config.labels is None else config.labels
     index = index_folder(config.folder, labels=labels, value_range=value_range, layout=layout)
     for text in (
         *(f"left out: {text}" for text in index.left_out),
@@ -88,8 +100,8 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
 def _find_layout(config: CheckConfig, origin: Origin | None, site: OriginSite) -> Layout:
     if origin is None:
         say(
-            f"warning: {config.drawn} has no card that tells its run; the test of membership assumes a run "
-            "without --labels, --pad and --no-evaluate"
+            f"warning: {config.drawn} has no card that tells its run; without --run, the check assumes that "
+            "the run has cropped its images and has held some out"
         )
     if origin is None or site not in origin.sites:
         return copy_layout(config)

@@ -43,6 +43,11 @@ class Origin:
     pad: bool
     sites: list[OriginSite]
 
+    @staticmethod
+    def describe(info: RunInfo) -> Origin:
+        sites = [OriginSite(x.name, bool(x.class_names), x.holds_out, x.value_range) for x in info.sites]
+        return Origin(info.number, info.pad, sites)
+
 
 def describe_values(
     info: RunInfo, generator: TrainedGenerator, names: Sequence[str], out: Path
@@ -104,8 +109,7 @@ def write_card(
     lines += [note[0].upper() + note[1:] + ("" if note.endswith(":") else ".") for note in notes]
     lines += ["", *(_list_scores(history, info, generator.round) or ["No site has scored this generator."])]
     lines += ["", _CHECKS, f"Not checked by: {', '.join(site.name for site in info.sites)}."]
-    sites = [OriginSite(x.name, bool(x.class_names), x.holds_out, x.value_range) for x in info.sites]
-    _write_lines(out, [*lines, "", _ORIGIN + json.dumps(asdict(Origin(info.number, info.pad, sites)))])
+    _write_lines(out, [*lines, "", _ORIGIN + json.dumps(asdict(Origin.describe(info)))])
 
 
 def warn_of_copies(history: History, info: RunInfo, step: int) -> list[str]:

@@ -47,7 +47,7 @@ class ClassResult:
 
     class_name: str
     with_samples: float
-    without_samples: float | None  # None if the site has nothing to train on
+    without_samples: float | None  # None without `compare`, or if the site has nothing to train on
     count: int
 
 
@@ -136,18 +136,18 @@ def _train_and_score(
 ) -> tuple[Learned, About]:
     """Writes the network before it trains the one for comparison, which Ctrl-C may therefore end."""
     _announce(config, info, recipe)
-    own = recipe.own
+    held_out = recipe.own.held_out
     model = _train(config, recipe, recipe.draw_batches(), device, "training")
     shape = [info.channels, info.image_size, info.image_size]
     about = About(info.number, recipe.site.name, recipe.class_names, recipe.segments, shape)
     save_model(model, about, Path(config.out))
     say(f"the network, for torch.export.load: {config.out}")
     scores = []
-    if own.held_out is not None:
-        scores = _score(model, own.held_out, recipe.class_names)
-    if own.held_out is not None and own.train is not None:
+    if held_out is not None:
+        scores = _score(model, held_out, recipe.class_names)
+    if config.compare and held_out is not None and recipe.own.train is not None:
         rival = _train(config, recipe, recipe.draw_without_samples(), device, "training without samples")
-        rival_scores = _score(rival, own.held_out, recipe.class_names)
+        rival_scores = _score(rival, held_out, recipe.class_names)
         scores = [
             replace(x, without_samples=y.with_samples) for x, y in zip(scores, rival_scores, strict=True)
         ]

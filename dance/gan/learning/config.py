@@ -34,6 +34,8 @@ class LearnConfig(Layout):
     """Also train on mirrored images; None: as the run did."""
     turn: bool | None = None
     """Also train on mirrored images and their turns by right angles; None: as the run did."""
+    compare: bool = True
+    """Also train the network without samples, and score it. That doubles the time."""
     seed: int = 0
     """Seed of the weights, the samples and the batches."""
     device: str = "auto"

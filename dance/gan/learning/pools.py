@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from dance.gan.learning.colours import Colours
+from dance.gan.learning.distortions import distort
 from dance.gan.styled.students import Batch, Examples, Symmetry, augment, from_bytes, weigh_evenly
 
 EXCLUDED = -1e4  # the offset of a class that a softmax leaves out
@@ -34,7 +35,10 @@ class Pool:
                 all_images.append(colours(from_bytes(part.images[own_rows])))
                 all_targets.append(part.targets[own_rows].long())
             rows = rows - len(part.images)
-        images, targets = augment(torch.cat(all_images), torch.cat(all_targets), symmetry, changes_stain)
+        images, targets = torch.cat(all_images), torch.cat(all_targets)
+        if targets.dim() == 1:
+            images = distort(images, turns=symmetry.turns, changes_stain=changes_stain)
+        images, targets = augment(images, targets, symmetry, changes_stain)
         offsets = self.offsets.expand(count, -1)
         return Batch(images, targets, offsets[:, :, None, None] if targets.dim() > 1 else offsets)
 

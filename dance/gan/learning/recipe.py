@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -16,12 +17,14 @@ from dance.gan.learning.colours import Colours
 from dance.gan.learning.config import LearnConfig
 from dance.gan.learning.own_images import find_style, find_symmetry, read_own_images
 from dance.gan.learning.pools import EXCLUDED, Pool, join_batches, measure_colours, pool_site
+from dance.gan.styled.generator import exaggerate_classes
 from dance.gan.styled.pairs import PAIRS, Pairs
 from dance.gan.styled.runs import RunInfo, draw_for_site, load_network, read_info
 from dance.gan.styled.students import Batch, Examples, Symmetry, weigh_evenly
 
 _SAMPLES = 4000  # of all styles together
 _OWN_STYLE_WEIGHT = 3.0
+_CLASS_GAINS = (1.0, 1.4, 1.8, 1.8)  # a class is faint in a style that has never shown it
 _PART_SIZES = {False: 16, True: 4}  # of a classifier's batch, and of a segmenter's
 
 
@@ -96,14 +99,19 @@ class Recipe:
         """
         net, _ = load_network(Path(config.run), info)
         classes = range(len(info.class_names))
-        count = max(len(classes), _SAMPLES // len(info.styles))
+        nets = [exaggerate_classes(net, gain) for gain in _CLASS_GAINS]
+        count = max(len(classes), _SAMPLES // (len(info.styles) * len(nets)))
         owners = Counter(name for site in info.sites for name in site.class_names)
         class_weights = torch.tensor([owners[name] ** -0.5 for name in info.class_names])
         parts = []
         colours = []
         weights = []
         for style in track_progress(info.styles, len(info.styles), "drawing samples"):
-            blocks = draw_for_site(net, info, info.find_site(style.name), count, config.seed, classes)
+            number = info.find_site(style.name)
+            blocks = chain.from_iterable(
+                draw_for_site(variant, info, number, count, seed, classes)
+                for seed, variant in enumerate(nets, config.seed)
+            )
             parts.append(Examples.collect((images, x) for images, x in blocks if x is not None))
             is_own = torch.tensor([name in style.class_names for name in info.class_names])
             colours.append(self._measure_colours(parts[-1], is_own[parts[-1].targets].float()))

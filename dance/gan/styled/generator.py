@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -170,6 +171,17 @@ def encode_conditions(sites: Tensor, labels: Tensor | None, num_sites: int, num_
             raise ValueError(f"this network has {num_classes} classes; pass the labels after the sites")
         rows = torch.cat([rows, labels[:, None] == torch.arange(num_classes, device=sites.device)], 1)
     return _STYLE_GAIN * rows
+
+
+@torch.no_grad()
+def exaggerate_classes(net: Generator, gain: float) -> Generator:
+    """Returns a copy in which each class lies ``gain`` times as far from the mean of the classes."""
+    net = copy.deepcopy(net)
+    for module in net.modules():
+        if isinstance(module, _StyledNorm):
+            class_rows = module.weight[_STYLE_NOISE_SIZE + net.num_sites :]
+            class_rows.lerp_(class_rows.mean(0), 1 - gain)
+    return net
 
 
 def transfer_weights(

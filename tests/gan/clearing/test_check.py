@@ -142,8 +142,11 @@ def test_pictures_that_mislead_finders_of_duplicates(kind):
 def test_unrelated_samples_pass_with_enough_patients():
     fill("clinic/train", 30, 0)
     fill("clinic/test", 20, 1)
+    info = draw_card({"clinic": []}, holds_out=False)
+    write_record(FitConfig(folders=("clinic",), out="run"), info, "clinic", [])
+    Path("drawn/README.txt").unlink()  # then the run tells what the card would
     fill("drawn", 30, 2)
-    verdict = check("drawn", "clinic")
+    verdict = check("drawn", "clinic", run="run")
     assert (verdict.remove, verdict.membership.outcome) == ([], "passed")
     assert replace(verdict.membership, num_held_out=19).outcome == "undecided"
 

@@ -22,7 +22,9 @@ from sklearn.metrics import recall_score
 from dance.cli import main
 from dance.gan import MixedBatches, learn
 from dance.gan.learning.colours import Colours
+from dance.gan.learning.distortions import distort
 from dance.gan.styled import Muon
+from dance.gan.styled.generator import encode_conditions, exaggerate_classes
 from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.runs import draw_for_site, load_network, read_info
 from dance.gan.styled.students import Student, Symmetry
@@ -149,6 +151,34 @@ def test_half_of_a_batch_is_real_and_has_only_the_sites_classes(root):
     for part in (images[:, :16], images[:, 16:]):  # unstandardized, the two looks have -0.5 and 0.2
         assert float(part.mean((2, 3, 4)).std()) < 0.25
         assert float(part.mean()) == pytest.approx(0, abs=0.06)
+
+
+def test_exaggerated_classes_are_those_of_longer_conditions(root, monkeypatch):
+    info = read_info(root / "run")
+    net, _ = load_network(root / "run", info)
+    inputs = torch.randn(3, 64), torch.tensor([0, 1, 1]), torch.arange(3)
+    plain, exaggerated = net(*inputs), exaggerate_classes(net, 1.8)(*inputs)
+    assert torch.equal(net(*inputs), plain)
+    conditions = encode_conditions(*inputs[1:], 2, 3)
+    conditions[:, 2:] = 1 + 1.8 * (conditions[:, 2:] - 1)  # their mean is 1
+    monkeypatch.setattr("dance.gan.styled.generator.encode_conditions", lambda *_: conditions)
+    torch.testing.assert_close(exaggerated, net(*inputs), atol=1e-4, rtol=0)
+    assert (exaggerated - plain).abs().max() > 0.1
+
+
+@pytest.mark.parametrize("allows", [False, True])
+def test_images_are_turned_and_made_grey_only_where_that_is_allowed(allows):
+    torch.manual_seed(0)
+    images = torch.zeros(60, 3, 16, 16)
+    images[:, 0, :8] = 1
+    distorted = distort(images, turns=allows, changes_stain=allows)
+    assert (distorted[:, 0, :4].mean((1, 2)) < distorted[:, 0, -4:].mean((1, 2))).any() == allows
+    assert distorted[:, 1].any() == allows
+
+
+def test_without_the_comparison_only_one_network_is_trained(root):
+    learned = learn(root / "run", root / "tested", site="a", steps=2, compare=False)
+    assert [row.without_samples for row in learned.scores] == [None] * 3
 
 
 def test_standardized_colours_have_no_mean_and_no_correlation():
