@@ -24,6 +24,7 @@ from dance.gan.clearing.verdict import Verdict, store_verdict
 from dance.gan.clearing.views import Samples, extract_features, read_batches
 from dance.gan.common.copies import MIN_RELIABLE_IMAGES
 from dance.gan.common.pretrained import resnet18
+from dance.gan.common.rows import join_rows
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.fitting.config import PRIVATE
 
@@ -69,10 +70,9 @@ def check(drawn: str | Path, folder: str | Path, **settings: Any) -> Verdict:
         return real.dataset[row][0]
 
     batches = read_batches(samples.read, range(len(samples.names)), "reading samples")
-    views = [(extract_details(images), extract_features(resnet, images)) for images in batches]
-    details, features = map(torch.cat, zip(*views, strict=True))
+    details, features = join_rows((extract_details(x), extract_features(resnet, x)) for x in batches)
     batches = read_batches(read_real, range(len(real.images)), "reading real images")
-    real_details = torch.cat([extract_details(images) for images in batches])
+    [real_details] = join_rows([extract_details(images)] for images in batches)
     copies = find_near_copies(details, real_details, real.patients, read_real)
     verdict = Verdict(
         site=site.name,

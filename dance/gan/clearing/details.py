@@ -14,10 +14,13 @@ from torch import Tensor
 
 from dance.gan.clearing.views import SIDE, split_with_progress
 from dance.gan.common.copies import find_nearest, list_turns
+from dance.gan.common.rows import join_rows
 
 # In pixels. The detail is the difference of the two blurs, so it lacks both noise and shading.
 _FINE_BLUR = 1.0
 _COARSE_BLUR = 2.5
+_CONTRAST_BLUR = 4.0
+_LEAST_ENERGY = 1e-8
 _LEAST_WEIGHT = 1e-5
 _MARGIN = SIDE // 8  # the largest shift
 _SHIFTS = 5  # with three, copies among slices of brains are missed
@@ -51,14 +54,22 @@ def _blur(images: Tensor, spread: float) -> Tensor:
 
 
 def _make_thumbnails(details: Tensor) -> Tensor:
-    """The blur lets them match also between the shifts that are tried."""
-    return F.avg_pool2d(_blur(details.float(), _COARSE_BLUR), 2)
+    """The blur lets them match between the shifts that are tried.
+
+    Their contrast is even, or the black edge that a shift leaves would outweigh the rest.
+    """
+    smooth = _blur(details.float(), _COARSE_BLUR)
+    energy = _blur(smooth.square(), _CONTRAST_BLUR)
+    usual_energy = energy[..., 2 * _MARGIN : -2 * _MARGIN, 2 * _MARGIN : -2 * _MARGIN].mean(
+        (2, 3), keepdim=True
+    )
+    return F.avg_pool2d(smooth * (energy + usual_energy / 2 + _LEAST_ENERGY).rsqrt(), 2)
 
 
 def match_details(queries: Tensor, keys: Tensor, title: str) -> Matches:
-    thumbnails = torch.cat([_make_thumbnails(chunk) for chunk in torch.split(keys, _CHUNK_ROWS)])
-    parts = [_match(chunk.float(), keys, thumbnails) for chunk in split_with_progress(queries, title)]
-    return Matches(*map(torch.cat, zip(*parts, strict=True)))
+    [thumbnails] = join_rows([_make_thumbnails(chunk)] for chunk in torch.split(keys, _CHUNK_ROWS))
+    chunks = split_with_progress(queries, title)
+    return Matches(*join_rows(_match(chunk.float(), keys, thumbnails) for chunk in chunks))
 
 
 def _match(queries: Tensor, keys: Tensor, thumbnails: Tensor) -> Matches:

@@ -22,6 +22,7 @@ from dance.gan.clearing.verdict import Auc, Membership
 from dance.gan.clearing.views import extract_features, read_batches
 from dance.gan.common.copies import list_turns
 from dance.gan.common.pretrained import FrozenResNet
+from dance.gan.common.rows import join_rows
 
 _MAX_MEMBERS = 1000
 _MAX_OUTSIDERS = 500
@@ -40,13 +41,12 @@ def measure_membership(
     if min(counts) < _MIN_PATIENTS or len(sample_details) < _MIN_SAMPLES:
         return Membership(real.unit, counts[0], counts[1], None, None)
     rows = [*members, *outsiders]
-    details = []
-    features = []
-    for images in read_batches(lambda row: real.dataset[row][0], rows, "features of real images"):
-        details.append(extract_details(images))
-        features.append(torch.stack([extract_features(resnet, view) for view in list_turns(images)], 1))
-    in_pixels = match_details(torch.cat(details), sample_details, "testing membership").isolation
-    in_features = _isolate_features(torch.cat(features), sample_features)
+    details, features = join_rows(
+        (extract_details(images), torch.stack([extract_features(resnet, x) for x in list_turns(images)], 1))
+        for images in read_batches(lambda row: real.dataset[row][0], rows, "features of real images")
+    )
+    in_pixels = match_details(details, sample_details, "testing membership").isolation
+    in_features = _isolate_features(features, sample_features)
     classes = [real.images[row].class_name for row in rows]
     patients = [real.patients[row] for row in rows]
     aucs = [estimate_auc(-x, len(members), classes, patients) for x in (in_pixels, in_features)]

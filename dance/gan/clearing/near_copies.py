@@ -82,7 +82,7 @@ def disguise(image: Tensor, rng: torch.Generator) -> Tensor:
     side = image.shape[1]
     margin = round(_MAX_SHIFT * side)
     top, left = torch.randint(2 * margin + 1, (2,), generator=rng).tolist()
-    shifted = F.pad(image[None], [margin] * 4, "reflect")[:, :, top : top + side, left : left + side]
+    shifted = F.pad(image[None], [margin] * 4, value=-1)[:, :, top : top + side, left : left + side]
     turns = list_turns(shifted)
     [turned] = turns[int(torch.randint(len(turns), (), generator=rng))]
     gain, offset = _STAIN_SPREAD * torch.randn(2, 3, 1, 1, generator=rng)

@@ -124,19 +124,17 @@ def find_nearest(
 
     # The centre of a training image is compared with every window of that size in the image.
     centres = train_images[:, :, margin : height - margin, margin : width - margin]
-    distances = []
-    best_views = []
+    distances = images.new_empty(shortlists.shape)
+    best_windows = torch.empty_like(shortlists)
     all_windows = torch.stack(views, 1).unfold(3, centres.shape[2], 1).unfold(4, centres.shape[3], 1)
-    for own_windows, shortlist in zip(all_windows.movedim(2, 4), shortlists, strict=True):
+    for row, own_windows in enumerate(all_windows.movedim(2, 4)):
         windows = own_windows.reshape(-1, centres[0].numel())
-        window_distances = torch.cdist(centres[shortlist].flatten(1), windows)
-        least_distances, best_windows = window_distances.min(1)
-        distances.append(least_distances)
-        best_views.append(best_windows * len(views) // len(windows))
-    table = torch.stack(distances)
-    isolation = _compute_isolation(table, shortlists.shape[1], images.flatten(1).norm(dim=1))
-    order = table.argsort(1)[:, :_NEIGHBOURS]
-    return Nearest(isolation, shortlists.gather(1, order), torch.stack(best_views).gather(1, order))
+        window_distances = torch.cdist(centres[shortlists[row]].flatten(1), windows)
+        distances[row], best_windows[row] = window_distances.min(1)
+    best_views = best_windows // (2 * margin + 1) ** 2
+    isolation = _compute_isolation(distances, shortlists.shape[1], images.flatten(1).norm(dim=1))
+    order = distances.argsort(1)[:, :_NEIGHBOURS]
+    return Nearest(isolation, shortlists.gather(1, order), best_views.gather(1, order))
 
 
 def _standardize(images: Tensor) -> Tensor:
@@ -169,7 +167,7 @@ def _find_shortlists(
     num_candidates = len(train_images) if train_indices is None else len(train_images) - 1
     length = min(_SHORTLIST_LENGTH, num_candidates)
 
-    shortlists = []
+    shortlists = train_images.new_empty((len(views[0]), length), dtype=torch.long)
     for index, thumbnails in enumerate(torch.stack(variants, 1)):
         # Half the squared distance is |t|^2 / 2 - x . t + |x|^2 / 2.
         distances = torch.addmm(train_half_squares, thumbnails, train_thumbnails.T, alpha=-1)
@@ -177,8 +175,8 @@ def _find_shortlists(
         distances = distances.amin(0)  # over the variants
         if train_indices is not None:
             distances[train_indices[index]] = math.inf
-        shortlists.append(distances.topk(length, largest=False).indices)
-    return torch.stack(shortlists)
+        shortlists[index] = distances.topk(length, largest=False).indices
+    return shortlists
 
 
 def _compute_isolation(distances: Tensor, max_neighbours: int, norms: Tensor) -> Tensor:

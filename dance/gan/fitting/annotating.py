@@ -13,6 +13,7 @@ from torch import Tensor
 
 from dance.base.transcript import say
 from dance.gan.attached import AttachedGan
+from dance.gan.common.rows import join_rows
 from dance.gan.common.trained import BLOCK
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.findings import Area, are_shares, name_mask_class
@@ -55,8 +56,8 @@ def draw_masks(batches: Iterable[Tensor], real_areas: Sequence[float | None]) ->
     sure of generated objects than of real ones. Its plain masks miss their rims, and would teach a network
     to do the same.
     """
-    parts = [(votes.argmax(1), *(votes[:, 1:] / votes[:, :1]).max(1)) for votes in map(Tensor.cpu, batches)]
-    masks, odds, rivals = map(torch.cat, zip(*parts, strict=True))
+    parts = ((votes.argmax(1), *(votes[:, 1:] / votes[:, :1]).max(1)) for votes in map(Tensor.cpu, batches))
+    masks, odds, rivals = join_rows(parts)
     areas = _measure_areas(masks, 1 + len(real_areas))
     is_doubtful = (masks == 0) & (odds > _LEAST_ODDS)
     for label, area in enumerate(real_areas, 1):

@@ -18,6 +18,7 @@ from dance.data import FolderIndex
 from dance.data.layout import Layout
 from dance.data.reading import track_progress
 from dance.gan.common.devices import choose_device
+from dance.gan.common.rows import join_rows
 from dance.gan.common.torch_defaults import plain_torch, seeded
 from dance.gan.fitting.failures import find_failures
 from dance.gan.fitting.history import History
@@ -189,7 +190,7 @@ def _train(
 def _score(model: SiteModel, examples: Examples, class_names: Sequence[str]) -> list[ClassResult]:
     count = count_rows(len(class_names), examples.images.shape[2], examples.segments)
     batches: Sequence[Tensor] = torch.split(examples.images, count)
-    predictions = torch.cat([model(from_bytes(images)).argmax(1) for images in batches])
+    [predictions] = join_rows([model(from_bytes(images)).argmax(1)] for images in batches)
     classes = range(int(examples.segments), len(class_names))
     targets = examples.targets.view(len(examples.targets), -1)
     return [

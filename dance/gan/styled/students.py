@@ -14,6 +14,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
 from dance.gan.common.muon import Muon
+from dance.gan.common.rows import join_rows
 
 _WIDTHS = (16, 32, 48)  # each halves the side
 _MAX_SIDES = {False: 64, True: 128}  # of a classifier's images, and of a segmenter's
@@ -138,7 +139,8 @@ class Student(nn.Module):
 
     def predict(self, images: Tensor, symmetry: Symmetry) -> Tensor:
         """Returns the classes or masks of images in bytes, on the CPU."""
-        return torch.cat([votes.argmax(1).cpu() for votes in self.vote(images, symmetry)])
+        [predictions] = join_rows([votes.argmax(1).cpu()] for votes in self.vote(images, symmetry))
+        return predictions
 
     @torch.no_grad()
     def vote(self, images: Tensor, symmetry: Symmetry) -> Iterator[Tensor]:

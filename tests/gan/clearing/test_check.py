@@ -28,6 +28,7 @@ from dance.gan.clearing.details import extract_details, match_details
 from dance.gan.clearing.drawn_set import DrawnSet
 from dance.gan.clearing.membership import estimate_auc
 from dance.gan.clearing.verdict import Auc, Membership, Verdict, store_verdict
+from dance.gan.common.rows import join_rows
 from dance.gan.fitting.records import write_record
 
 pytestmark = pytest.mark.usefixtures("networks")
@@ -161,6 +162,19 @@ def test_the_likeness_is_the_best_correlation_over_turns_and_shifts():
     norms = np.sqrt(correlate2d(view**2, np.ones_like(centre), "valid")) * np.linalg.norm(centre)
     assert matches.rows.tolist() == [2]
     assert float(matches.likeness) == pytest.approx((correlate2d(view, centre, "valid") / norms).max(), 1e-4)
+
+
+def test_a_copy_with_a_black_edge_is_found_among_many_faint_images():
+    images = torch.tensor(np.stack([make_texture(0, n) for n in range(300)])).permute(0, 3, 1, 2) / 2550
+    images *= torch.linspace(0.2, 1, 64).abs()[:, None] ** torch.arange(300).remainder(3)[:, None, None, None]
+    shifted = torch.nn.functional.pad(images[:10], (5, -5, -4, 4), value=-1)
+    assert match_details(extract_details(shifted), extract_details(images), "").rows.tolist() == [*range(10)]
+
+
+def test_joined_rows_are_those_of_cat():
+    batches = [(torch.randn(count, 3), torch.arange(count)) for count in (2, 1, 0, 9, 30, 1)]
+    for joined, parts in zip(join_rows(iter(batches)), zip(*batches, strict=True), strict=True):
+        assert torch.equal(joined, torch.cat(parts))
 
 
 def test_the_auc_is_that_of_scikit_learn_within_each_class():
