@@ -164,9 +164,9 @@ def test_the_likeness_is_the_best_correlation_over_turns_and_shifts():
     assert float(matches.likeness) == pytest.approx((correlate2d(view, centre, "valid") / norms).max(), 1e-4)
 
 
-def test_a_copy_with_a_black_edge_is_found_among_many_faint_images():
-    images = torch.tensor(np.stack([make_texture(0, n) for n in range(300)])).permute(0, 3, 1, 2) / 2550
-    images *= torch.linspace(0.2, 1, 64).abs()[:, None] ** torch.arange(300).remainder(3)[:, None, None, None]
+def test_a_copy_with_a_black_edge_is_found_among_many_similar_images():
+    textures = torch.tensor(np.stack([make_texture(0, n) for n in range(300)])).permute(0, 3, 1, 2) / 255
+    images = textures[-1] + textures[:-1] / 2
     shifted = torch.nn.functional.pad(images[:10], (5, -5, -4, 4), value=-1)
     assert match_details(extract_details(shifted), extract_details(images), "").rows.tolist() == [*range(10)]
 
