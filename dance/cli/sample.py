@@ -115,12 +115,14 @@ def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path) -> _Draw
 
 def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _Drawn:
     from dance.gan.fitting.pair_files import write_pairs
+    from dance.gan.sampling import check_fits_memory
     from dance.gan.styled.pairs import Pairs
     from dance.gan.styled.runs import load_fitted, wrap_generator
 
     pairs = Pairs.load(run, info)
     generator = wrap_generator(pairs.net, info, pairs.step, config.site, all_classes=config.all_classes)
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
+    check_fits_memory(generator, out, config.number)
     sites = pairs.list_sites(config.site, classes, all_classes=config.all_classes)
     blocks = pairs.draw(config.number, sites, config.seed, classes, all_classes=config.all_classes)
     with _show_progress(config.number) as progress:
@@ -128,7 +130,14 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _D
     note = f"{result.num_from_sites:,} masks are from the sites' own segmenters"
     if result.count > result.num_from_sites:
         note += f", and {result.count - result.num_from_sites:,} from the hub's, which has learned from those"
-    notes = [note]
+    notes = [note, *pairs.legend.describe_values()]
+    drawn_names = {name for number in sites for name in info.sites[number].class_names}
+    missing_names = [name for name in info.class_names if name not in drawn_names]
+    if missing_names and not (config.all_classes or config.classes or config.site):
+        notes.append(
+            f"warning: no site with masks has the classes {', '.join(missing_names)}, so the pairs lack "
+            "them; --all-classes draws them"
+        )
     if (step := load_fitted(run, info).round) != pairs.step:
         notes.append(f"the run is at step {step}; for its pairs, finish `dance fit --masks`")
     return _Drawn(generator, result.count, result.stopped, [info.sites[n].name for n in sites], notes)
@@ -160,6 +169,11 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
         print(escape_invisible(f"warning: {text}"))
     values = describe_values(info, drawn.generator, drawn.site_names, out)
     notes = [*drawn.notes, *filter(None, [values])]
+    if out.is_dir() and drawn.generator.value_range is not None and info.channels == 1:
+        notes.append(
+            "the files have more than 8 bits, which the default loader of ImageFolder clips at 255; give it "
+            "loader=PIL.Image.open"
+        )
     notes += describe_crossing(info, drawn.site_names, class_names, all_classes=config.all_classes)
     for note in notes:
         print(escape_invisible(note))

@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING
 from dance.base.lazy import offer_lazily
 from dance.data.download import cache_dir
 from dance.data.folder_dataset import FolderDataset
-from dance.data.folder_index import FolderIndex, index_folder
+from dance.data.folder_index import FolderIndex
 from dance.data.folder_layout import node_folder
 from dance.data.images import ImageData
 from dance.data.layout import Layout
 from dance.data.load import load, load_folder
 from dance.data.picture import Fit
+from dance.data.surveys import index_folder
 
 # `dance fit` reads only folders.
 if TYPE_CHECKING:

@@ -97,7 +97,7 @@ def _read_items(name: str, splits: Mapping[str, Any], fit: Fit, left_out: list[s
         origin = f"{split_name}, item {index}"
         try:
             item = splits[split_name][index]
-            image, label = _split_image_and_label(item)
+            image, label = split_image_and_label(item)
             fitted_image = fit_image(image, fit)
         except ValueError as error:
             raise ValueError(f"{origin}: {error}") from error
@@ -110,7 +110,7 @@ def _read_items(name: str, splits: Mapping[str, Any], fit: Fit, left_out: list[s
             left_out.extend(_warn_of_other_images(name, item))
         labels = labels_by_split[split_name]
         if label is not None:
-            labels.append(_unwrap_label(label))
+            labels.append(unwrap_label(label))
         if labels and len(labels) != index + 1:
             raise ValueError(f"{origin}: every item must have a label, or none")
 
@@ -118,7 +118,7 @@ def _read_items(name: str, splits: Mapping[str, Any], fit: Fit, left_out: list[s
     return collector.build_dataset(
         name,
         [labels if labels else None for labels in labels_by_split.values()],
-        class_names=_find_class_names(splits[name]),
+        class_names=find_class_names(splits[name]),
         left_out=left_out,
     )
 
@@ -126,7 +126,7 @@ def _read_items(name: str, splits: Mapping[str, Any], fit: Fit, left_out: list[s
 def _warn_of_random_transforms(name: str, dataset: Any, first_images: list[NDArray[Any]], fit: Fit) -> None:
     """Reads the first items again, and warns if one differs from its first reading."""
     for index, pixels in enumerate(first_images):
-        image, _ = _split_image_and_label(dataset[index])
+        image, _ = split_image_and_label(dataset[index])
         if not np.array_equal(pixels, fit_image(image, fit).pixels):
             _LOG.warning(
                 f"warning: {name} has random transforms, but is read only once, so every image keeps its "
@@ -149,7 +149,7 @@ def _warn_of_other_images(name: str, item: object) -> list[str]:
     return []
 
 
-def _split_image_and_label(item: Any) -> tuple[object, object]:
+def split_image_and_label(item: Any) -> tuple[object, object]:
     """Returns the image and the label of a dict, a sequence or a bare image. The label may be None."""
     image = item
     label = None
@@ -179,10 +179,10 @@ def _find_other_images(item: object) -> list[str]:
         other_fields = {repr(key): value for key, value in item.items() if key != image_key}
     elif isinstance(item, (tuple, list)):
         other_fields = {f"element {index}": item[index] for index in range(1, len(item))}
-    return [key for key, value in other_fields.items() if _looks_like_image(value)]
+    return [key for key, value in other_fields.items() if looks_like_image(value)]
 
 
-def _looks_like_image(value: Any) -> bool:
+def looks_like_image(value: Any) -> bool:
     """Returns whether this is a PIL image, an undecoded image, or an array of at least 8 x 8."""
     if hasattr(value, "getexif") or _is_undecoded_image(value):
         return True
@@ -197,7 +197,7 @@ def _is_undecoded_image(image: object) -> bool:
     return isinstance(image, Mapping) and ("bytes" in image or "path" in image)
 
 
-def _unwrap_label(label: object) -> object:
+def unwrap_label(label: object) -> object:
     """Returns the number or text in a tensor or array with one element. Other labels keep their values."""
     if not _is_array(label):
         return label
@@ -286,14 +286,14 @@ def _check_dataset(name: str, dataset: Any) -> None:
         raise ValueError(f"{name}: the dataset is empty")
 
 
-def _find_class_names(source: Any) -> tuple[str, ...]:
+def find_class_names(source: Any) -> tuple[str, ...]:
     """Returns the names of the labels from torchvision's `classes` or Hugging Face's `features`, or ()."""
     from torch.utils.data import ConcatDataset, Subset
 
     if isinstance(source, Subset):
-        return _find_class_names(source.dataset)
+        return find_class_names(source.dataset)
     if isinstance(source, ConcatDataset):
-        names = {_find_class_names(dataset) for dataset in source.datasets}
+        names = {find_class_names(dataset) for dataset in source.datasets}
         return names.pop() if len(names) == 1 else ()
     if getattr(source, "target_transform", None) is not None:
         return ()  # the transformed labels no longer match the names

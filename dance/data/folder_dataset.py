@@ -19,6 +19,7 @@ from dance.data.scans.formats import find_reader, ignore_flaws
 from dance.data.scans.slices import Slice, fit_plane
 from dance.data.scans.spill import Spill
 from dance.data.scans.survey import describe_damage
+from dance.data.structures import paint_structures
 from dance.data.value_range import BYTES, normalize
 from dance.errors import DanceError
 
@@ -122,9 +123,12 @@ def _compact(pixels: NDArray[Any]) -> NDArray[Any]:
 
 
 class MaskReader:
-    """Gives any of these pages its mask: the class of each converted pixel, as uint8 (height, width)."""
+    """Gives any of these pages its mask: the class of each converted pixel, as uint8 (height, width).
 
-    def __init__(self, pages: Sequence[Page | Slice], index: FolderIndex, fit: Fit) -> None:
+    Pixels that nobody has annotated get ``ignored``.
+    """
+
+    def __init__(self, pages: Sequence[Page | Slice], index: FolderIndex, fit: Fit, ignored: int = 0) -> None:
         self._index = index
         self._fit = fit
         self._spill = Spill()
@@ -133,7 +137,9 @@ class MaskReader:
             self._numbers[page.path].add(page.number)
         self._codes = np.array(sorted({0, *index.mask_classes}))
         self._classes = np.array([index.mask_classes.get(code, 0) for code in self._codes], np.uint8)
-        self._background = int(self._codes[self._classes.argmin()])
+        are_ignored = np.isin(self._codes, list(index.ignored_codes))
+        self._background = int(self._codes[(self._classes + are_ignored).argmin()])
+        self._classes[are_ignored] = ignored
 
     def read(self, page: Page | Slice) -> NDArray[np.uint8] | None:
         """Returns None for an image without a mask. Raises DanceError for a file that has changed."""
@@ -146,7 +152,13 @@ class MaskReader:
     def _convert(self, page: Page | Slice) -> None:
         path = self._index.masks[page.path]
         with reading(path, "restore it, and start again"), allow_large_images(), ignore_flaws():
-            for number, codes in read_masks(path, page.path, is_scan=isinstance(page, Slice)):
+            is_scan = isinstance(page, Slice)
+            if page.path in self._index.outlines:
+                outlines = self._index.outlines[page.path]
+                planes = paint_structures(outlines, page.path, self._index.mask_names, is_scan=is_scan)
+            else:
+                planes = read_masks(path, page.path, is_scan=is_scan)
+            for number, codes in planes:
                 if number in self._numbers[page.path]:
                     rows = np.searchsorted(self._codes, fit_mask(codes, self._fit, self._background))
                     self._spill.put((page.path, number), self._classes[rows])

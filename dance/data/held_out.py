@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from dance.data.folder_index import FolderIndex, IndexedImage
@@ -36,10 +36,12 @@ def hold_out(index: FolderIndex) -> Split:
     """Takes the test folder, or else about a tenth of the images. No class loses all of its images."""
     classes = {image.class_name for image in index.train}
     test = [image for image in index.test if image.class_name in classes]
+    if index.held_out is not None:
+        return _follow_table(index.train, index.held_out, test)
     if len(test) >= _MIN_IMAGES:
         return Split(index.train, thin_out(test, _MAX_IMAGES), f"{len(test):,} in the test folder")
     wanted = min(max(_MIN_IMAGES, round(_SHARE * len(index.train))), _MAX_IMAGES)
-    groups, unit = group_by_patient(index.train, index.patients)
+    groups, unit = group_by_patient(index.train, index)
     counts = Counter(image.class_name for image in index.train)
     held_out: list[IndexedImage] = []
     for name in sorted(groups, key=lambda name: hashlib.sha256(os.fsencode(name)).digest()):
@@ -56,8 +58,23 @@ def hold_out(index: FolderIndex) -> Split:
     return Split(train, thin_out(held_out, _MAX_IMAGES), f"{len(held_out):,} held out by {unit}")
 
 
+def _follow_table(
+    images: Sequence[IndexedImage], held_out: Collection[IndexedImage], test: Sequence[IndexedImage]
+) -> Split:
+    train = [image for image in images if image not in held_out]
+    classes = {image.class_name for image in train}
+    scored = [image for image in images if image in held_out and image.class_name in classes]
+    if len(scored) < _MIN_IMAGES or len(test) >= _MIN_IMAGES:
+        scored += test
+    if len(scored) < _MIN_IMAGES:
+        return Split(train, [], f"the table holds out fewer than the {_MIN_IMAGES} that scores need")
+    return Split(
+        sorted(train) if held_out else train, thin_out(scored, _MAX_IMAGES), f"{len(scored):,} by the table"
+    )
+
+
 def group_by_patient(
-    images: Sequence[IndexedImage], patients: Mapping[str, str]
+    images: Sequence[IndexedImage], index: FolderIndex
 ) -> tuple[dict[str, list[IndexedImage]], str]:
     """Returns the images by patient, by volume or by file, and which of these."""
     classes = {image.page.path: image.class_name for image in images}
@@ -65,10 +82,10 @@ def group_by_patient(
     names = {path: os.path.relpath(path, root) for path in classes}
     has_volumes = any(map(is_volume, classes))
     unit = "volume" if has_volumes else "file"
-    if patients:
-        names = {path: patients.get(path, name) for path, name in names.items()}
+    if index.patients:
+        names = {path: index.patients.get(path, name) for path, name in names.items()}
         unit = "patient"
-    else:
+    elif not index.is_table:
         folders = {
             path: [folder for folder in name.split(os.sep)[:-1] if folder != classes[path]]
             for path, name in names.items()

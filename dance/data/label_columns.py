@@ -26,6 +26,7 @@ MIN_ROWS_TO_JUDGE = 20
 # Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
 _MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
 _INTEGER_AS_FLOAT = re.compile(r"^(-?\d+)[.,]0+$")  # 3.0 or 3,0
+SEVERAL_LABELS = "is several labels"
 FRACTION = re.compile(r"-?\d*[.,]\d+")
 _LIST = re.compile(r"\||^[\[(].*,.*[\])]$")  # a|b, [a, b] or (a, b)
 _UNDECODED_BYTE = re.compile("[\udc80-\udcff]")  # as errors="surrogateescape" leaves it
@@ -91,7 +92,7 @@ def check_classes(path: str, labels: Collection[str]) -> None:
         parts = [part.strip() for part in re.split("[,;+]", label)]
         joins_other_labels = len(parts) > 1 and all(part in labels for part in parts)
         if _LIST.search(label) or joins_other_labels:
-            raise UnclearTableError(f"{label[:40]!r} is several labels; keep one for each image")
+            raise UnclearTableError(f"{label[:40]!r} {SEVERAL_LABELS}; keep one for each image")
 
 
 def _find_column_by_heading(table: Table) -> int | None:

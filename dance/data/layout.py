@@ -11,6 +11,19 @@ from dance.data.notes import Notes
 from dance.errors import DanceError
 
 NO_MASKS = "none"
+# A table has columns in place of these.
+FOLDER_OPTIONS = (
+    "label_column",
+    "label_level",
+    "patient_column",
+    "patient_pattern",
+    "mask_files",
+    "skip_files",
+)
+_TEXT_FIELDS = (
+    *("label_column", "patient_column", "patient_pattern"),
+    *("mask_files", "structures", "skip_files", "modality"),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +48,8 @@ class Layout:
     """Value of the background, such as 255, in folders whose masks do not have 0 at their borders."""
     binary_masks: bool = False
     """Give all objects in the masks one class, as where their values number cells or glands."""
+    structures: str | None = None
+    """Names of the masks' structures to learn, such as 'liver|tumour', or '*'; the rest is background."""
     skip_files: str | None = None
     """Patterns of the paths to leave out, such as 'previews/*' or '*_t1.nii|*_t2.nii'."""
     modality: str | None = None
@@ -48,6 +63,9 @@ class Layout:
             value = getattr(self, name)
             if value is not None and (type(value) is not int or value < least):
                 raise ValueError(f"--{name.replace('_', '-')}: expected at least {least}, got {value!r}")
+        for name in _TEXT_FIELDS:
+            if not isinstance(value := getattr(self, name), str | re.Pattern | None):
+                raise ValueError(f"{name}: expected one string, in which | parts several, got {value!r:.80}")
         if self.label_column is not None and self.label_level is not None:
             raise ValueError("--label-column and --label-level both give the classes; drop one")
         if self.patient_column is not None and self.patient_pattern is not None:
@@ -71,8 +89,9 @@ def copy_layout(settings: Layout) -> Layout:
     return Layout(**{field.name: getattr(settings, field.name) for field in fields(Layout)})
 
 
-def override_layout(stored: Mapping[str, object], flags: Layout) -> Layout:
+def override_layout(stored: Mapping[str, object], flags: Layout, *, is_table: bool) -> Layout:
     """Returns the layout of stored settings, in which the ``flags`` that differ from their defaults win."""
+    stored = {name: value for name, value in stored.items() if not (is_table and name in FOLDER_OPTIONS)}
     values = {}
     for field in fields(Layout):
         flag = getattr(flags, field.name)

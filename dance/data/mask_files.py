@@ -10,6 +10,7 @@ import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from fnmatch import fnmatchcase
 from itertools import islice
 from typing import NamedTuple
 
@@ -74,11 +75,15 @@ class MaskFinder:
             elif path not in companions and path not in masks:
                 others.append(path)
         named_groups = [group for group in groups.values() if self._judge(group)]
+        has_named_images = len(named_groups) < len(groups)
+        for group in groups.values():
+            if not any(group is named_group for named_group in named_groups):
+                named_groups += self._find_masks_among_previews(group)
         forms = self._group_by_form(others)
         if len(forms) == 1 and not named_groups:  # these are the images, whatever they look like
             return sorted(masks)
         verdicts = [(group, self._judge(group)) for group in forms]
-        has_images = len(named_groups) < len(groups) or not all(is_mask for _, is_mask in verdicts)
+        has_images = has_named_images or not all(is_mask for _, is_mask in verdicts)
         if has_images:
             masks.update(path for group in named_groups for path in group)
             self._doubtful = [path for group, is_mask in verdicts if is_mask for path in group]
@@ -86,8 +91,16 @@ class MaskFinder:
                 masks.update(path for path in self._doubtful if path not in self._scans)
         return sorted(masks)
 
-    def pair(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, str]:
-        """Returns the mask of each image that has exactly one, and notes the others."""
+    def _find_masks_among_previews(self, paths: Sequence[str]) -> list[list[str]]:
+        """A word such as `label` also names paintings of the masks, so each name is judged by itself."""
+        paths_by_name = defaultdict(list)
+        for path in paths:
+            paths_by_name[re.sub(r"\d+", "", os.path.basename(path))].append(path)
+        groups = [group for group in paths_by_name.values() if len(group) >= _MIN_GROUP_FILES]
+        return [group for group in groups[:_MAX_JUDGED_GROUPS] if len(groups) > 1 and self._judge(group)]
+
+    def match(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, list[str]]:
+        """Returns the masks that are named like each image."""
         chosen = self._match_pattern(masks) or masks
         masks_by_image, is_loose = self._match_names(images, chosen)
         if self._count_from_zero_alone(images, chosen, masks_by_image):
@@ -95,13 +108,23 @@ class MaskFinder:
                 "masks count from 0, and images from 1, so none is taken; rename them"
             )
             masks_by_image = {}
-        for image, own in islice(masks_by_image.items(), int(is_loose)):
+        single_masks = [(image, files) for image, files in masks_by_image.items() if len(files) == 1]
+        for image, own in islice(single_masks, int(is_loose)):
             example = f"{self._notes.shorten(image)} with {self._notes.shorten(own[0])}"
             self._notes.warnings.append(f"masks are paired only by their numbers or folders, as {example}")
+        return masks_by_image
+
+    def pair(
+        self, images: Sequence[str], masks: Sequence[str], masks_by_image: Mapping[str, Sequence[str]]
+    ) -> dict[str, str]:
+        """Returns the mask of each image that has exactly one, and notes the others."""
         pairs = {image: own[0] for image, own in masks_by_image.items() if len(own) == 1}
         ambiguous = [image for image, own in masks_by_image.items() if len(own) > 1]
         if ambiguous:
-            text = "several masks fit, so none is taken; join them, or choose with --mask-files"
+            text = (
+                "several masks fit, so none is taken; choose with --mask-files, or if each is an organ, pass "
+                "--structures with their names or with '*'"
+            )
             self._notes.warnings.append(f"{self._notes.name_files(ambiguous)}: {text}")
         paired_masks = set(pairs.values())
         has_series = not masks_by_image and images[0] in self._scans and not is_volume(images[0])
@@ -152,6 +175,10 @@ class MaskFinder:
         folder, name = os.path.split(self._notes.shorten(paths[0]))
         ending = re.search(r"[-_ ][^-_ ]*[^\W\d_][^-_ ]*\.[^.]+$", name)
         pattern = f"*{ending[0]}" if ending else re.sub(r"\d+", "*", os.path.join(folder, name))
+        if sum(fnmatchcase(path, f"*/{pattern}") for path in paths) * _MAX_SPLITS < len(paths):
+            plain_pattern = os.path.join(re.sub(r"\d+", "*", folder), f"*{os.path.splitext(name)[1]}")
+            if not any(fnmatchcase(path, f"*/{plain_pattern}") for path in set(candidates).difference(paths)):
+                pattern = plain_pattern
         text = f"{self._notes.name_files(paths)} look like masks; if they are, pass --mask-files '{pattern}'"
         other_classes = {classes[path] for path in classes.keys() - paths}
         are_a_class = bool(other_classes) and other_classes.isdisjoint(classes[path] for path in paths)

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dance.data.folder_tree import is_dicom
+from dance.data.mask_classes import COLOUR
 from dance.data.pages import Page, list_pages
 from dance.data.picture import Fit, contain, import_pillow
 from dance.data.reading import thin_out
@@ -108,8 +109,7 @@ def read_masks(path: str, image_path: str, *, is_scan: bool) -> Iterator[tuple[i
     else:
         numbers = [page.number for page in list_pages(image_path)]
         count = len(numbers)
-        with import_pillow().open(image_path) as file:
-            shape, view = (file.height, file.width), _find_exif_view(file)
+        shape, view = measure_picture(image_path)
     pages: Sequence[Page | Plane]
     if is_dicom(path):
         from dance.data.scans.dicom import read_mask_frames
@@ -123,7 +123,7 @@ def read_masks(path: str, image_path: str, *, is_scan: bool) -> Iterator[tuple[i
         pages = [pages[number] for number in numbers]
     masks = (page if isinstance(page, Plane) else _read_mask_page(page) for page in pages)
     for number, mask in zip(numbers, masks, strict=True):
-        yield number, _turn_like_image(mask, shape, view)
+        yield number, turn_like_image(mask, shape, view)
 
 
 def fit_mask(codes: Codes, fit: Fit, background: int = 0) -> Codes:
@@ -146,22 +146,16 @@ def list_codes(codes: Codes) -> list[int]:
     return [int(code) for code in np.union1d(codes[:, 0], changes)]
 
 
-def number_codes(codes_by_file: Sequence[frozenset[int]], background: int = 0) -> dict[int, int]:
-    """Returns the class of each code but a background of 0. Small ones are classes; others count from 1."""
-    if background:
-        others = sorted(frozenset().union(*codes_by_file) - {background}, key=lambda code: code or background)
-        are_objects = len(others) > _MAX_LEVELS
-        return {background: 0} | {code: 1 if are_objects else row for row, code in enumerate(others, 1)}
-    codes = sorted(frozenset().union(*codes_by_file) - {0})
-    is_binary = codes == [1, _WHITE] and not any({1, _WHITE} <= own_codes for own_codes in codes_by_file)
-    small_codes = [code for code in codes if code != _WHITE]
-    if small_codes and not is_binary and small_codes[0] > 0 and small_codes[-1] <= _MAX_LEVELS:
-        return {code: code % _WHITE for code in codes}  # beside numbers, 255 marks pixels to ignore
-    if codes and codes[0] > 0 and codes[-1] < _WHITE // 2 and (codes[-1] <= _MAX_LEVELS or codes[0] == 1):
-        return {code: code for code in codes}
-    if is_binary or len(codes) > _MAX_LEVELS:  # many codes number the objects, not their classes
-        return dict.fromkeys(codes, 1)
-    return {code: number for number, code in enumerate(codes, 1)}
+def has_palette(path: str) -> bool:
+    with suppress(Exception), import_pillow().open(path) as file:  # a scan has none
+        return bool(file.mode == "P")
+    return False
+
+
+def measure_picture(path: str) -> tuple[tuple[int, int], View]:
+    """Returns the stored shape, and the turn that makes it upright."""
+    with import_pillow().open(path) as file:
+        return (file.height, file.width), _find_exif_view(file)
 
 
 def _read_codes(file: Any) -> Codes:
@@ -176,7 +170,7 @@ def _read_codes(file: Any) -> Codes:
     if file.format == "JPEG" or (np.array_equal(red, green) and np.array_equal(red, blue)):
         grey: Codes = np.maximum(np.maximum(red, green), blue)
         return grey
-    packed: Codes = np.where((red == green) & (red == blue), red, (1 << 24) | red << 16 | green << 8 | blue)
+    packed: Codes = np.where((red == green) & (red == blue), red, COLOUR | red << 16 | green << 8 | blue)
     return packed
 
 
@@ -225,7 +219,7 @@ def _find_exif_view(file: Any) -> View:
     )
 
 
-def _turn_like_image(mask: Plane, shape: Sequence[int], view: View) -> Codes:
+def turn_like_image(mask: Plane, shape: Sequence[int], view: View) -> Codes:
     """A mask lies over the stored pixels, unless it has a turn of its own, or only fits the upright ones."""
     height, width = mask.values.shape
     if _have_equal_aspects((height, width), shape):

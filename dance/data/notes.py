@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from dance.data.images import format_count
 
+TABLE = "the table that --dry-run writes"
 _MAX_NAMED_FAILURES = 3
 
 
@@ -17,10 +18,27 @@ class Notes:
         self.warnings: list[str] = []
         self.damaged: list[str] = []  # each names the file, the problem and the remedy
         self._paths_by_reason: defaultdict[str, list[str]] = defaultdict(list)
+        self._reasons: dict[str, str] = {}  # by file
 
     def skip(self, path: str, reason: str) -> None:
         """``reason`` continues "3 files", as "with a localizer" does. A remedy follows a semicolon."""
         self._paths_by_reason[reason].append(path)
+        self._reasons[path] = reason
+
+    def take_back(self, paths: Collection[str]) -> None:
+        """These files have found a use."""
+        for reason, skipped in list(self._paths_by_reason.items()):
+            skipped[:] = [path for path in skipped if path not in paths]
+            if not skipped:
+                del self._paths_by_reason[reason]
+
+    def explain(
+        self, path: str, default: str = "it is taken for a mask, or lies outside of the classes"
+    ) -> str:
+        """Returns why a file was left out."""
+        if path in self._reasons:
+            return f"a file {self._reasons[path]}"
+        return next((text for text in self.damaged if text.startswith(f"{path}: ")), default)
 
     def shorten(self, path: str) -> str:
         """Returns a path below the folder."""

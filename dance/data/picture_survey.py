@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.data.notes import Notes
+from dance.data.notes import TABLE, Notes
 from dance.data.pages import DecodedPage, Page, PageFailure, list_pages, read_page
 from dance.data.picture import Fit, FittedImage, fit_array, has_16_bit_colour, import_pillow
 from dance.data.reading import map_in_threads, track_progress
@@ -23,7 +23,7 @@ _SIXTEEN_BITS = (0.0, 65535.0)
 _FOURTEEN_BITS = 2**14
 _NARROW_SPAN = 2**13  # an eighth of the range, in which images look flat
 _BULK = (0.02, 0.98)
-_IMAGEJ_CHANNELS = re.compile(r"^channels=([2-9]|\d\d)", re.MULTILINE)
+_CHANNELS = re.compile(r'(^channels=|\bSizeC=")([2-9]|\d\d)', re.MULTILINE)  # of ImageJ, and of OME
 _DESCRIPTION_TAG = 270
 
 
@@ -92,7 +92,10 @@ class PictureSurvey:
                 self.pages.setdefault(page.path, []).append(page)
         stacks = [path for path, pages in self.pages.items() if len(pages) > 1 and _has_channels(path)]
         if stacks:
-            text = "ImageJ's channels are read as separate grey images; to join them, save them as RGB"
+            text = (
+                "its channels are read as separate grey images; to join them, save them as RGB, and to "
+                f"choose one, edit the slices in {TABLE}"
+            )
             self._notes.warnings.append(f"{self._notes.name_files(stacks)}: {text}")
 
     def _add(self, image: FittedImage) -> None:
@@ -160,5 +163,5 @@ class PictureSurvey:
 
 def _has_channels(path: str) -> bool:
     with suppress(OSError), import_pillow().open(path) as file:
-        return bool(_IMAGEJ_CHANNELS.search(str(file.tag_v2.get(_DESCRIPTION_TAG, ""))))
+        return file.mode != "RGB" and bool(_CHANNELS.search(str(file.tag_v2.get(_DESCRIPTION_TAG, ""))))
     return False

@@ -7,11 +7,12 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from dance.data.case_files import remove_extension, split_words
-from dance.data.notes import Notes
+from dance.data.notes import TABLE, Notes
 from dance.data.picture import import_pillow
 from dance.data.scans.formats import is_volume
 
 _OVERLAY_WORDS = {"overlay", "overlays", "overlaid", "overlayed"}
+_PREVIEW_WORDS = {"viz", "visualization", "visualizations", "visualisation", "preview", "previews"}
 _IMAGE_WORDS = {"image", "images", "img", "imgs"}
 _VIEWER_WORDS = {"ico", "icon", "icons", "logo", "logos", "pdi", "viewer"}  # IHE_PDI has a disc's web pages
 _MAX_ICON_SIDE = 64
@@ -28,6 +29,15 @@ def find_overlays(paths: Sequence[str], notes: Notes, *, has_masks: bool) -> lis
     names = {path: tuple(word for word in words[path] if word not in ignored) for path in paths}
     image_names = {names[path] for path in names.keys() - overlays}
     return [path for path in overlays if has_masks or names[path] in image_names]
+
+
+def warn_of_previews(paths: Sequence[str], notes: Notes) -> None:
+    previews = [path for path in paths if not _PREVIEW_WORDS.isdisjoint(split_words(notes.shorten(path)))]
+    if 0 < len(previews) < len(paths):
+        notes.warnings.append(
+            f"{notes.name_files(previews)}: named like previews with painted outlines, but trained on; "
+            f"leave them out with --skip-files, or in {TABLE}"
+        )
 
 
 def find_icons(paths: Sequence[str], scans: Collection[str], notes: Notes) -> list[str]:

@@ -12,11 +12,11 @@ from dance.data.case_files import TEST_FOLDERS, split_words
 from dance.data.class_names import clean_class_name, find_twin_spellings, match_spellings, unify_spellings
 from dance.data.folder_layout import TEST_NAMES, TRAIN_NAMES, ImageFiles, leave_out_masks, list_site_files
 from dance.data.folder_tree import Folder, describe_left_out, select_files
-from dance.data.label_columns import FRACTION, check_classes
+from dance.data.label_columns import FRACTION, SEVERAL_LABELS, check_classes
 from dance.data.label_table import apply_label_tables
 from dance.data.layout import Layout
 from dance.data.named_columns import Tables
-from dance.data.notes import Notes
+from dance.data.notes import TABLE, Notes
 from dance.data.patients import check_classes_are_no_patients, match_patients
 from dance.errors import DanceError
 
@@ -55,6 +55,7 @@ def arrange_files(
     elif has_labels:
         files = _label_by_default(tree, notes)
         check_classes_are_no_patients(files.train, patients, tables, files.left_out, notes)
+        _check_table_is_used(files, notes)
     else:
         files = _split_files(tree, False)
     files = _split_by_names(files, notes)
@@ -141,6 +142,16 @@ def _label_by_default(tree: Folder, notes: Notes) -> SiteFiles:
     remedy = f"; if it is a class, pass --label-level {len(folders)}" if is_beside_classes else ""
     notes.warnings.append(f"the images in {folders[-1]} have no class, and are not used{remedy}")
     return files
+
+
+def _check_table_is_used(files: SiteFiles, notes: Notes) -> None:
+    """Without its table, a folder's classes may be mere parts of an archive."""
+    for text in files.left_out:
+        if SEVERAL_LABELS in text:
+            notes.warnings.append(
+                f"the classes are subfolders such as {min(files.train.values())!r}, and not those of {text}; "
+                f"if that is wrong, give each image one class in {TABLE}"
+            )
 
 
 def _label_by_level(tree: Folder, level: int, notes: Notes) -> SiteFiles:

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from dance.gan.clearing.verdict import Verdict as Verdict
     from dance.gan.common.trained import TrainedGenerator as TrainedGenerator
     from dance.gan.fitting.config import FitConfig as FitConfig
+    from dance.gan.fitting.history import read_scores as read_scores
     from dance.gan.fitting.launching import fit as fit
     from dance.gan.learning.batches import MixedBatches as MixedBatches
     from dance.gan.learning.command import Learned as Learned
@@ -79,6 +80,7 @@ __all__ = [
     "fit",
     "learn",
     "load_generator",
+    "read_scores",
     "run",
 ]
 _BUILTIN_PACKAGES = (
@@ -118,6 +120,7 @@ _LAZY_MODULES = {
     "fit": "fitting.launching",
     "learn": "learning.command",
     "load_generator": "loading",
+    "read_scores": "fitting.history",
     "run": "builtin.runner.engine",
 }
 

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from dance.base.files import explain_write_errors, write_file
 from dance.base.write_text import make_file_name
+from dance.data.reading import read_memory_limit
 from dance.errors import DanceError
 from dance.gan.common.pictures import are_points, column_names, columns_for, png_of, samples_png
 from dance.gan.common.trained import BLOCK, TrainedGenerator, export, fits_16_bits
@@ -32,6 +33,11 @@ _FILE_SUFFIXES = re.compile(
     r"\.(png|jpe?g|webp|gif|tiff?|np[yz]|zip|pt[2h]?|onnx|safetensors)", re.IGNORECASE
 )
 _FOLDER_NAME = re.compile(rb"[^./\\\x00-\x1f][^/\\\x00-\x1f]{0,200}")  # not hidden, and no path
+# Names that Windows refuses, and that of the card.
+_RESERVED_NAME = re.compile(
+    r'.*[<>:"|?*].*|.*[. ]|(con|prn|aux|nul|com\d|lpt\d)(\..*)?|readme\.txt', re.IGNORECASE
+)
+_MIN_COPIES = 2  # of all images in memory, while one file is made of them
 _UINT16_MAX = 65_535
 _Blocks = Iterable[tuple[torch.Tensor, torch.Tensor | None]]  # batches of up to `BLOCK` images, with labels
 
@@ -64,6 +70,7 @@ def write_sample(
     if out.suffix == _PROGRAM:
         export(generator, out.parent, out.name)
         return SampleResult(count=0, stopped=False)
+    check_fits_memory(generator, out, num_images)
     blocks = generator.blocks(num_images, seed=seed, classes=classes)
     if out.suffix in (".npz", ".png"):
         return _write_one_file(generator, blocks, out, progress)
@@ -200,14 +207,28 @@ def _class_folders(out: Path, generator: TrainedGenerator) -> list[Path]:
     keeps_order = all(first < second for (_, first), (_, second) in pairwise(pairs))
     if isinstance(generator.module, SiteMixture) or not keeps_order:
         names = [
-            own if _FOLDER_NAME.fullmatch(own.encode(errors="replace")) else plain
-            for own, plain in zip(class_names, names, strict=True)
+            name if _is_folder_name(name) else plain_name
+            for name, plain_name in zip(class_names, names, strict=True)
         ]
     if len(set(names)) < len(names):
         names = [f"{number}-{name}" for number, name in enumerate(names)]
     return [
         out / os.fsdecode(name.encode(errors="surrogateescape")) for name in names
     ]  # also in an ASCII locale
+
+
+def _is_folder_name(name: str) -> bool:
+    return bool(_FOLDER_NAME.fullmatch(name.encode(errors="replace"))) and not _RESERVED_NAME.fullmatch(name)
+
+
+def check_fits_memory(generator: TrainedGenerator, out: Path, num_images: int) -> None:
+    """Raises DanceError for a single file that memory cannot hold, since that is written at the end."""
+    nbytes = num_images * math.prod(generator.image_shape)
+    if out.suffix in (".npz", ".png") and _MIN_COPIES * nbytes > read_memory_limit():
+        raise DanceError(
+            f"{out}: {num_images:,} images take at least {nbytes / 1e9:,.0f} GB, which this machine's memory "
+            "cannot hold twice; draw fewer, or give a folder"
+        )
 
 
 def write_image(path: Path, data: bytes) -> None:

@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from scan_files import index_folder
 
-from dance.data import Fit, FolderDataset, Layout, index_folder, load
-from dance.data.folder_index import FolderSurvey
+from dance.data import Fit, FolderDataset, Layout, load
+from dance.data.folder_survey import FolderSurvey
 from dance.data.held_out import hold_out
 from dance.errors import DanceError
 

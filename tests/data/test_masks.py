@@ -5,11 +5,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
-from scan_files import make_texture, read_images, write_dicom, write_nifti, write_picture
+from scan_files import index_folder, make_texture, read_images, write_dicom, write_nifti, write_picture
 
-from dance.data import Fit, Layout, index_folder
+from dance.data import Fit, Layout
 from dance.data.folder_dataset import MaskReader
-from dance.data.mask_pixels import number_codes
+from dance.data.mask_classes import number_codes
 from dance.errors import DanceError
 
 COUNT = 12
@@ -336,7 +336,7 @@ def test_a_mask_of_a_whole_series_is_left_out_with_a_remedy(tmp_path, name):
         write_nifti(tmp_path / name, masks.T)
     index = index_folder(tmp_path)
     assert (len(index.train), index.masks) == (COUNT, {})
-    assert "dcm2niix" in index.left_out[0]
+    assert ("--masks" if name == "a.dcm" else "dcm2niix") in index.left_out[0]
 
 
 def test_unnamed_masks_in_the_folders_of_cases_are_refused(tmp_path):

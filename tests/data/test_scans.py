@@ -15,9 +15,9 @@ import pytest
 from nibabel.testing import data_path
 from PIL import Image
 from pydicom.data import get_testdata_file
-from scan_files import make_texture, read_images, write_dicom, write_nifti, write_picture
+from scan_files import index_folder, make_texture, read_images, write_dicom, write_nifti, write_picture
 
-from dance.data import Fit, FolderDataset, Layout, index_folder
+from dance.data import Fit, FolderDataset, Layout
 from dance.data.held_out import hold_out
 from dance.data.scans import nifti
 from dance.errors import DanceError
@@ -99,7 +99,7 @@ def test_a_file_without_a_preamble_and_a_syntax_is_read(tmp_path):
         ("dicomdirtests/DICOMDIR", "without a scan"),
         ("test-SR", "without a scan"),
         ("rtdose", "without a scan"),
-        ("liver_1frame", "dcm2niix"),
+        ("liver_1frame", "--masks reads it"),
         ("dicomdirtests/98892001/CT2N/6293", "localizer"),
         ("MR_truncated", "cut short"),
         ("JPGExtended", "needs a decoder"),

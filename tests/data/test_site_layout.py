@@ -6,9 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from scan_files import make_texture, read_images, write_dicom, write_picture
+from scan_files import index_folder, make_texture, read_images, write_dicom, write_picture
 
-from dance.data import Layout, index_folder
+from dance.data import Layout
 from dance.data.class_names import find_similar_classes, join_spellings, sort_classes
 from dance.data.held_out import hold_out
 from dance.errors import DanceError

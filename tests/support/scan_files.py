@@ -1,5 +1,6 @@
 """Writes small DICOM and NIfTI files, and reads a folder as the training does."""
 
+import tempfile
 from pathlib import Path
 
 import nibabel
@@ -8,7 +9,12 @@ from PIL import Image
 from pydicom import uid
 from pydicom.dataset import Dataset
 
-from dance.data import Fit, FolderDataset
+import dance.data
+from dance.data import Fit, FolderDataset, Layout
+from dance.data.folder_survey import FolderSurvey
+from dance.data.held_out import hold_out
+from dance.data.site_table import format_table
+from dance.data.table_rows import list_rows
 
 _CLASSES = {"CT": uid.CTImageStorage, "MR": uid.MRImageStorage}
 
@@ -42,6 +48,27 @@ def make_texture(seed, white=255, shape=(32, 32)):
     values = np.asarray(Image.fromarray(coarse).resize(shape[::-1], Image.Resampling.BICUBIC))
     values = (values - values.min()) / np.ptp(values)
     return np.rint(values * white).astype(np.uint8 if white <= 255 else np.uint16)
+
+
+def index_folder(path, *, labels=False, value_range=None, layout=None):
+    """As that of `dance.data`. It also asserts that the folder's unedited table gives the same."""
+    layout = layout or Layout()
+    survey = FolderSurvey(path, value_range, layout)
+    index = survey.make_index(labels)
+    with tempfile.TemporaryDirectory() as folder:
+        table = Path(folder, "site.csv")
+        table.write_bytes(format_table(list_rows(index, survey.explain_others(index))))
+        options = Layout(structures=layout.structures if index.outlines else None)
+        again = dance.data.index_folder(table, labels=labels, value_range=value_range, layout=options)
+    assert _describe(again) == _describe(index)
+    return index
+
+
+def _describe(index):
+    split = hold_out(index)
+    images = (index.train, index.test, split.train, set(split.held_out))
+    masks = (index.masks, index.outlines, index.mask_classes, index.list_mask_classes(), index.ignored_codes)
+    return images, masks, index.channels, index.value_range, index.unit
 
 
 def read_images(index, size=None, pad=False):

@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -19,7 +20,6 @@ from pydicom.pixels import apply_color_lut, apply_modality_lut, get_decoder, ite
 
 from dance.data.scans.slices import (
     CT,
-    SERIES_MASK_REMEDY,
     Plane,
     Scan,
     SkippedScanError,
@@ -35,7 +35,8 @@ _HEADER_TAGS = [
     *map(pydicom.tag.Tag, ("PatientID", "StudyInstanceUID", "SeriesInstanceUID", "InstanceNumber")),
     *map(pydicom.tag.Tag, ("Rows", "Columns", "NumberOfFrames", "SamplesPerPixel", "BitsAllocated")),
     *map(pydicom.tag.Tag, ("BitsStored", "PhotometricInterpretation", "BurnedInAnnotation")),
-    *map(pydicom.tag.Tag, ("PixelRepresentation", "RescaleIntercept")),
+    *map(pydicom.tag.Tag, ("PixelRepresentation", "RescaleIntercept", "RescaleType")),
+    pydicom.tag.Tag("ComplexImageComponent"),
 ]
 _DEFERRED_NBYTES = 1024
 _START_NBYTES = 1 << 15
@@ -56,6 +57,9 @@ _LOSSLESS_JPEG = (uid.JPEGLossless, uid.JPEGLosslessSV1, uid.JPEGLSLossless, uid
 _BURNED_IN = "a generator can learn burned-in text, such as names; look for it, and erase it first"
 _NO_INTERCEPT = "this CT lacks RescaleIntercept, so its values may be no Hounsfield units; export it again"
 _PHASE_MAP = "a phase map is trained on like an image; --skip-files leaves files out"
+_MIXED_FRAMES = "only the magnitudes are read, and not the phases"
+_OTHER_CT_UNITS = ("MGML", "Z_EFF", "ED", "EDW", "PCT", "OD")  # of PS3.3 C.11.1.1.2
+_LIMBS = ("EXTREMITY", "HAND", "FINGER", "THUMB", "WRIST", "FOREARM", "FOOT", "TOE")
 _SUPERIOR = 2  # DICOM's axes point to the left, to the back and to the head
 
 
@@ -63,13 +67,14 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
     header = _read_header(path)
     own_modality = str(header.get("Modality") or "OT").upper()
     is_capture = str(header.get("SOPClassUID", "")).startswith(_SECONDARY_CAPTURE)
-    _check_is_scan(header, own_modality)
+    _check_has_pixels(header, own_modality)
+    doubt = _find_doubt(header, own_modality)
     if modality not in (None, own_modality):
         raise SkippedScanError(f"of the modality {own_modality}")
     num_frames = int(header.get("NumberOfFrames") or 1)
     num_pixels = header.Rows * header.Columns * int(header.get("SamplesPerPixel") or 1)
     check_size(path, num_pixels, num_frames)
-    _check_decoder(header)
+    _check_decoder(header, doubt)
     has_colour = not str(header.get("PhotometricInterpretation", "MONO")).startswith("MONO")
     if own_modality == CT and (has_colour or (is_capture and header.get("BitsStored", 16) <= 8)):
         raise SkippedScanError("with a screenshot, whose values are no Hounsfield units")
@@ -79,7 +84,7 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
     # Ultrasound often shows names without declaring it.
     may_show_text = is_capture or own_modality == "US" or header.get("BurnedInAnnotation") == "YES"
     warnings = [_BURNED_IN] if may_show_text else []
-    has_units = header.get("PixelRepresentation") or _parse_numbers(header, "RescaleIntercept")
+    has_units = header.get("PixelRepresentation") or parse_numbers(header, "RescaleIntercept")
     if own_modality == CT and num_frames == 1 and not has_units:
         warnings.append(_NO_INTERCEPT)
     is_decoded = _has_all_pixels(path, header, num_pixels * num_frames)
@@ -87,6 +92,9 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
     if own_modality == "MR" and _PHASE.search(str(header.get("ImageType", ""))):
         series += " phase"  # its values have another scale than the magnitudes
         warnings.append(_PHASE_MAP)
+    if header.get("ComplexImageComponent") == "MIXED":
+        numbers = _list_magnitudes(path, numbers)
+        warnings.append(_MIXED_FRAMES)
     return Scan(
         path=path,
         numbers=numbers,
@@ -101,6 +109,7 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
         may_be_mask=_may_be_mask(path, header, num_pixels * num_frames, is_decoded),
         is_decoded=is_decoded,
         warnings=tuple(warnings),
+        doubt=doubt,
     )
 
 
@@ -109,13 +118,13 @@ def _read_header(path: str) -> Dataset:
     with open(path, "rb", buffering=0) as file:
         start = io.BytesIO(file.read(_START_NBYTES))
     with suppress(Exception):  # the whole file tells the cause
-        header = _open(start, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
+        header = open_dataset(start, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
         if any(tag in header for tag in _PIXEL_TAGS):
             return header
-    return _open(path, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
+    return open_dataset(path, defer_size=_DEFERRED_NBYTES, specific_tags=_HEADER_TAGS)
 
 
-def _open(source: str | io.BytesIO, **options: Any) -> Dataset:
+def open_dataset(source: str | io.BytesIO, **options: Any) -> Dataset:
     """Old files have neither a preamble nor a transfer syntax."""
     dataset = pydicom.dcmread(source, force=True, **options)
     if not dataset.file_meta.get("TransferSyntaxUID"):
@@ -125,38 +134,53 @@ def _open(source: str | io.BytesIO, **options: Any) -> Dataset:
     return dataset
 
 
-def _check_is_scan(header: Dataset, modality: str) -> None:
+def _check_has_pixels(header: Dataset, modality: str) -> None:
     kind = uid.UID(str(header.get("SOPClassUID") or header.file_meta.get("MediaStorageSOPClassUID") or ""))
     has_pixels = any(tag in header for tag in _PIXEL_TAGS)
     if not has_pixels and (not kind or "Image Storage" in kind.name):
         raise ValueError("it has no pixels, or is cut short")
     if modality in ("SEG", "RTSTRUCT"):
-        raise SkippedScanError(f"with a DICOM segmentation, which is not read; {SERIES_MASK_REMEDY}")
+        raise SkippedScanError(f"with a DICOM segmentation ({modality}); --masks reads it for its series")
     if not has_pixels or modality in _DERIVED_MODALITIES:
         raise SkippedScanError("without a scan, such as an index, a report or a dose")
+
+
+def _find_doubt(header: Dataset, modality: str) -> str:
+    """Returns why a file is probably not meant for training."""
     image_type = str(header.get("ImageType", "")).upper()
     # A radiograph's description may well be "skeletal survey".
     description = header.get("SeriesDescription", "") if modality in (CT, *_VOLUME_MODALITIES) else ""
     if _LOCALIZER.search(f"{image_type} {description}".replace("_", " ")):
-        raise SkippedScanError("with a localizer")
+        return "with a localizer"
     if _SCREENSHOT.search(image_type) and "SECONDARY" in image_type:
-        raise SkippedScanError("with a screenshot or a dose report")
+        return "with a screenshot or a dose report"
     if "MOSAIC" in image_type:
-        raise SkippedScanError("with a mosaic of slices, which dcm2niix converts to NIfTI")
+        return "with a mosaic of slices, which dcm2niix converts to NIfTI"
+    unit = str(header.get("RescaleType") or "").strip().upper()
+    if modality == CT and unit in _OTHER_CT_UNITS:
+        return f"with a map in {unit}, whose values are no Hounsfield units"
+    return ""
 
 
-def _check_decoder(header: Dataset) -> None:
+def _list_magnitudes(path: str, numbers: Sequence[int]) -> Sequence[int]:
+    """Phases, and real and imaginary parts, have another scale."""
+    header = open_dataset(path, stop_before_pixels=True)
+    groups = {number: find_group(header, number, "MRImageFrameTypeSequence") for number in numbers}
+    return [n for n, group in groups.items() if group.get("ComplexImageComponent") == "MAGNITUDE"] or numbers
+
+
+def _check_decoder(header: Dataset, doubt: str) -> None:
     """pydicom's own message would advise a decoder under the GPL."""
     syntax = header.file_meta.TransferSyntaxUID
     try:
         decoder = get_decoder(syntax)
     except NotImplementedError:
-        raise SkippedScanError(f"in {syntax.name}, which pydicom cannot read") from None
+        raise SkippedScanError(doubt or f"in {syntax.name}, which pydicom cannot read") from None
     is_deep_jpeg = syntax == uid.JPEGExtended12Bit and header.get("BitsStored", 8) > 8
     if decoder.is_available and (not is_deep_jpeg or "pylibjpeg" in decoder.available_plugins):
         return
     remedy = "pip install python-gdcm" if syntax in _LOSSLESS_JPEG else "export them uncompressed"
-    raise SkippedScanError(f"in {syntax.name}, which needs a decoder; {remedy}")
+    raise SkippedScanError(doubt or f"in {syntax.name}, which needs a decoder; {remedy}")
 
 
 def _has_all_pixels(path: str, header: Dataset, num_values: int) -> bool:
@@ -189,15 +213,15 @@ def read_mask_frames(path: str) -> list[Plane]:
     """Returns the stored values, since a mask often inherits the rescaling of its image."""
     if describe(path, None, None).has_colour:
         raise ValueError("it has colours; save it as PNG")
-    dataset = _open(path)
+    dataset = open_dataset(path)
     frames = enumerate(iter_pixels(dataset))
-    return [Plane(stored.astype(np.int32), _find_view(dataset, number)) for number, stored in frames]
+    return [Plane(stored.astype(np.int32), find_view(dataset, number)) for number, stored in frames]
 
 
 def read_planes(path: str, numbers: Sequence[int], channel: int) -> Iterator[Plane]:
-    dataset = _open(path)
+    dataset = open_dataset(path)
     for number, stored in zip(numbers, iter_pixels(dataset, indices=numbers), strict=True):
-        view = _find_view(dataset, number)
+        view = find_view(dataset, number)
         if dataset.PhotometricInterpretation == "PALETTE COLOR":
             colours = apply_color_lut(stored, dataset)[..., :3]
             # Some tables of 16 bits hold values of 8.
@@ -214,7 +238,7 @@ def _to_bytes(colours: NDArray[Any], bits: int) -> NDArray[np.uint8]:
 
 
 def _scale_grey(dataset: Dataset, frame: int, stored: NDArray[Any]) -> tuple[NDArray[Any], Window | None]:
-    values = _rescale(stored, _find_group(dataset, frame, "PixelValueTransformationSequence"))
+    values = _rescale(stored, find_group(dataset, frame, "PixelValueTransformationSequence"))
     window = None
     is_ct = dataset.get("Modality") == CT
     if not is_ct and dataset.get("Modality") not in _VOLUME_MODALITIES:
@@ -222,7 +246,10 @@ def _scale_grey(dataset: Dataset, frame: int, stored: NDArray[Any]) -> tuple[NDA
     values = values.astype(np.float32)
     padding = dataset.get("PixelPaddingValue")
     if isinstance(padding, int):
-        values[stored == np.array(padding).astype(stored.dtype)] = np.nan  # the tag's sign is often lost
+        limit = dataset.get("PixelPaddingRangeLimit")
+        ends = np.array([padding, limit if isinstance(limit, int) else padding])
+        low, high = np.sort(ends.astype(stored.dtype))  # the tags' signs are often lost
+        values[(low <= stored) & (stored <= high)] = np.nan
     if dataset.PhotometricInterpretation == "MONOCHROME1" and not is_ct:
         return -values, window and (-window[1], -window[0])
     return values, window
@@ -253,20 +280,21 @@ def _apply_own_window(
     dataset: Dataset, frame: int, values: NDArray[Any]
 ) -> tuple[NDArray[Any], Window | None]:
     """Returns the values after the file's first lookup table, if it has one, and their window."""
-    group = _find_group(dataset, frame, "FrameVOILUTSequence")
+    group = find_group(dataset, frame, "FrameVOILUTSequence")
     for table in group.get("VOILUTSequence") or []:
         if table.get("LUTDescriptor") and table.get("LUTData"):
             return _look_up(values, table)
     centre = _parse_number(group, "WindowCenter")
     width = _parse_number(group, "WindowWidth")
-    if centre is None or width is None or width <= 1 or not (abs(values - centre) <= width / 2).any():
+    margin = 0 if group.get("VOILUTFunction") in ("LINEAR_EXACT", "SIGMOID") else 1
+    if centre is None or width is None or width <= margin or not (abs(values - centre) <= width / 2).any():
         return values, (0.0, 255.0) if values.dtype == np.uint8 and dataset.BitsStored == 8 else None
     if group.get("VOILUTFunction") == "SIGMOID":
         return np.tanh(2 * (values - centre) / width), (-1.0, 1.0)
-    return values, (centre - width / 2, centre + width / 2 - 1)
+    return values, (centre - width / 2, centre + width / 2 - margin)
 
 
-def _find_group(dataset: Dataset, frame: int, name: str) -> Dataset:
+def find_group(dataset: Dataset, frame: int, name: str) -> Dataset:
     """Enhanced files have their tags in groups, for each frame or for all; classic ones at the top."""
     per_frame_groups = dataset.get("PerFrameFunctionalGroupsSequence") or []
     for groups in (*per_frame_groups[frame : frame + 1], *dataset.get("SharedFunctionalGroupsSequence", [])):
@@ -276,7 +304,7 @@ def _find_group(dataset: Dataset, frame: int, name: str) -> Dataset:
     return dataset
 
 
-def _parse_numbers(dataset: Dataset, name: str) -> list[float]:
+def parse_numbers(dataset: Dataset, name: str) -> list[float]:
     """Returns nothing for a tag that is absent, empty or malformed."""
     try:
         numbers = np.array(dataset.get(name), float).ravel()
@@ -286,17 +314,28 @@ def _parse_numbers(dataset: Dataset, name: str) -> list[float]:
 
 
 def _parse_number(dataset: Dataset, name: str) -> float | None:
-    return next(iter(_parse_numbers(dataset, name)), None)
+    return next(iter(parse_numbers(dataset, name)), None)
 
 
-def _find_view(dataset: Dataset, frame: int) -> View:
-    spacing = _parse_numbers(_find_group(dataset, frame, "PixelMeasuresSequence"), "PixelSpacing")
-    spacing = spacing or _parse_numbers(dataset, "PixelAspectRatio")
+def _view_projection(dataset: Dataset) -> View:
+    """Turns the head up, and mirrors nothing. Breasts, hands and feet have conventions of their own."""
+    letters = [str(direction)[:1] for direction in dataset.get("PatientOrientation") or ()]
+    if len(letters) != 2 or dataset.get("Modality") == "MG" or dataset.get("BodyPartExamined") in _LIMBS:
+        return View()
+    across, down = letters
+    if across in ("H", "F"):
+        return View(transposes=True, flips_rows=across == "F", flips_columns=across == "H")
+    return View(flips_rows=down == "H", flips_columns=down == "H")
+
+
+def find_view(dataset: Dataset, frame: int) -> View:
+    spacing = parse_numbers(find_group(dataset, frame, "PixelMeasuresSequence"), "PixelSpacing")
+    spacing = spacing or parse_numbers(dataset, "PixelAspectRatio")
     aspect = spacing[0] / spacing[1] if len(spacing) == 2 and min(spacing) > 0 else 1.0
-    group = _find_group(dataset, frame, "PlaneOrientationSequence")
-    cosines = _parse_numbers(group, "ImageOrientationPatient")
+    group = find_group(dataset, frame, "PlaneOrientationSequence")
+    cosines = parse_numbers(group, "ImageOrientationPatient")
     if len(cosines) != 6:
-        return View(aspect=aspect)
+        return replace(_view_projection(dataset), aspect=aspect)
     right, down = np.reshape(cosines, (2, 3))
     right_axis, down_axis = int(np.abs(right).argmax()), int(np.abs(down).argmax())
     return View(

@@ -10,6 +10,7 @@ from typing import Protocol, cast
 
 from dance.data.reading import import_optional
 from dance.data.scans.slices import Plane, Scan
+from dance.errors import UnavailableError
 
 
 class Reader(Protocol):
@@ -27,7 +28,9 @@ def is_volume(path: str) -> bool:
 
 def find_reader(path: str) -> Reader:
     name, library = ("nifti", "nibabel") if is_volume(path) else ("dicom", "pydicom")
-    import_optional(library, "reading DICOM and NIfTI files")
+    version = import_optional(library, "reading DICOM and NIfTI files").__version__
+    if library == "pydicom" and version.startswith(("1.", "2.")):
+        raise UnavailableError(f"reading DICOM needs pydicom 3, found {version}: pip install -U pydicom")
     return cast(Reader, import_module(f"dance.data.scans.{name}"))
 
 

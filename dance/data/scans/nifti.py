@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from dance.base.read_text import read_text
 from dance.data.reading import thin_out
+from dance.data.scans.grids import find_exact_map, place_on_grid
 from dance.data.scans.slices import (
     CT,
     MAX_MASK_LEVELS,
@@ -37,6 +38,7 @@ _MIN_AIR_SHARE = 0.01
 _MAX_CT_WHITE = 3100
 _FAT = -100
 _PROBED_SLICES = 8
+_AXES_TOLERANCE_MM = 1e-3
 
 
 class _RoundedHeader(nibabel.Nifti1Header):
@@ -106,6 +108,7 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
         numbers=numbers,
         modality=modality,
         num_pixels=volume.stored[0].size,
+        num_frames=len(volume.stored),
         window=(black, white),
         channel=own_channel,
         may_be_mask=len(np.unique(np.concatenate(thin_out(samples, _PROBED_SLICES)))) <= MAX_MASK_LEVELS,
@@ -126,17 +129,38 @@ def read_mask_planes(path: str, image_path: str) -> Iterator[Plane]:
     if math.prod(mask.shape[3:]) > 1:
         raise ValueError("it has several volumes; join them into one with a number for each class")
     geometry = _find_geometry(image)
-    have_places = _has_place(image) and _has_place(mask)  # scripts often save one without its affine
-    orientation = _find_geometry(mask).orientation if have_places else geometry.orientation
-    shapes = [
-        _order_axes(_get_shape(image), geometry.orientation),
-        _order_axes(_get_shape(mask), orientation),
-    ]
-    if shapes[0] != shapes[1]:
-        raise ValueError(f"it has the shape {shapes[1]}, and its image {shapes[0]}; resample it")
-    volume = _load(mask, 0, _Geometry(orientation, geometry.slice_axis, geometry.view))
+    stored = _read_stored(mask, 0)
+    if not _shares_voxels(image, mask):
+        stored = place_on_grid(stored, _map_mask(image, mask), _get_shape(image))
+    elif stored.shape != _get_shape(image):
+        raise ValueError(f"it has the shape {stored.shape}, and its image {_get_shape(image)}; resample it")
+    volume = _arrange(mask, stored, geometry)
     for number in range(len(volume.stored)):
         yield Plane(volume.scale_slice(number), volume.view)
+
+
+def _shares_voxels(image: nibabel.Nifti1Image, mask: nibabel.Nifti1Image) -> bool:
+    """Scripts often save a mask without its affine, or without its origin."""
+    lacks_origin = not mask.affine[:3, 3].any() and _get_shape(mask) == _get_shape(image)
+    has_equal_axes = np.allclose(mask.affine[:3, :3], image.affine[:3, :3], atol=_AXES_TOLERANCE_MM)
+    return not (_has_place(image) and _has_place(mask)) or (lacks_origin and has_equal_axes)
+
+
+def _map_mask(image: nibabel.Nifti1Image, mask: nibabel.Nifti1Image) -> NDArray[np.int64]:
+    """A program may have copied only the second affine of an image whose two disagree."""
+    if image.header["qform_code"] and _get_shape(mask) == _get_shape(image):
+        second_affines = (image.get_qform(), mask.get_qform() if mask.header["qform_code"] else mask.affine)
+        if not mask.header["sform_code"] and np.allclose(*second_affines, atol=_AXES_TOLERANCE_MM):
+            return np.eye(3, 4, dtype=np.int64)
+    if np.allclose(image.affine, mask.affine, atol=_AXES_TOLERANCE_MM, equal_nan=True):
+        return np.eye(3, 4, dtype=np.int64)
+    mapping = np.linalg.pinv(image.affine) @ mask.affine
+    if not (image.affine[:3, 3].any() or mask.affine[:3, 3].any()):  # without origins, only directions tell
+        mapping[:3, 3] = (-mapping[:3, :3]).clip(0) @ np.subtract(_get_shape(mask), 1)
+    exact_map = find_exact_map(mapping, _get_shape(mask))
+    if exact_map is None:
+        raise ValueError("its grid has another spacing, direction or origin than its image's; resample it")
+    return exact_map
 
 
 def _open(path: str) -> nibabel.Nifti1Image:
@@ -180,11 +204,21 @@ def _find_geometry(image: nibabel.Nifti1Image) -> _Geometry:
 
 
 def _load(image: nibabel.Nifti1Image, channel: int, geometry: _Geometry) -> _Volume:
+    return _arrange(image, _read_stored(image, channel), geometry)
+
+
+def _read_stored(image: nibabel.Nifti1Image, channel: int) -> NDArray[Any]:
     """Reads one volume of the file, unscaled, since nibabel's floats would take four times the memory."""
     proxy: ArrayProxy = image.dataobj  # type: ignore[assignment]
     shape = _get_shape(image)
     offset = proxy.offset + channel * math.prod(shape) * proxy.dtype.itemsize
-    stored = ArrayProxy(image.get_filename(), (shape, proxy.dtype, offset), mmap=False).get_unscaled()
+    return np.asarray(
+        ArrayProxy(image.get_filename(), (shape, proxy.dtype, offset), mmap=False).get_unscaled()
+    )
+
+
+def _arrange(image: nibabel.Nifti1Image, stored: NDArray[Any], geometry: _Geometry) -> _Volume:
+    proxy: ArrayProxy = image.dataobj  # type: ignore[assignment]
     # The axes then point right, forward and up. In each plane, radiologists look against both.
     canonical = np.moveaxis(apply_orientation(stored, geometry.orientation), geometry.slice_axis, 0)
     upright = canonical[:, ::-1, ::-1].swapaxes(1, 2)

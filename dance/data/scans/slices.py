@@ -51,7 +51,7 @@ class Scan:
     numbers: Sequence[int]  # of the slices to train on
     modality: str  # DICOM's code; empty for a NIfTI file that is no CT
     num_pixels: int  # of one slice
-    num_frames: int = 0  # of a DICOM file, including those that a film skips
+    num_frames: int = 0  # all slices, including blank ones and those that a film skips
     patient: str = ""
     study: str = ""
     series: str = ""  # set if the files of a series share one window
@@ -62,6 +62,7 @@ class Scan:
     may_be_mask: bool = False  # by a cheap test, which spares the others their decoding
     is_decoded: bool = True  # if not, its pixels may yet prove to be damaged
     warnings: tuple[str, ...] = ()
+    doubt: str = ""  # why it is left out of a folder, as for `SkippedScanError`; a table may take it in
 
 
 @dataclass(frozen=True)

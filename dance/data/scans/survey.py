@@ -36,18 +36,37 @@ def survey_scans(paths: Sequence[str], notes: Notes, layout: Layout) -> dict[str
         _check_modalities(survey.scans, notes)
         survey.check_compressed_files()
         survey.measure_series()
+    _note_warnings(survey.scans, notes)
+    return survey.scans
+
+
+def survey_listed_scans(
+    options: Mapping[str, tuple[int | None, str | None]], notes: Notes
+) -> dict[str, Scan]:
+    """As `survey_scans`, but it doubts no file. ``options`` has the channel and the modality of each."""
+    survey = _Survey(notes)
+    for path in track_progress(options, len(options), "checking scans", logs=True):
+        survey.add(path, *options[path])
+    _check_modalities(survey.scans, notes)
+    survey.check_compressed_files()
+    survey.measure_series()
+    _note_warnings(survey.scans, notes)
+    return survey.scans
+
+
+def _note_warnings(scans: Mapping[str, Scan], notes: Notes) -> None:
     paths_by_warning = defaultdict(list)
-    for scan in survey.scans.values():
+    for scan in scans.values():
         for warning in scan.warnings:
             paths_by_warning[warning].append(scan.path)
     for warning, warned_paths in paths_by_warning.items():
         notes.warnings.append(f"{notes.name_files(warned_paths)}: {warning}")
-    return survey.scans
 
 
-def list_slices(scan: Scan) -> list[Slice]:
+def list_slices(scan: Scan, numbers: Sequence[int] | None = None) -> list[Slice]:
     is_ct = scan.modality == CT
-    return [Slice(scan.path, n, scan.channel, is_ct, None if is_ct else scan.window) for n in scan.numbers]
+    window = None if is_ct else scan.window
+    return [Slice(scan.path, number, scan.channel, is_ct, window) for number in numbers or scan.numbers]
 
 
 def find_patients(scans: Mapping[str, Scan], notes: Notes) -> dict[str, str]:
@@ -111,9 +130,14 @@ class _Survey:
 
     def describe(self, paths: Sequence[str], modality: str | None, channel: int | None) -> None:
         for path in track_progress(paths, len(paths), "checking scans", logs=True):
-            reader = find_reader(path)
-            with self._trying(path):
-                self.scans[path] = reader.describe(path, channel, modality)
+            self.add(path, channel, modality)
+            if path in self.scans and self.scans[path].doubt:
+                self._notes.skip(path, self.scans.pop(path).doubt)
+
+    def add(self, path: str, channel: int | None, modality: str | None) -> None:
+        reader = find_reader(path)
+        with self._trying(path):
+            self.scans[path] = reader.describe(path, channel, modality)
 
     def leave_out_masks(self) -> None:
         """Judges each file, since the name of a scan seldom tells."""
@@ -173,5 +197,7 @@ class _Survey:
 
 
 def describe_damage(path: str, error: Exception) -> str:
+    if isinstance(error, MemoryError):
+        return f"{path}: too large for the memory that this job may use; allow more, or split the volume"
     reason = " ".join(str(error).split())[:200] or type(error).__name__
     return f"{path}: not a readable scan ({reason}); repair or remove it"

@@ -14,7 +14,7 @@ class CheckConfig(Layout):
     drawn: str
     """Folder from `dance sample`, exactly as it is to be published."""
     folder: str
-    """This site's real images."""
+    """This site's real images: a folder or a table."""
     run: str | None = None
     """The --out folder of `dance fit` at this site, whose flags then say how the images are read."""
     site: str | None = None

@@ -11,6 +11,7 @@ from PIL import Image
 from torch import Tensor
 
 from dance.base.files import write_private_file
+from dance.data.site_table import locate_site
 from dance.gan.clearing.near_copies import NearCopies
 from dance.gan.clearing.real_images import RealImages
 from dance.gan.clearing.verdict import Verdict
@@ -40,7 +41,9 @@ def write_page(
         real_row = int(copies.matches.rows[row])
         page = real.images[real_row].page
         [sample] = list_turns(samples.read(row)[None])[int(copies.matches.turns[row])]
-        real_file = os.path.relpath(page.path, folder) + (f", {page.number + 1}" if page.number else "")
+        real_file = os.path.relpath(page.path, locate_site(folder)) + (
+            f", {page.number + 1}" if page.number else ""
+        )
         pictures = _encode(sample), _encode(real.dataset[real_row][0])
         figures = float(copies.matches.likeness[row]), float(copies.matches.isolation[row])
         return _Pair(*pictures, samples.names[row], real_file, *figures)

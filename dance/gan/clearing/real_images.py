@@ -11,6 +11,7 @@ from dance.data import Fit, FolderDataset, index_folder
 from dance.data.folder_index import IndexedImage
 from dance.data.held_out import group_by_patient, hold_out
 from dance.data.layout import Layout, copy_layout, override_layout
+from dance.data.site_table import is_table, locate_site
 from dance.gan.clearing.config import CheckConfig
 from dance.gan.fitting.card import Origin, OriginSite, read_origin
 from dance.gan.fitting.records import read_settings
@@ -45,7 +46,7 @@ def find_origin(config: CheckConfig) -> Origin | None:
 
 def find_site(config: CheckConfig, origin: Origin | None) -> OriginSite:
     """A site that has not taken part may check a set too."""
-    path = Path(config.folder).resolve()
+    path = locate_site(config.folder)
     sites = origin.sites if origin else []
     for site in sites:
         if site.name == config.site or (config.site is None and path.as_posix().endswith(f"/{site.name}")):
@@ -82,7 +83,7 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
     unit = ""
     for part, part_images in (("test", index.test), ("train", index.train)):  # as `hold_out` groups them
         if part_images:
-            groups, unit = group_by_patient(part_images, index.patients)
+            groups, unit = group_by_patient(part_images, index)
             prefix = "" if index.patients else part
             patients |= {image: prefix + name for name, group in groups.items() for image in group}
     trained_patients = {patients[image] for image in trained}
@@ -114,4 +115,4 @@ def _find_layout(config: CheckConfig, origin: Origin | None, site: OriginSite) -
             f"--run: {config.run} has no record of {site.name} in the run {origin.run:08x}; give the --out "
             "folder that this site has trained with, or repeat its flags instead"
         )
-    return override_layout(settings, config)
+    return override_layout(settings, config, is_table=is_table(config.folder))

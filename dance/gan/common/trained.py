@@ -89,13 +89,13 @@ class TrainedGenerator(nn.Module):
         images: Tensor = self.module(noise) if labels is None else self.module(noise, labels)
         return images
 
-    def sample(self, num_images: int, *, seed: int = 0, classes: Sequence[int] = ()) -> Tensor:
+    def sample(self, num_images: int, *, seed: int = 0, classes: Sequence[int | str] = ()) -> Tensor:
         """Samples images from a seed; the first ones are the same for any `num_images`.
 
         Args:
             num_images: How many.
             seed: The seed of the noise.
-            classes: The numbers of the classes to sample, in turn; none given: all that it has learned.
+            classes: The names or numbers of the classes to sample, in turn; by default all learned ones.
 
         Returns:
             Images (num_images, *image_shape) in [-1, 1].
@@ -106,12 +106,12 @@ class TrainedGenerator(nn.Module):
         return torch.cat([images for images, _ in self.blocks(num_images, seed=seed, classes=classes)])
 
     def blocks(
-        self, num_images: int, *, seed: int = 0, classes: Sequence[int] = ()
+        self, num_images: int, *, seed: int = 0, classes: Sequence[int | str] = ()
     ) -> Iterator[tuple[Tensor, Tensor | None]]:
         """Yields the images of `sample` with their labels, None without classes, up to 100 at a time."""
         if num_images < 1:
             raise ValueError(f"sample: expected at least 1 image, got {num_images}")
-        classes = self._select_classes(classes)
+        classes = self._select_classes(self._number_classes(classes))
         # Noise is sampled on the CPU, so it is the same for all devices.
         device = next((tensor.device for tensor in self.state_dict().values()), None)
         label_cycle = torch.tensor(classes, device=device)
@@ -124,6 +124,13 @@ class TrainedGenerator(nn.Module):
             with torch.no_grad(), seeded(derive_seed(seed, start, 0, "layers", "sample"), device):
                 images = self(noise.to(device), labels)[:count]
             yield images, None if labels is None else labels[:count]
+
+    def _number_classes(self, classes: Sequence[int | str]) -> list[int]:
+        labels = [classes] if isinstance(classes, str) else list(classes)
+        if unknown_names := [x for x in labels if isinstance(x, str) and x not in self.class_names]:
+            names = ", ".join(self.class_names) or "none, since the run had no labels"
+            raise ValueError(f"sample: unknown class {unknown_names[0]!r}; its class_names are {names}")
+        return [self.class_names.index(x) if isinstance(x, str) else x for x in labels]
 
     def _select_classes(self, classes: Sequence[int]) -> list[int]:
         """Returns these classes, or all learned ones. Raises ValueError for one that cannot be sampled."""

@@ -12,19 +12,22 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 from dance.base.transcript import say
+from dance.data.mask_classes import IGNORED, MaskClass
 from dance.gan.attached import AttachedGan
 from dance.gan.common.rows import join_rows
 from dance.gan.common.trained import BLOCK
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.findings import Area, are_shares, name_mask_class
+from dance.gan.fitting.findings import Area, are_shares
 from dance.gan.fitting.questions import MAX_ANNOTATED_SAMPLES, Respondent, check_images
 from dance.gan.fitting.site import Site
 from dance.gan.styled import Generator
+from dance.gan.styled.legend import Legend, join_classes
 from dance.gan.styled.runs import RunInfo, draw_for_site
 from dance.gan.styled.students import Examples, to_bytes, train_student
 
 _MAX_SEGMENTER_STEPS = 1200
 MAX_MASK_CLASSES = 256
+_MAX_NAME_LENGTH = 1000
 _AREA_WEIGHT = 20.0
 _CONTRAST_WEIGHT = 10.0
 _SURROUNDING_CELLS = 8  # per side
@@ -72,7 +75,8 @@ class Annotator:
     """A site's part. ``examples`` are its training images that have masks."""
 
     def __init__(self, site: Site, examples: Examples, config: FitConfig) -> None:
-        num_classes = max(2, int(examples.targets.max()) + 1)
+        self._classes = site.mask_classes
+        num_classes = 1 + max([1, *(mask_class.number for mask_class in self._classes)])
         steps = count_segmenter_steps(config)
         self.segmenter = train_student(examples, num_classes, steps, site.symmetry, site.device)
         self._symmetry = site.symmetry
@@ -94,8 +98,8 @@ class Annotator:
         sizes = (areas + _LEAST_AREA).sqrt()
         return sizes.sort(0).values, measure_contrasts(images, shares[:, 1:].detach()).sort(0).values
 
-    def tell_areas(self, _: object) -> Sequence[float | None]:
-        return self._areas
+    def tell_areas(self, _: object) -> list[object]:
+        return [self._areas, [list(mask_class) for mask_class in self._classes]]
 
     def annotate(self, shape: tuple[int, ...], question: object) -> list[object] | None:
         """Returns the masks and the areas of samples, if the hub has sent any. Raises QuestionError."""
@@ -107,27 +111,41 @@ class Annotator:
 
 @dataclass
 class Annotations:
-    """By the number of a site: the masks of the first samples of `draw_for_site`, and the classes' areas."""
+    """By the number of a site: the masks of the first samples of `draw_for_site`, and the classes' areas.
 
+    The masks have the run's numbers, and the areas are in the order of the site's own.
+    """
+
+    legend: Legend = field(default_factory=Legend)
+    classes: dict[int, list[MaskClass]] = field(default_factory=dict)
     masks: dict[int, Tensor] = field(default_factory=dict)
     block_areas: dict[int, list[list[float]]] = field(default_factory=dict)
     real_areas: dict[int, list[float | None]] = field(default_factory=dict)
 
-    @property
-    def num_classes(self) -> int:
-        return 1 + max(map(len, self.real_areas.values()))
-
     def add_block(self, number: int, masks: Tensor, areas: list[float]) -> None:
+        masks = renumber(masks, self.classes[number], self.legend)
         self.masks[number] = torch.cat([self.masks[number], masks]) if number in self.masks else masks
         self.block_areas.setdefault(number, []).append(areas)
 
     def list_areas(self, info: RunInfo) -> list[Area]:
         rows = []
         for number, blocks in self.block_areas.items():
-            pairs = zip(map(fmean, zip(*blocks, strict=True)), self.real_areas[number], strict=True)
-            name = info.sites[number].name
-            rows += [Area(name, name_mask_class(label), *pair) for label, pair in enumerate(pairs, 1)]
+            for mask_class in self.classes[number]:
+                name = self.legend.name(self.legend.find(mask_class) or 0)
+                area = fmean(block[mask_class.number - 1] for block in blocks)
+                rows.append(
+                    Area(info.sites[number].name, name, area, self.real_areas[number][mask_class.number - 1])
+                )
         return rows
+
+
+def renumber(masks: Tensor, classes: Sequence[MaskClass], legend: Legend) -> Tensor:
+    """Gives a site's masks the run's numbers."""
+    numbers = torch.zeros(MAX_MASK_CLASSES, dtype=torch.uint8)
+    numbers[IGNORED] = IGNORED
+    for mask_class in classes:
+        numbers[mask_class.number] = legend.find(mask_class) or 0
+    return numbers[masks.int()]
 
 
 def annotate_at_site(
@@ -142,9 +160,14 @@ def annotate_at_site(
 def annotate_at_hub(gan: AttachedGan, config: FitConfig, info: RunInfo, average: Generator) -> Annotations:
     """Asks block by block, so that a site which is lost meanwhile leaves the masks that it has sent."""
     result = Annotations()
-    for rank, areas in gan.ask(lambda rank: None).items():
-        if isinstance(areas, list) and are_shares(areas) and 0 < len(areas) < MAX_MASK_CLASSES:
-            result.real_areas[rank - 1] = areas
+    for rank, answer in sorted(gan.ask(lambda rank: None).items()):
+        match answer:
+            case [list() as areas, list() as rows] if _describes_classes(areas, rows):
+                result.real_areas[rank - 1] = areas
+                result.classes[rank - 1] = [MaskClass(*row) for row in rows]
+    result.legend, warnings = join_classes({info.sites[n].name: x for n, x in result.classes.items()})
+    for text in (*map("warning: {}".format, warnings), *result.legend.describe_values()):
+        say(text)
     count = BLOCK * _count_blocks(config)
     streams = {number: draw_for_site(average, info, number, count) for number in result.real_areas}
     if streams:
@@ -164,6 +187,16 @@ def annotate_at_hub(gan: AttachedGan, config: FitConfig, info: RunInfo, average:
     return result
 
 
+def _describes_classes(areas: list[object], rows: list[object]) -> bool:
+    def is_class(row: object) -> bool:
+        match row:
+            case [int(number), str(name), int() | None]:
+                return 0 < number <= len(areas) and len(name) <= _MAX_NAME_LENGTH
+        return False
+
+    return are_shares(areas) and len(rows) <= len(areas) < IGNORED and all(map(is_class, rows))
+
+
 def _draw_block(streams: dict[int, Iterator[tuple[Tensor, Tensor | None]]], rank: int) -> Tensor | None:
     return to_bytes(next(streams[rank - 1])[0]).cpu() if rank - 1 in streams else None
 
@@ -179,5 +212,6 @@ def _is_block(masks: Tensor, areas: list[object], info: RunInfo, last_class: int
 
 
 def _measure_areas(masks: Tensor, num_classes: int) -> list[float]:
-    counts = masks.flatten().bincount(minlength=num_classes)
-    return [int(count) / masks.numel() for count in counts[1:]]
+    """Returns each class's share of the pixels that are not ignored."""
+    counts = masks.flatten().bincount(minlength=num_classes)[:num_classes].tolist()
+    return [count / max(sum(counts), 1) for count in counts[1:]]

@@ -21,13 +21,13 @@ class FitConfig(Layout):
     """The settings of `fit`, which are also the flags of `dance fit`. It includes those of `Layout`."""
 
     folders: tuple[str, ...]
-    """A folder of images for each site; with an invitation, that of this site. A hub needs none."""
+    """A folder of images or a table for each site; with an invitation, this site's. A hub needs none."""
     out: str = "runs/fit"
     """Folder of the run; at a site, of its checkpoints. A run that is there resumes."""
     invitation: str | None = None
     """File from `dance invite`, for a hub or a site on its own machine."""
     dry_run: bool = False
-    """Only read the folders, and write a page that shows what would be trained on."""
+    """Only read the folders, and write a page and an editable table of what would be trained on."""
     steps: int = 1200
     """Training steps in all; raise it to continue a finished run."""
     image_size: int = 64
@@ -62,6 +62,8 @@ class FitConfig(Layout):
     """Resume a run from another folder with other images."""
     start_from: str | None = None
     """At the hub, an earlier run whose generator a new one inherits. Sites and classes may come and go."""
+    site_names: tuple[str, ...] = ()
+    """Names of the sites, in the order of their folders; if not given, those of the folders."""
 
     def check(self) -> None:
         """Raises ValueError for an invalid setting."""
@@ -76,6 +78,10 @@ class FitConfig(Layout):
                     f"{name_flag(name)}: expected finite values, black below white, got {black} {white}"
                 )
         super().check()
+        names = self.site_names
+        are_names = all(isinstance(name, str) and name.strip() for name in names)
+        if names and not (are_names and len(set(names)) == len(names) == len(self.folders)):
+            raise ValueError(f"--site-names: expected a different name for each folder, got {names!r:.200}")
         if self.names_classes and not self.labels:
             raise ValueError("--label-column and --label-level need --labels; add it")
         if self.dry_run and not self.folders:

@@ -24,8 +24,8 @@ KINDS: Mapping[str, str] = {
     "scores": "KID, coverage, colour and the share of copies, with their errors.",
     "copies": "The share of copies in each class.",
     "lessons": "For each class, the scores of two small networks, and the number of its held-out images.",
-    "areas": "The number of classes in the site's masks. If it shares scores, also the mean area of each "
-    "class in its real masks.",
+    "areas": "The names and the values of the classes in the site's masks, which other sites learn too. If "
+    "it shares scores, also the mean area of each class in its real masks.",
     "masks": "Masks that the site's segmenter draws on generated images. The segmenter stays here.",
     "consent": "That other sites may get this site's style, its masks of samples and its scores by class.",
 }

@@ -129,10 +129,6 @@ class Findings:
         )
 
 
-def name_mask_class(label: int) -> str:
-    return f"mask_{label}"
-
-
 def are_shares(answer: object, count: int | None = None) -> bool:
     """Returns whether a site's answer is a list of numbers from 0 to 1, of which some may be None."""
     if not isinstance(answer, list) or count not in (None, len(answer)):

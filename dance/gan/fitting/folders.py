@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -10,20 +9,29 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dance.base.transcript import say
-from dance.data.folder_index import HOUNSFIELD, FolderIndex, FolderSurvey
+from dance.data.folder_index import HOUNSFIELD, FolderIndex
 from dance.data.layout import copy_layout
+from dance.data.pages import allow_large_images
+from dance.data.picture import import_pillow
+from dance.data.reading import thin_out
 from dance.data.scans.slices import Slice
+from dance.data.site_table import locate_site
+from dance.data.surveys import Survey, open_survey
 from dance.data.value_range import UnclearRangeError
 from dance.gan.fitting.config import FitConfig
 
 if TYPE_CHECKING:  # a dry run needs no torch
     from dance.gan.styled.runs import RunInfo, SiteInfo
 
+_MEASURED_PICTURES = 10
+_LARGE_SIDE = 1024
+_MAX_SHRINKING = 8
+
 
 @dataclass(frozen=True)
 class SiteFolder:
     name: str
-    survey: FolderSurvey
+    survey: Survey
     index: FolderIndex
 
     def adopt(self, config: FitConfig) -> SiteFolder:
@@ -36,9 +44,12 @@ class SiteFolder:
         return replace(self, index=index)
 
 
-def name_sites(folders: Sequence[str]) -> list[str]:
+def name_sites(config: FitConfig) -> list[str]:
     """Returns the folders' names, with as many of their parents as make them differ."""
-    paths = [Path(os.path.abspath(folder)).parts for folder in folders]
+    if config.site_names:
+        return list(config.site_names)
+    folders = config.folders
+    paths = [locate_site(folder).parts for folder in folders]
     for depth in range(1, max(map(len, paths)) + 1):
         names = ["/".join(parts[-depth:]) for parts in paths]
         if len(set(names)) == len(names):
@@ -67,16 +78,30 @@ def read_folders(config: FitConfig, names: Sequence[str], earlier_run: RunInfo |
         if config.masks and folder.survey.masks.doubt:
             raise ValueError(f"--masks: in {path} {folder.survey.masks.doubt}")
     if config.masks and folders and not any(folder.index.mask_classes for folder in folders):
+        causes = dict.fromkeys(text for folder in folders for text in folder.survey.describe_unread_masks())
         raise ValueError(
-            f"--masks: no image in {', '.join(config.folders)} has a mask with an object; --dry-run shows "
-            "what was left out if you drop --masks, and --mask-files names masks"
+            f"--masks: no image in {', '.join(config.folders)} has a mask with an object; {'; '.join(causes)}"
         )
     for path, folder in zip(config.folders, folders, strict=True):
         for text in folder.index.left_out:
             say(f"{path}: left out: {text}")
         for text in folder.index.warnings:
             say(f"{path}: warning: {text}")
+        if note := _describe_shrinking(folder.index, config.image_size):
+            say(f"{path}: {note}")
     return [folder.adopt(config) for folder in folders]
+
+
+def _describe_shrinking(index: FolderIndex, side: int) -> str | None:
+    """Looks at a few pictures. Photographs are this large too, so it is no warning."""
+    for page, _ in () if has_scans(index) else thin_out(index.train, _MEASURED_PICTURES):
+        with suppress(OSError), allow_large_images(), import_pillow().open(page.path) as file:
+            if min(file.size) >= max(_LARGE_SIDE, _MAX_SHRINKING * side):
+                return (
+                    f"pictures of {file.width:,} x {file.height:,} are shrunk to {side} pixels; if their "
+                    "detail matters, as in tiles of a slide, cut them into smaller ones"
+                )
+    return None
 
 
 def has_scans(index: FolderIndex) -> bool:
@@ -133,5 +158,5 @@ def _read_clear_folders(config: FitConfig, paths: Mapping[str, str]) -> dict[str
 
 
 def _survey(config: FitConfig, name: str, path: str, value_range: tuple[float, float] | None) -> SiteFolder:
-    survey = FolderSurvey(path, value_range, copy_layout(config))
+    survey = open_survey(path, value_range, copy_layout(config), wants_masks=config.masks)
     return SiteFolder(name, survey, survey.make_index(config.labels))

@@ -9,7 +9,7 @@ from pathlib import Path
 from dance.data.reading import reading
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.fitting.findings import Findings
-from dance.gan.styled.runs import BEST, DESCRIPTION, RunInfo
+from dance.gan.styled.runs import BEST, DESCRIPTION, RunInfo, read_info
 
 HISTORY = "scores.json"
 _MAX_SCORE = 100.0  # the KID of normalized features is at most 16
@@ -49,6 +49,30 @@ class History:
             for step, scores in self.scores.items()
         }
         return {"best_step": self.best_step, "scores": rows, "findings": asdict(self.findings)}
+
+
+def read_scores(run: str | Path) -> dict[int, dict[str, SiteScores]]:
+    """Returns the scores of a run of `fit`, by step and by the name of the site.
+
+    Args:
+        run: The folder of the run, or a site's copy of it.
+
+    Raises:
+        ValueError: The folder holds no such run.
+
+    Example::
+
+        scores = dance.gan.read_scores("run")
+        print(scores[max(scores)]["clinic-a"].kid)
+    """
+    folder = Path(run).expanduser()
+    info = read_info(folder)
+    if info is None:
+        raise ValueError(f"{run} holds no run of `dance fit`; give its --out folder")
+    return {
+        step: {info.sites[rank - 1].name: row for rank, row in scores.sites.items()}
+        for step, scores in sorted(History.read(folder, info).scores.items())
+    }
 
 
 def is_sound(scores: SiteScores) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,14 +12,17 @@ from dance.base.transcript import say
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import name_sites, read_folders
 from dance.gan.fitting.logs import log_launcher
-from dance.gan.fitting.preview import view_site, write_page
+from dance.gan.fitting.preview import view_site, write_page, write_table
+from dance.gan.fitting.sources import open_sources
 
 
-def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Path:
+def fit(folders: object = (), **settings: Any) -> Path:
     """Trains one generator on the images of several sites, as `dance fit` does. The same call resumes.
 
     Args:
-        folders: A folder of images for each site; with an ``invitation``, that of this site.
+        folders: The images of each site, in a list or in a dict by the sites' names; with an ``invitation``,
+            those of this site. Each is a folder, a table, a Dataset, an array, or a tuple of arrays. Beside
+            its image, an item may have a label and a mask.
         settings: The other fields of `FitConfig`, such as ``out``, ``steps`` and ``image_size``.
 
     Returns:
@@ -35,11 +38,15 @@ def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Pat
         run = dance.gan.fit(["barcelona", "raabin", "bccd"], out="run", turn=True)
         images = dance.gan.load_generator(run, site="raabin").sample(100)
     """
-    paths = [folders] if isinstance(folders, (str, Path)) else folders
-    config = FitConfig(folders=tuple(map(os.path.expanduser, paths)), **settings)
+    config = FitConfig(folders=(), **settings)
     config = replace(config, out=os.path.expanduser(config.out), device=str(config.device))
     if config.start_from is not None:
         config = replace(config, start_from=os.path.expanduser(config.start_from))
+    with open_sources(folders, config) as config:
+        return _run(config, settings.keys())
+
+
+def _run(config: FitConfig, flags: Collection[str]) -> Path:
     config.check()
     config = replace(config, ct_window=(float(config.ct_window[0]), float(config.ct_window[1])))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
@@ -56,7 +63,7 @@ def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Pat
             from dance.gan.fitting.invited import run_invited  # it needs the extra `sites`
 
             invitation = Path(config.invitation).expanduser()
-            was_interrupted = run_invited(config, invitation, settings.keys(), open_log)
+            was_interrupted = run_invited(config, invitation, flags, open_log)
         if was_interrupted:
             say(f"the same command resumes the run in {config.out}")
             raise KeyboardInterrupt
@@ -64,9 +71,12 @@ def fit(folders: str | Path | Sequence[str | Path] = (), **settings: Any) -> Pat
 
 
 def _show_folders(config: FitConfig) -> None:
-    views = [view_site(config, folder) for folder in read_folders(config, name_sites(config.folders), None)]
-    for view in views:
+    folders = read_folders(config, name_sites(config), None)
+    views = [view_site(config, folder) for folder in folders]
+    for folder, view in zip(folders, views, strict=True):
         say(view.name)
         for name, text in view.facts.items():
             say(f"  {name}: {text}")
+        if path := write_table(config, folder):
+            say(f"  to correct any of this, edit {path}, and give it in place of the folder")
     say(f"nothing was trained or sent; look at {write_page(config, views)}")

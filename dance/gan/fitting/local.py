@@ -33,7 +33,7 @@ _FEW_SITES = 4
 
 def run_locally(config: FitConfig, open_log: Callable[[], None]) -> bool:
     """Returns whether the run was interrupted."""
-    names = name_sites(config.folders)
+    names = name_sites(config)
     max_sites = int(read_memory_limit() / _PROCESS_NBYTES) - 1
     if len(names) > max(max_sites, _FEW_SITES):
         raise ValueError(

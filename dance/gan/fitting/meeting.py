@@ -72,6 +72,7 @@ def _begin_run(work: Work, members: Members) -> RunInfo:
         classes=sort_classes({name for site in sites for name in site.class_names}),
         teaches_classes=config.labels,
         keeps_variety=True,
+        matches_masks=True,
         layout=copy_layout(config) if folders else None,
         parent=describe_parent(config),
     )

@@ -14,7 +14,6 @@ from PIL import Image
 
 from dance.base.files import write_file
 from dance.gan.common.trained import TrainedGenerator
-from dance.gan.fitting.findings import name_mask_class
 from dance.gan.sampling import encode_image, to_pixel_values, write_image
 from dance.gan.styled.pairs import PairBlock, Pairs
 
@@ -42,7 +41,9 @@ def write_pairs(
     progress: Callable[[int], None],
 ) -> PairResult:
     """``generator`` gives the range of the values. Ctrl-C ends it early, with a whole data set."""
-    writer = _ArrayWriter(out, generator) if out.suffix == ".npz" else _FolderWriter(out, generator, pairs)
+    writer = (
+        _ArrayWriter(out, generator, pairs) if out.suffix == ".npz" else _FolderWriter(out, generator, pairs)
+    )
     cases: list[_Case] = []
     stopped = False
     try:
@@ -62,8 +63,9 @@ def write_pairs(
 
 
 class _ArrayWriter:
-    def __init__(self, out: Path, generator: TrainedGenerator) -> None:
+    def __init__(self, out: Path, generator: TrainedGenerator, pairs: Pairs) -> None:
         self._out = out
+        self._mask_names = pairs.class_names
         self._class_names = generator.class_names
         self._pairs: list[tuple[Any, Any]] = []
 
@@ -73,6 +75,7 @@ class _ArrayWriter:
     def finish(self, cases: list[_Case]) -> None:
         images, masks = zip(*self._pairs[: len(cases)], strict=True)
         arrays: dict[str, Any] = {"images": images, "masks": masks, "sites": [case.site for case in cases]}
+        arrays["mask_names"] = self._mask_names
         if self._class_names:
             arrays |= {"labels": [case.label for case in cases], "class_names": self._class_names}
         buffer = io.BytesIO()
@@ -84,7 +87,7 @@ class _FolderWriter:
     def __init__(self, out: Path, generator: TrainedGenerator, pairs: Pairs) -> None:
         self._out = out
         self._generator = generator
-        self._num_classes = pairs.segmenter.num_classes
+        self._mask_names = pairs.class_names
         self._suffix = ""
         self._last_name = ""
 
@@ -106,7 +109,7 @@ class _FolderWriter:
         about = {
             "description": "Generated images; see README.txt.",
             "channel_names": dict(enumerate(channels)),
-            "labels": {"background": 0} | {name_mask_class(n): n for n in range(1, self._num_classes)},
+            "labels": {name: number for number, name in enumerate(self._mask_names)},
             "numTraining": len(cases),
             "file_ending": self._suffix,
             "overwrite_image_reader_writer": "NaturalImage2DIO",

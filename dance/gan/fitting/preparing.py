@@ -21,6 +21,7 @@ from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import keep_range
 from dance.gan.fitting.inheriting import check_resumed_parent, describe_parent
 from dance.gan.fitting.records import compare_with_record, digest_files
+from dance.gan.styled.legend import adopt_numbers
 from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
 
 RANK_MODULE = "dance.gan.fitting.rank"
@@ -73,7 +74,7 @@ def resume_site(
     """Returns a site's images as the run takes them, and warnings. Raises ValueError for other images."""
     site = info.sites[info.find_site(name)]
     warnings = compare_with_record(config, info, name, digest_files(index))
-    index, range_warnings = keep_range(index, site)
+    index, range_warnings = keep_range(adopt_numbers(index, info), site)
     spellings = match_spellings(index.class_names, site.class_names)
     spellings = match_spellings(index.class_names, info.class_names) | spellings
     new_classes = [class_name for class_name in index.class_names if class_name not in spellings]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import os
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -13,14 +14,19 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.base.files import write_private_file
+from dance.base.files import explain_write_errors, write_private_file
+from dance.base.transcript import say
 from dance.data.class_names import sort_classes
 from dance.data.folder_dataset import ImageReader, MaskReader
 from dance.data.folder_index import HOUNSFIELD, FolderIndex, IndexedImage
+from dance.data.folder_survey import FolderSurvey
 from dance.data.held_out import Split, group_by_patient, hold_out
 from dance.data.images import format_count
+from dance.data.mask_classes import format_code, name_number
 from dance.data.picture import Fit, import_pillow
 from dance.data.reading import thin_out
+from dance.data.site_table import format_table
+from dance.data.table_rows import list_rows
 from dance.errors import DanceError
 from dance.gan.common.page import load_template
 from dance.gan.common.pictures import png_of
@@ -32,7 +38,12 @@ _PAGE = "images.html"
 _NUM_TILES = 24
 _MAX_VOLUMES = 4  # each must be decoded again
 _MAX_ROWS = 200
-_MASK_COLOURS = np.array([(230, 40, 40), (40, 200, 80), (50, 120, 255), (250, 200, 0), (220, 60, 220)])
+_MASK_COLOURS = np.array(
+    [
+        *((230, 40, 40), (40, 200, 80), (50, 120, 255), (250, 200, 0), (220, 60, 220), (0, 220, 220)),
+        *((255, 130, 0), (130, 70, 230), (170, 230, 60), (255, 150, 190), (150, 90, 40), (0, 130, 120)),
+    ]
+)
 _MASK_OPACITY = 0.35
 
 
@@ -60,6 +71,7 @@ class SiteView:
     facts: dict[str, str]
     classes: Sequence[_ClassRow]
     tiles: Sequence[_Tile]
+    legend: Sequence[tuple[str, str]]
     warnings: Sequence[str]
     left_out: Sequence[str]
     shared: dict[str, str]  # the description of each kind
@@ -68,7 +80,7 @@ class SiteView:
 def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
     index = folder.index
     split = hold_out(index)
-    groups, unit = group_by_patient(index.train, index.patients)
+    groups, unit = group_by_patient(index.train, index)
     has_patients = unit != "file"
     patients = f"{len(groups):,}" + (
         ", one for each volume" if unit == "volume" else unit.removeprefix("patient")
@@ -80,6 +92,7 @@ def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
         facts=_list_facts(index, split, patients if has_patients else None),
         classes=_count_classes(index, split, list(groups.values()) if has_patients else None)[:_MAX_ROWS],
         tiles=tiles,
+        legend=_list_legend(index),
         warnings=[*index.warnings, *dict.fromkeys(failures)],
         left_out=[*index.left_out, *damaged],
         shared={kind: KINDS[kind] for kind in list_kinds(config, index)},
@@ -103,6 +116,20 @@ def write_page(config: FitConfig, views: Sequence[SiteView]) -> Path:
     return path
 
 
+def write_table(config: FitConfig, folder: SiteFolder) -> Path | None:
+    """An earlier table may have been edited, so it is kept under another name."""
+    if not isinstance(folder.survey, FolderSurvey):
+        return None
+    path = Path(config.out, PRIVATE, f"{folder.name.replace('/', '-')}.csv")
+    data = format_table(list_rows(folder.index, folder.survey.explain_others(folder.index)))
+    with explain_write_errors(path):
+        if path.exists() and path.read_bytes() != data:
+            other_paths = (path.with_suffix(f".earlier{number}.csv") for number in itertools.count(1))
+            say(f"  the earlier table is now {path.rename(next(x for x in other_paths if not x.exists()))}")
+    write_private_file(path, data)
+    return path
+
+
 def _list_facts(index: FolderIndex, split: Split, patients: str | None) -> dict[str, str]:
     images = [*index.train, *index.test]
     num_files = len({image.page.path for image in images})
@@ -121,7 +148,23 @@ def _list_facts(index: FolderIndex, split: Split, patients: str | None) -> dict[
         facts["masks"] = f"for {num_masked:,} images; classes besides the background: {num_classes}"
         if num_classes > 1:
             facts["masks"] += "; --binary-masks joins them"
+        names = [name for name, _ in _list_legend(index)]
+        facts["classes of masks"] = ", ".join(names[:_NUM_TILES]) + " and more" * (len(names) > _NUM_TILES)
+        if index.ignored_codes:
+            facts["ignored"] = (
+                f"pixels of the value {', '.join(map(format_code, sorted(index.ignored_codes)))}"
+            )
     return facts
+
+
+def _list_legend(index: FolderIndex) -> list[tuple[str, str]]:
+    """Returns the title and the colour of each class of the masks."""
+    rows = []
+    for number, name, value in index.list_mask_classes():
+        origin = "" if value is None else f" (value {format_code(value)})"
+        colour = bytes(_MASK_COLOURS[(number - 1) % len(_MASK_COLOURS)].tolist())
+        rows.append(((name or name_number(number)) + origin, f"#{colour.hex()}"))
+    return rows
 
 
 def _list_classes(names: Sequence[str]) -> str:

@@ -92,7 +92,7 @@ def read_settings(run: Path, run_number: int, site_number: int) -> dict[str, obj
 
 def _find_folder(config: FitConfig, name: str) -> str:
     """An invited site has one folder, and takes its name from the invitation."""
-    row = name_sites(config.folders).index(name) if len(config.folders) > 1 else 0
+    row = name_sites(config).index(name) if len(config.folders) > 1 else 0
     return os.path.abspath(config.folders[row])
 
 

@@ -111,10 +111,13 @@ class HubScoring:
         school = School(config, info, self._average, annotations)
         if _has_lessons(config, info):
             say("testing whether the samples teach")
-            self._findings.lessons = read_lessons(info, self._gan.ask(school.make_question))
+            self._findings.lessons = read_lessons(
+                info, self._gan.ask(school.make_question), annotations.legend
+            )
         if school.segmenter is not None:
             symmetry = Symmetry(config.mirror, config.turn)
-            pairs = Pairs(info, self._gan.step, self._average, annotations.masks, school.segmenter, symmetry)
+            masks, legend = annotations.masks, annotations.legend
+            pairs = Pairs(info, self._gan.step, self._average, masks, school.segmenter, symmetry, legend)
             pairs.keep_earlier_masks(Path(config.out)).save(Path(config.out))
         elif config.masks:
             say("warning: no site has annotated samples; a site that has masks must pass --masks too")
@@ -210,7 +213,7 @@ class SiteScoring:
         return self._copies if self._config.share_scores else None
 
     def _take_exam(self, question: object) -> Answer | None:
-        answer = take_exam(question, self._site, self._annotator, self._config, self._info)
-        for lesson in read_lessons(self._info, {self._gan.rank: answer}) if self._prints else ():
+        answer, legend = take_exam(question, self._site, self._annotator, self._config, self._info)
+        for lesson in read_lessons(self._info, {self._gan.rank: answer}, legend) if self._prints else ():
             say(f"  {lesson.conclude()}")
         return answer if answer and self._config.share_scores else None

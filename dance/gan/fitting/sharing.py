@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +29,7 @@ from dance.gan.fitting.report import PAGE, Report, Traffic
 from dance.gan.fitting.site import Site
 from dance.gan.styled import Generator
 from dance.gan.styled.generator import transfer_weights
+from dance.gan.styled.legend import Legend
 from dance.gan.styled.pairs import PAIRS, Pairs
 from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo, load_fitted, load_network, read_info
 from dance.gan.styled.students import Student
@@ -45,6 +46,7 @@ class _Parcel(NamedTuple):
     masks: dict[int, Tensor]
     num_mask_classes: int  # 0 without masks
     segmenter: _Weights
+    legend: dict[str, dict[str, int]]
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,7 @@ class Sender:
         best_weights = self._load_styles(self.out / BEST, numbers)[0] if history.best_step else {}
         history = replace(history, findings=history.findings.leave_out(withheld))
         parcel = _Parcel(
-            withheld, step, weights, best_weights, json.dumps(history.store(self.info)), {}, 0, {}
+            withheld, step, weights, best_weights, json.dumps(history.store(self.info)), {}, 0, {}, {}
         )
         pairs = Pairs.load(self.out, self.info) if (self.out / PAIRS).exists() else None
         if pairs is None or pairs.step != step:
@@ -96,6 +98,7 @@ class Sender:
             masks={number: masks for number, masks in pairs.masks.items() if number in numbers},
             num_mask_classes=pairs.segmenter.num_classes,
             segmenter=dict(pairs.segmenter.state_dict()),
+            legend=asdict(pairs.legend),
         )
 
     def _load_styles(self, folder: Path, numbers: list[int | None]) -> tuple[_Weights, int]:
@@ -177,7 +180,8 @@ class Receiver:
             raise ValueError("its masks are invalid; install the same version at all sites")
         segmenter = Student(info.channels, parcel.num_mask_classes, segments=True)
         segmenter.load_state_dict(parcel.segmenter)
-        return Pairs(info, int(parcel.step), net, parcel.masks, segmenter, self.site.symmetry)
+        legend = Legend(**parcel.legend)
+        return Pairs(info, int(parcel.step), net, parcel.masks, segmenter, self.site.symmetry, legend)
 
 
 def _build_generator(info: RunInfo, weights: _Weights) -> Generator:

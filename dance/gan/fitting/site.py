@@ -20,6 +20,7 @@ from dance.data import Fit, FolderDataset, FolderIndex
 from dance.data.folder_dataset import MaskReader
 from dance.data.folder_index import IndexedImage
 from dance.data.held_out import Split
+from dance.data.mask_classes import IGNORED
 from dance.data.reading import thin_out, track_progress
 from dance.errors import DanceError
 from dance.gan.fitting.folders import has_scans
@@ -27,6 +28,7 @@ from dance.gan.fitting.order import Order, weigh_classes_evenly
 from dance.gan.fitting.preparing import Work
 from dance.gan.fitting.sent import SentRecord
 from dance.gan.styled import Generator
+from dance.gan.styled.legend import list_mask_classes
 from dance.gan.styled.runs import RunInfo
 from dance.gan.styled.students import Examples, Symmetry
 
@@ -75,6 +77,7 @@ class Site:
         self._noise_rng = torch.Generator().manual_seed(secrets.randbits(63)) if config.invitation else None
         self.number = info.find_site(name)
         self.record = record
+        self.mask_classes = list_mask_classes(index, info)
         self.shares_style = work.shares_style
         self.symmetry = Symmetry(config.mirror, config.turn)
         self._config = config
@@ -123,7 +126,7 @@ class Site:
             )
         if not rows:
             return None
-        reader = MaskReader([self._pages[row] for row in rows], self._index, self._fit)
+        reader = MaskReader([self._pages[row] for row in rows], self._index, self._fit, IGNORED)
 
         def read_batch(batch_rows: Sequence[int]) -> tuple[Tensor, Tensor]:
             images, labels = default_collate([self._dataset[row] for row in batch_rows])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,6 +18,7 @@ from dance.base.write_text import print_rows
 from dance.data import FolderIndex
 from dance.data.layout import Layout
 from dance.data.reading import track_progress
+from dance.data.site_table import is_table
 from dance.gan.common.devices import choose_device
 from dance.gan.common.rows import join_rows
 from dance.gan.common.torch_defaults import plain_torch, seeded
@@ -106,6 +108,9 @@ def learn(run: str | Path, folder: str | Path, **settings: Any) -> Learned:
     if new_images is not None and config.predict is not None:
         path = locate_predictions(out, config.predict, segments=about.segments)
         root = Path(config.predict).absolute()
+        if is_table(root):
+            paths = [os.path.dirname(image.page.path) for image in (*new_images.train, *new_images.test)]
+            root = Path(os.path.commonpath(paths))
         count = write_predictions(learned.network, about, new_images, root, path, pad=info.pad)
         say(f"the predictions for {count:,} images: {path}")
     return learned

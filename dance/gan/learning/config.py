@@ -17,7 +17,7 @@ class LearnConfig(Layout):
     run: str
     """Folder of a run of `dance fit` with --labels or --masks, or of the copy that this site has received."""
     folder: str
-    """This site's real images. It is read as the run did, unless flags say otherwise."""
+    """This site's real images: a folder or a table. It is read as the run did, unless flags say otherwise."""
     out: str = "model.pt2"
     """File of the network, for torch.export.load."""
     site: str | None = None

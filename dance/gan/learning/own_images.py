@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -11,17 +11,22 @@ import torch
 from torch import Tensor
 
 from dance.base.transcript import say
-from dance.data import Fit, FolderDataset, FolderIndex, index_folder
+from dance.data import Fit, FolderDataset, FolderIndex
 from dance.data.class_names import match_spellings
 from dance.data.folder_dataset import MaskReader
 from dance.data.folder_index import IndexedImage
 from dance.data.held_out import hold_out
 from dance.data.layout import Layout, override_layout
+from dance.data.mask_classes import IGNORED, format_code
 from dance.data.reading import thin_out, track_progress
+from dance.data.site_table import is_table, locate_site
+from dance.data.surveys import open_survey
 from dance.gan.fitting.records import read_settings
 from dance.gan.fitting.site import share_out
 from dance.gan.learning.config import LearnConfig
 from dance.gan.styled.crossing import join_names
+from dance.gan.styled.legend import adopt_numbers, list_mask_classes
+from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.runs import RunInfo, SiteInfo
 from dance.gan.styled.students import Examples, Symmetry
 
@@ -43,7 +48,7 @@ def find_style(config: LearnConfig, info: RunInfo) -> SiteInfo:
     """Raises ValueError unless a flag, the copy or the folder's name tells the site."""
     if name := config.site or info.recipient:
         return info.find_style(name)
-    path = Path(config.folder).absolute().as_posix()
+    path = locate_site(config.folder).as_posix()
     sites = [site for site in info.sites if path.endswith(f"/{site.name}")] or info.sites
     if len(sites) > 1:
         names = join_names([site.name for site in sites])
@@ -61,12 +66,16 @@ def find_symmetry(config: LearnConfig, info: RunInfo, site: SiteInfo, default: S
 def find_layout(config: LearnConfig, info: RunInfo, site: SiteInfo) -> Layout:
     """Returns the site's layout in the run, with the flags that are given now."""
     settings = read_settings(Path(config.run), info.number, info.find_site(site.name))
-    return override_layout(asdict(info.layout or Layout()) | settings, config)
+    return override_layout(
+        asdict(info.layout or Layout()) | settings, config, is_table=is_table(config.folder)
+    )
 
 
-def index_like_run(folder: str, site: SiteInfo, layout: Layout, *, labels: bool) -> FolderIndex:
+def index_like_run(
+    folder: str, site: SiteInfo, layout: Layout, *, labels: bool, masks: bool = False
+) -> FolderIndex:
     value_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
-    index = index_folder(folder, labels=labels, value_range=value_range, layout=layout)
+    index = open_survey(folder, value_range, layout, wants_masks=masks).make_index(labels)
     for text in index.left_out:
         say(f"{folder}: left out: {text}")
     for text in index.warnings:
@@ -79,10 +88,13 @@ def index_like_run(folder: str, site: SiteInfo, layout: Layout, *, labels: bool)
     return index
 
 
-def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, *, segments: bool) -> OwnImages:
+def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, pairs: Pairs | None) -> OwnImages:
     """Raises ValueError for a class that the run lacks."""
     layout = find_layout(config, info, site)
-    index = index_like_run(config.folder, site, layout, labels=bool(site.class_names))
+    segments = pairs is not None
+    index = index_like_run(config.folder, site, layout, labels=bool(site.class_names), masks=segments)
+    if pairs is not None:
+        index = _number_like_run(config.folder, adopt_numbers(index, info), pairs)
     split = hold_out(index)
     train = split.train
     held_out = sorted({*split.held_out, *thin_out(index.test, _MAX_TEST_IMAGES)})  # also of other classes
@@ -100,6 +112,20 @@ def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, *, segme
     any_examples = train_examples or read(thin_out(train, _MAX_TEST_IMAGES), masks=False)
     assert any_examples is not None
     return OwnImages(train_examples, read(held_out, masks=segments), any_examples)
+
+
+def _number_like_run(folder: str, index: FolderIndex, pairs: Pairs) -> FolderIndex:
+    numbers = {0: 0}
+    for mask_class in list_mask_classes(index, pairs.info):
+        number = pairs.legend.find(mask_class)
+        if number is None or number >= len(pairs.class_names):
+            name = mask_class.name or format_code(mask_class.value or 0)
+            raise ValueError(
+                f"{folder} has masks with the class {name}, but the run has only "
+                f"{join_names(pairs.class_names)}; repeat `dance fit` with --masks at this site"
+            )
+        numbers[mask_class.number] = number
+    return replace(index, mask_classes={code: numbers[x] for code, x in index.mask_classes.items()})
 
 
 def _spell_classes(
@@ -130,7 +156,7 @@ def _read_batches(
     images: Sequence[IndexedImage], index: FolderIndex, fit: Fit, info: RunInfo, masks: bool
 ) -> Iterator[tuple[Tensor, Tensor]]:
     dataset = FolderDataset(images, fit, info.class_names)
-    reader = MaskReader([image.page for image in images], index, fit)
+    reader = MaskReader([image.page for image in images], index, fit, IGNORED)
     starts = range(0, len(images), _READ_ROWS)
     for start in track_progress(starts, len(starts), "reading images", logs=True):
         rows = range(start, min(start + _READ_ROWS, len(images)))

@@ -45,7 +45,7 @@ class Pool:
 
 def pool_site(examples: Examples, colours: Colours, num_classes: int, offset: float) -> Pool:
     """The classes that a site lacks get ``offset``. With `EXCLUDED` nothing is gained by knowing the site."""
-    is_present = examples.targets.flatten().bincount(minlength=num_classes) > 0
+    is_present = examples.targets.flatten().bincount(minlength=num_classes)[:num_classes] > 0
     return Pool([examples], [colours], weigh_evenly(examples), torch.where(is_present, 0.0, offset))
 
 

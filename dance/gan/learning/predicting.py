@@ -21,6 +21,7 @@ from dance.data.pages import Page, allow_large_images
 from dance.data.picture import contain
 from dance.data.reading import reading, track_progress
 from dance.data.scans.slices import Slice
+from dance.data.site_table import locate_site
 from dance.gan.common.pictures import png_of
 from dance.gan.learning.model import About
 from dance.gan.sampling import write_image
@@ -30,7 +31,7 @@ _MAX_LOGIT_SIDE = 1024  # a larger mask is enlarged after the choice of its clas
 
 
 def locate_predictions(model_path: Path, folder: str, *, segments: bool) -> Path:
-    name = f"{model_path.stem}_{Path(os.path.abspath(folder)).name}"
+    name = f"{model_path.stem}_{locate_site(folder).name}"
     return model_path.with_name(f"{name}_masks" if segments else f"{name}.csv")
 
 

@@ -12,7 +12,6 @@ from torch import Tensor
 
 from dance.data.reading import track_progress
 from dance.gan.common.torch_defaults import seeded
-from dance.gan.fitting.findings import name_mask_class
 from dance.gan.learning.colours import Colours
 from dance.gan.learning.config import LearnConfig
 from dance.gan.learning.own_images import find_style, find_symmetry, read_own_images
@@ -56,11 +55,10 @@ class Recipe:
         self.segments = pairs is not None
         self.class_names = list(info.class_names)
         if pairs is not None:
-            self.class_names = ["background", *map(name_mask_class, range(1, pairs.segmenter.num_classes))]
+            self.class_names = pairs.class_names
         self.symmetry = find_symmetry(config, info, self.site, pairs.symmetry if pairs else Symmetry())
         self.standardizes = config.standardize and not self.site.unit
-        self.own = read_own_images(config, info, self.site, segments=self.segments)
-        self._check_masks(config.folder)
+        self.own = read_own_images(config, info, self.site, pairs)
         with seeded(config.seed):
             self.colours = self._measure_colours(self.own.images, weigh_evenly(self.own.images))
             self._samples = self._pool_pairs(pairs) if pairs else self._pool_classes(config, info)
@@ -80,14 +78,6 @@ class Recipe:
     def _pool_own(self, offset: float) -> list[Pool]:
         train = self.own.train
         return [pool_site(train, self.colours, len(self.class_names), offset)] if train else []
-
-    def _check_masks(self, folder: str) -> None:
-        for examples in filter(None, (self.own.train, self.own.held_out)):
-            if (label := int(examples.targets.max())) >= len(self.class_names):
-                raise ValueError(
-                    f"{folder} has masks with the class {label}, but those of the run end at "
-                    f"{len(self.class_names) - 1}; repeat `dance fit` with --masks at this site"
-                )
 
     def _measure_colours(self, examples: Examples, weights: Tensor) -> Colours:
         return measure_colours(examples, weights) if self.standardizes else Colours(examples.images.shape[1])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,6 +21,7 @@ from dance.data.reading import reading
 from dance.errors import DanceError
 from dance.gan.common.trained import BLOCK
 from dance.gan.styled.generator import Generator
+from dance.gan.styled.legend import Legend
 from dance.gan.styled.runs import RunInfo, draw_for_site
 from dance.gan.styled.students import Student, Symmetry, to_bytes
 
@@ -43,16 +44,22 @@ class Pairs:
     masks: Mapping[int, Tensor]  # by the number of a site
     segmenter: Student
     symmetry: Symmetry
+    legend: Legend = field(default_factory=Legend)
+
+    @property
+    def class_names(self) -> list[str]:
+        return self.legend.list_names(self.segmenter.num_classes)
 
     def keep_earlier_masks(self, folder: Path) -> Pairs:
         """Adds the stored masks of this generator, of sites that have sent fewer this time."""
         with suppress(DanceError):  # there are none
             earlier = Pairs.load(folder, self.info)
-            if (earlier.step, earlier.segmenter.num_classes) == (self.step, self.segmenter.num_classes):
+            is_same = (earlier.step, earlier.segmenter.num_classes) == (self.step, self.segmenter.num_classes)
+            if is_same and (earlier.legend.extends(self.legend) or earlier.legend == Legend()):
                 more = {
                     n: masks for n, masks in earlier.masks.items() if len(masks) > len(self.masks.get(n, ()))
                 }
-                return replace(self, masks={**self.masks, **more})
+                return replace(self, masks={**self.masks, **more}, legend=earlier.legend) if more else self
         return self
 
     def save(self, folder: Path) -> None:
@@ -61,6 +68,7 @@ class Pairs:
         networks = nn.ModuleDict({"generator": self.net, "segmenter": self.segmenter})
         tensors = networks.state_dict() | {f"masks.{number}": masks for number, masks in self.masks.items()}
         about = {"step": self.step, "classes": self.segmenter.num_classes, "symmetry": asdict(self.symmetry)}
+        about["legend"] = asdict(self.legend)
         plain_tensors = {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}
         write_file(folder / PAIRS, save(plain_tensors, metadata={"about": json.dumps(about)}))
 
@@ -80,7 +88,8 @@ class Pairs:
             networks.load_state_dict({name: file.get_tensor(name) for name in networks.state_dict()})
             names = {number: f"masks.{number}" for number in range(len(info.sites))}
             masks = {number: file.get_tensor(name) for number, name in names.items() if name in file.keys()}  # noqa: SIM118
-            return Pairs(info, about["step"], net, masks, segmenter, Symmetry(**about["symmetry"]))
+            symmetry, legend = Symmetry(**about["symmetry"]), Legend(**about.get("legend", {}))
+            return Pairs(info, about["step"], net, masks, segmenter, symmetry, legend)
 
     def list_sites(self, site: str | None, classes: Sequence[int], *, all_classes: bool = False) -> list[int]:
         """Returns that site, or those that have annotated. Raises ValueError if none has these classes."""

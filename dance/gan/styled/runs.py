@@ -78,6 +78,7 @@ class RunInfo:
     classes: list[str] | None = None  # in the order of their numbers; version 0.11 sorted them as text
     teaches_classes: bool = False  # by a `Teacher`, and by batches in which all classes are equally frequent
     keeps_variety: bool = False  # by fixed noise, and by a `DistanceFloor`
+    matches_masks: bool = False  # by a `Legend`; otherwise each site numbers its classes as 0.12 did
     layout: Layout | None = None  # of the folders
     parent: Parent | None = None
     recipient: str | None = None  # the site that has received this copy of the run

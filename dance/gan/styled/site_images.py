@@ -37,7 +37,7 @@ class SiteImages:
 def find_folders(info: RunInfo, site: str | None) -> dict[str, str]:
     """Returns the folder of one site or of all, by name. Raises ValueError unless they are here."""
     numbers = range(len(info.sites)) if site is None else [info.find_site(site)]
-    if not info.folders or not all(Path(info.folders[number]).is_dir() for number in numbers):
+    if not info.folders or not all(Path(info.folders[number]).exists() for number in numbers):
         raise ValueError(
             "the run's images are not here; its report.html has the sites' own scores, and --site NAME "
             "--data FOLDER scores one site's images"

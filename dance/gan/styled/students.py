@@ -13,6 +13,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
+from dance.data.mask_classes import IGNORED
 from dance.gan.common.muon import Muon
 from dance.gan.common.rows import join_rows
 
@@ -194,7 +195,10 @@ def step_on_batches(student: Student, batches: Iterable[Batch], steps: int) -> I
 
 def weigh_evenly(examples: Examples) -> Tensor:
     """Returns weights by which all classes are equally frequent, as are masks with and without an object."""
-    groups = examples.targets.flatten(1).any(1).long() if examples.segments else examples.targets
+    targets = examples.targets
+    groups = (
+        ((targets != 0) & (targets != IGNORED)).flatten(1).any(1).long() if examples.segments else targets
+    )
     counts = groups.bincount()
     if examples.segments:  # but a few empty masks stay few
         counts[0] = counts.max()
@@ -238,11 +242,14 @@ def _draw_changes(like: Tensor, spreads: Sequence[float]) -> Tensor:
 
 def _compute_loss(logits: Tensor, targets: Tensor) -> Tensor:
     """A soft Dice over the whole batch keeps small objects from drowning in the background."""
-    loss = F.cross_entropy(logits, targets)
     if targets.dim() == 1:
-        return loss
-    shares = logits.softmax(1)
-    truth = torch.zeros_like(shares).scatter_(1, targets[:, None], 1.0)
+        return F.cross_entropy(logits, targets)
+    is_known = (targets != IGNORED)[:, None]
+    loss = F.cross_entropy(logits, targets, ignore_index=IGNORED, reduction="sum") / is_known.sum().clamp(
+        min=1
+    )
+    shares = logits.softmax(1) * is_known
+    truth = torch.zeros_like(shares).scatter_(1, targets[:, None] * is_known, is_known.to(shares))
     dice = (2 * (shares * truth).sum((0, 2, 3)) + 1) / ((shares + truth).sum((0, 2, 3)) + 1)
     return loss - dice[1:].mean()
 
@@ -250,8 +257,9 @@ def _compute_loss(logits: Tensor, targets: Tensor) -> Tensor:
 def score_predictions(predictions: Tensor, targets: Tensor, classes: Iterable[int]) -> list[float | None]:
     """Returns each class's recall or, for masks, its Dice over all pixels; None if it has no targets."""
     scores: list[float | None] = []
+    is_known = (targets != IGNORED) | (targets.dim() == 1)
     for label in classes:
-        is_true, is_predicted = targets == label, predictions == label
+        is_true, is_predicted = targets == label, (predictions == label) & is_known
         total = is_true.sum() if targets.dim() == 1 else (is_true.sum() + is_predicted.sum()) / 2
         scores.append(float((is_true & is_predicted).sum() / total) if is_true.any() else None)
     return scores

@@ -236,11 +236,12 @@ def test_other_images_than_the_run_has_are_refused(question):
     ("question", "has_masks"),
     [
         (None, True),
-        ({False: (5_000_000, {})}, True),
-        ({True: (257, {})}, True),
-        ({False: (2, {})}, True),
-        ({"other": (2, {})}, True),
-        ({True: (2, Student(3, 2, segments=True).state_dict())}, False),
+        ({False: (5_000_000, {}, {})}, True),
+        ({True: (257, {}, {})}, True),
+        ({False: (2, {}, {})}, True),
+        ({"other": (2, {}, {})}, True),
+        ({True: (2, Student(3, 2, segments=True).state_dict(), {})}, False),
+        ({True: (2, Student(3, 2, segments=True).state_dict(), {"by_name": {"a": 999}})}, True),
     ],
 )
 def test_other_students_than_the_run_has_are_refused(question, has_masks):

@@ -1,0 +1,54 @@
+"""`index_folder`, which reads a site's folder or its table."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dance.data.folder_index import FolderIndex
+from dance.data.folder_survey import FolderSurvey
+from dance.data.layout import Layout
+from dance.data.site_table import is_table
+from dance.data.table_survey import TableSurvey
+from dance.errors import needed_by
+
+Survey = FolderSurvey | TableSurvey
+
+
+def open_survey(
+    path: str | Path, value_range: tuple[float, float] | None, layout: Layout, *, wants_masks: bool = False
+) -> Survey:
+    """With ``wants_masks``, a folder without other masks is searched for SEG, RTSTRUCT and COCO."""
+    if is_table(path):
+        return TableSurvey(str(path), value_range, layout)
+    return FolderSurvey(path, value_range, layout, wants_masks=wants_masks)
+
+
+@needed_by("dance.data.index_folder")
+def index_folder(
+    path: str | Path,
+    *,
+    labels: bool = False,
+    value_range: tuple[float, float] | None = None,
+    layout: Layout | None = None,
+) -> FolderIndex:
+    """Checks each picture, DICOM or NIfTI file below a folder, keeps no pixels, and leaves out damaged files.
+
+    Args:
+        path: The folder. A subfolder `test` or `val` is the test split. Or a table, as `dance fit
+            --dry-run` writes it.
+        labels: Take classes from subfolders or from a table. Otherwise any layout is accepted.
+        value_range: The (black, white) values of images of more than 8 bits; None infers them. For CT they
+            are Hounsfield units, by default -1000 and 1000.
+        layout: Where classes, patients and masks are, if the names leave that open.
+
+    Returns:
+        The lists of images, for `FolderDataset`.
+
+    Raises:
+        DanceError: The folder has no readable image, lacks the labels, or is ambiguous.
+
+    Example::
+
+        index = dance.data.index_folder("photos")
+    """
+    return open_survey(path, value_range, layout or Layout()).make_index(labels)

@@ -1,0 +1,46 @@
+"""The first argument of `fit`: folders, tables, Datasets or arrays, with or without the sites' names."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from dance.gan.fitting.config import FitConfig
+
+
+@contextmanager
+def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
+    """Gives the settings with the sites' paths. Datasets lie in a temporary folder until the block ends."""
+    if isinstance(sources, Mapping):
+        if config.site_names:
+            raise ValueError("site_names: the keys of the dict name the sites; drop it")
+        config = replace(config, site_names=tuple(sources))
+        sources = list(sources.values())
+    elif isinstance(sources, Iterator | set | frozenset):  # such as that of Path.glob
+        sources = list(sources)
+    sites: list[Any] = list(sources) if isinstance(sources, list | tuple) else [sources]
+    names = config.site_names or tuple(f"site{number}" for number in range(1, len(sites) + 1))
+    if all(isinstance(site, str | os.PathLike) for site in sites):
+        yield replace(config, folders=tuple(map(os.path.expanduser, sites)))
+        return
+    from dance.data.dataset_files import write_dataset  # most runs have only folders
+
+    replace(config, folders=("",) * len(sites)).check()
+    with ExitStack() as stack:
+        paths = []
+        needs_range = False
+        for name, site in zip(names, sites, strict=True):
+            if isinstance(site, str | os.PathLike):
+                paths.append(os.path.expanduser(site))
+                needs_range = True
+            else:
+                folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dance-")))
+                needs_range |= write_dataset(name, site, folder, config.image_range)
+                paths.append(str(folder / "table.csv"))
+        image_range = config.image_range if needs_range else None
+        yield replace(config, folders=tuple(paths), site_names=names, image_range=image_range)
