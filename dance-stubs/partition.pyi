@@ -1,1 +1,1 @@
-from dance.data.partitions import *
+from dance.data.sets.partitions import *

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from dance.cli import roofline as roofline
     from dance.codecs import feedback as feedback
     from dance.codecs import speed as codec_speed
-    from dance.data import partitions as partition
+    from dance.data.sets import partitions as partition
     from dance.ddp import powersgd as powersgd
     from dance.distributed import exchange as exchange
     from dance.distributed.members import Members as Members

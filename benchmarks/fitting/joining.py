@@ -16,7 +16,7 @@ import dance
 from benchmarks.findings import RESULTS, describe_machine
 from benchmarks.generators.sites import score, split_cells, write_images
 from benchmarks.markdown import table, write_page
-from dance.data.cells import SITES
+from dance.data.sets.cells import SITES
 
 _SAMPLES = 300
 

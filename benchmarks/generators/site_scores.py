@@ -12,7 +12,7 @@ from torch.nn import functional
 import dance
 from benchmarks.findings import RESULTS
 from benchmarks.markdown import table, write_page
-from dance.data.cells import SITES
+from dance.data.sets.cells import SITES
 
 _COUNT = 100
 

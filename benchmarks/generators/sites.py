@@ -30,7 +30,7 @@ import dance
 from benchmarks.findings import RESULTS
 from benchmarks.markdown import table, write_page
 from dance.base.threads import count_usable_cores
-from dance.data.cells import SITES
+from dance.data.sets.cells import SITES
 from dance.gan.common import dinov2
 from dance.gan.common.scores import measure_coverage, measure_kid
 

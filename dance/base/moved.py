@@ -12,6 +12,16 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
+# The modules that lay directly in `dance.data` until version 0.12, by their present package.
+_DATA_MODULES = {
+    "common": "images picture pages reading value_range key_names label_text labels case_files "
+    "folder_tree download class_names",
+    "sets": "array_files arrays cells cifar dataset idx in_memory partitions pickled pixel_cells "
+    "pixel_columns pixel_lines pixel_table pixels sources",
+    "sites": "folder_dataset folder_index held_out layout notes picture_survey mask_pixels mask_survey",
+    "guesses": "mask_files side_files patients site_layout named_columns folder_layout label_columns "
+    "label_table tables table_files split_lists",
+}
 # An entry also covers the modules in a package; entries for single modules come before that of their package.
 MOVED_MODULES = {
     "dance._native": "dance.codecs._native",
@@ -27,6 +37,11 @@ MOVED_MODULES = {
     "dance.codec_speed": "dance.codecs.speed",
     "dance.coding": "dance.codecs.coding",
     "dance.compare": "dance.gan.builtin.compare",
+    **{
+        f"dance.data.{module}": f"dance.data.{package}.{module}"
+        for package, modules in _DATA_MODULES.items()
+        for module in modules.split()
+    },
     "dance.distributed.device": "dance.distributed.nccl",
     "dance.distributed.exchange.waiting": "dance.distributed.timeouts",
     "dance.distributed.measured": "dance.distributed.stats",
@@ -93,7 +108,7 @@ MOVED_MODULES = {
     "dance.local_sgd.learning": "dance.local_sgd.tuner",
     "dance.metrics": "dance.gan.builtin.metrics",
     "dance.packet": "dance.codecs.packet",
-    "dance.partition": "dance.data.partitions",
+    "dance.partition": "dance.data.sets.partitions",
     "dance.policy.calibration": "dance.policy.table",
     "dance.policy.cost": "dance.policy.candidates",
     "dance.policy.decision": "dance.policy.base",

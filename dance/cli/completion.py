@@ -11,7 +11,7 @@ import shtab
 from dance.cli.flags import Flag, add_flag
 from dance.cli.help import UNEXPLAINED, describe_flag, group_by_heading
 from dance.codecs import CODECS
-from dance.data.sources import SOURCES, list_dataset_names
+from dance.data.sets.sources import SOURCES, list_dataset_names
 from dance.gan.builtin.config.specs import CODEC_KINDS, Algorithm
 
 # The values of flags whose type does not list them.

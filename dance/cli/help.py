@@ -15,7 +15,7 @@ from dataclasses import fields
 from typing import Any
 
 from dance.cli.flags import Flag, add_flag, iterate_flags
-from dance.data.layout import Layout
+from dance.data.sites.layout import Layout
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.defaults import default_text
 from dance.gan.builtin.config.flag_groups import EXPERIMENTAL, HEADINGS, MOST_USED

@@ -1,5 +1,10 @@
 """Image datasets: known by name, or read from folders, array files and torch Datasets.
 
+    surveys, sites   `index_folder`: a site's table or folder, for `dance fit`; `scans` has DICOM and NIfTI
+    load, sets       `load` and `fetch`: whole data sets in memory
+    guesses          what a folder means if no table says so
+    common           what all of these share
+
 Terms:
 
 - To *fit* an image is to convert it to the size, channels and value range that a `Fit` gives.
@@ -12,29 +17,31 @@ Terms:
 from typing import TYPE_CHECKING
 
 from dance.base.lazy import offer_lazily
-from dance.data.download import cache_dir
-from dance.data.folder_dataset import FolderDataset
-from dance.data.folder_index import FolderIndex
-from dance.data.folder_layout import node_folder
-from dance.data.images import ImageData
-from dance.data.layout import Layout
+from dance.data.common.download import cache_dir
+from dance.data.common.images import ImageData
+from dance.data.common.picture import Fit
+from dance.data.guesses.folder_layout import node_folder
 from dance.data.load import load, load_folder
-from dance.data.picture import Fit
+from dance.data.sites.folder_dataset import FolderDataset
+from dance.data.sites.folder_index import FolderIndex
+from dance.data.sites.layout import Layout
 from dance.data.surveys import index_folder
 
 # `dance fit` reads only folders.
 if TYPE_CHECKING:
-    from dance.data.dataset import from_dataset
-    from dance.data.idx import read_idx
-    from dance.data.partitions import partition
-    from dance.data.sources import SOURCES, Available, Source, available, fetch
+    from dance.data.sets.dataset import from_dataset
+    from dance.data.sets.idx import read_idx
+    from dance.data.sets.partitions import partition
+    from dance.data.sets.sources import SOURCES, Available, Source, available, fetch
 else:
     __getattr__, __dir__ = offer_lazily(
         __name__,
-        dataset=["from_dataset"],
-        idx=["read_idx"],
-        partitions=["partition"],
-        sources=["SOURCES", "Available", "Source", "available", "fetch"],
+        **{
+            "sets.dataset": ["from_dataset"],
+            "sets.idx": ["read_idx"],
+            "sets.partitions": ["partition"],
+            "sets.sources": ["SOURCES", "Available", "Source", "available", "fetch"],
+        },
     )
 
 __all__ = [

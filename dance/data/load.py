@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dance.data.images import ImageData
-from dance.data.picture import Fit
+from dance.data.common.images import ImageData
+from dance.data.common.picture import Fit
 from dance.errors import needed_by
 
 
@@ -31,7 +31,7 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
         >>> dance.data.load("digits").shape
         (1, 8, 8)
     """
-    from dance.data.in_memory import load_as_before
+    from dance.data.sets.in_memory import load_as_before
 
     return load_as_before(str(name_or_path), fit or Fit(), None)
 
@@ -52,6 +52,6 @@ def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
     Example:
         >>> data = dance.data.load_folder(Path("photos"))
     """
-    from dance.data.in_memory import load_image_folder
+    from dance.data.sets.in_memory import load_image_folder
 
     return load_image_folder(path, fit or Fit())

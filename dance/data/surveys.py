@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from dance.data.folder_index import FolderIndex
-from dance.data.folder_survey import FolderSurvey
-from dance.data.layout import Layout
-from dance.data.site_table import is_table
-from dance.data.table_survey import TableSurvey
+from dance.data.guesses.folder_survey import FolderSurvey
+from dance.data.sites.folder_index import FolderIndex
+from dance.data.sites.layout import Layout, is_table
 from dance.errors import needed_by
 
-Survey = FolderSurvey | TableSurvey
+if TYPE_CHECKING:
+    from dance.data.sites.table_survey import TableSurvey
 
 
 def open_survey(
     path: str | Path, value_range: tuple[float, float] | None, layout: Layout, *, wants_masks: bool = False
-) -> Survey:
+) -> FolderSurvey | TableSurvey:
     """With ``wants_masks``, a folder without other masks is searched for SEG, RTSTRUCT and COCO."""
     if is_table(path):
+        from dance.data.sites.table_survey import TableSurvey
+
         return TableSurvey(str(path), value_range, layout)
     return FolderSurvey(path, value_range, layout, wants_masks=wants_masks)
 

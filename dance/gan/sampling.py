@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from dance.base.files import explain_write_errors, write_file
 from dance.base.write_text import make_file_name
-from dance.data.reading import read_memory_limit
+from dance.data.common.reading import read_memory_limit
 from dance.errors import DanceError
 from dance.gan.common.pictures import are_points, column_names, columns_for, png_of, samples_png
 from dance.gan.common.trained import BLOCK, TrainedGenerator, export, fits_16_bits

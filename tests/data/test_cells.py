@@ -11,7 +11,7 @@ import pytest
 from PIL import Image, ImageDraw
 
 from dance.cli import main
-from dance.data import cells
+from dance.data.sets import cells
 
 IMAGES = {  # the size, and the centre of the white cell
     "plain": ((360, 363), (0.4, 0.6)),

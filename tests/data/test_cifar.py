@@ -15,8 +15,8 @@ import pytest
 from PIL import Image
 
 from dance import data
-from dance.data import cifar
-from dance.data.pickled import load_pickled
+from dance.data.sets import cifar
+from dance.data.sets.pickled import load_pickled
 from dance.errors import DanceError
 
 

@@ -312,7 +312,7 @@ def test_fetch_goes_on_where_it_broke_off(
     tmp_path: Path, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # What came in pieces smaller than this is lost with a connection.
-    monkeypatch.setattr("dance.data.download._CHUNK_NBYTES", 64)
+    monkeypatch.setattr("dance.data.common.download._CHUNK_NBYTES", 64)
     served.publish()
     served.cut = True
     with pytest.raises(DanceError, match="call it again"):

@@ -14,9 +14,9 @@ import pytest
 import torch
 
 from dance import data
-from dance.data import pixels
-from dance.data.labels import index_classes
-from dance.data.reading import reading
+from dance.data.common.labels import index_classes
+from dance.data.common.reading import reading
+from dance.data.sets import pixels
 from dance.errors import DanceError
 
 GREY = np.random.default_rng(0).integers(0, 256, (20, 12, 10), dtype=np.uint8)

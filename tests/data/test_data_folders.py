@@ -13,7 +13,7 @@ import torch
 from PIL import Image, ImageOps
 
 from dance import data
-from dance.data.images import describe_dataset
+from dance.data.common.images import describe_dataset
 from dance.errors import DanceError
 
 SIDE = 32
@@ -233,7 +233,7 @@ def test_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(DanceError, match=r"a.png: more than the 250,000,000 pixels"):
         data.load(tmp_path / "bomb")
     assert Image.MAX_IMAGE_PIXELS is not None  # pillow's own guard is back
-    monkeypatch.setattr("dance.data.reading.read_memory_limit", lambda: 5.0 * 2 * SIDE * SIDE - 1)
+    monkeypatch.setattr("dance.data.common.reading.read_memory_limit", lambda: 5.0 * 2 * SIDE * SIDE - 1)
     fill(tmp_path / "few", ".")
     with pytest.raises(DanceError, match=r"2 images of 32 x 32 need .* --image-size"):
         data.load(tmp_path / "few")
@@ -242,6 +242,6 @@ def test_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(DanceError, match="more than 100 folders deep"):
         data.load(tmp_path / "deep")
     fill(tmp_path / "many", ".", count=4)
-    monkeypatch.setattr("dance.data.folder_tree.MAX_FILES", 3)
+    monkeypatch.setattr("dance.data.common.folder_tree.MAX_FILES", 3)
     with pytest.raises(DanceError, match="more than 3 files"):
         data.load(tmp_path / "many")

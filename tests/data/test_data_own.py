@@ -10,7 +10,7 @@ import torch
 from PIL import Image
 
 from dance import data
-from dance.data.sources import DEVIATION
+from dance.data.sets.sources import DEVIATION
 from dance.errors import DanceError
 
 

@@ -11,8 +11,8 @@ from PIL import Image
 from scan_files import index_folder
 
 from dance.data import Fit, FolderDataset, Layout, load
-from dance.data.folder_survey import FolderSurvey
-from dance.data.held_out import hold_out
+from dance.data.guesses.folder_survey import FolderSurvey
+from dance.data.sites.held_out import hold_out
 from dance.errors import DanceError
 
 

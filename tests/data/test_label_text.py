@@ -11,7 +11,7 @@ from scan_files import write_picture
 
 import dance.data
 from dance import cli
-from dance.data.label_text import keep_spellings
+from dance.data.common.label_text import keep_spellings
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator, run
 from dance.gan.builtin.nodes.node_data import run_data

@@ -8,8 +8,8 @@ from PIL import Image
 from scan_files import index_folder, make_texture, read_images, write_dicom, write_nifti, write_picture
 
 from dance.data import Fit, Layout
-from dance.data.folder_dataset import MaskReader
-from dance.data.mask_classes import number_codes
+from dance.data.sites.folder_dataset import MaskReader
+from dance.data.sites.mask_classes import number_codes
 from dance.errors import DanceError
 
 COUNT = 12

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from dance import data
-from dance.data import pixel_cells
-from dance.data.images import get_class_names
-from dance.data.in_memory import load_path
+from dance.data.common.images import get_class_names
+from dance.data.sets import pixel_cells
+from dance.data.sets.in_memory import load_path
 from dance.errors import DanceError
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (24, 64))

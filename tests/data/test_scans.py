@@ -18,8 +18,8 @@ from pydicom.data import get_testdata_file
 from scan_files import index_folder, make_texture, read_images, write_dicom, write_nifti, write_picture
 
 from dance.data import Fit, FolderDataset, Layout
-from dance.data.held_out import hold_out
 from dance.data.scans import nifti
+from dance.data.sites.held_out import hold_out
 from dance.errors import DanceError
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

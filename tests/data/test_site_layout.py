@@ -9,8 +9,8 @@ import pytest
 from scan_files import index_folder, make_texture, read_images, write_dicom, write_picture
 
 from dance.data import Layout
-from dance.data.class_names import find_similar_classes, join_spellings, sort_classes
-from dance.data.held_out import hold_out
+from dance.data.common.class_names import find_similar_classes, join_spellings, sort_classes
+from dance.data.sites.held_out import hold_out
 from dance.errors import DanceError
 
 RECORDS = [f"MRN{4471093 + 137 * number}" for number in range(12)]

@@ -9,10 +9,10 @@ from scan_files import make_texture, read_images, write_dicom, write_nifti, writ
 
 from dance.cli import main
 from dance.data import Fit, Layout, index_folder
-from dance.data.folder_dataset import MaskReader
-from dance.data.held_out import hold_out
-from dance.data.mask_classes import MaskClass
-from dance.data.site_table import Row, format_table, parse_table
+from dance.data.sites.folder_dataset import MaskReader
+from dance.data.sites.held_out import hold_out
+from dance.data.sites.mask_classes import MaskClass
+from dance.data.sites.site_table import Row, format_table, parse_table
 from dance.errors import DanceError
 
 

@@ -14,8 +14,8 @@ from scan_files import index_folder, make_texture, read_images, write_dicom, wri
 
 from dance.cli import main
 from dance.data import Fit, Layout
-from dance.data.folder_dataset import MaskReader
-from dance.data.mask_classes import COLOUR, MaskClass, infer_meanings
+from dance.data.sites.folder_dataset import MaskReader
+from dance.data.sites.mask_classes import COLOUR, MaskClass, infer_meanings
 from dance.errors import DanceError
 from dance.gan.styled.legend import join_classes
 

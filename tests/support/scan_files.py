@@ -11,10 +11,10 @@ from pydicom.dataset import Dataset
 
 import dance.data
 from dance.data import Fit, FolderDataset, Layout
-from dance.data.folder_survey import FolderSurvey
-from dance.data.held_out import hold_out
-from dance.data.site_table import format_table
-from dance.data.table_rows import list_rows
+from dance.data.guesses.folder_survey import FolderSurvey
+from dance.data.sites.held_out import hold_out
+from dance.data.sites.site_table import format_table
+from dance.data.sites.table_rows import list_rows
 
 _CLASSES = {"CT": uid.CTImageStorage, "MR": uid.MRImageStorage}
 

@@ -15,7 +15,7 @@ from torch import Tensor
 import dance.data
 from benchmarks.paper.images import Images, join_images
 from benchmarks.paper.styled import StyledGan
-from dance.data.cells import SITES
+from dance.data.sets.cells import SITES
 from dance.gan.styled import Features
 
 SIDE = 48

@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 from pydicom.dataset import Dataset
 from pydicom.pixels import pixel_array
 
-from dance.data.class_names import clean_class_name
-from dance.data.reading import import_optional
+from dance.data.common.class_names import clean_class_name
+from dance.data.common.reading import import_optional
 from dance.data.scans.dicom import find_group, find_view, open_dataset, parse_numbers
 from dance.data.scans.grids import find_exact_map, place_on_grid
-from dance.data.structures import Layer
+from dance.data.sites.structures import Layer
 
 _MODALITIES = ("SEG", "RTSTRUCT")
 _SAME_PLANE_MM = 0.2
@@ -133,17 +133,17 @@ def _add_piece(areas: dict[str, NDArray[np.bool_]], file: _File, row: int, frame
 
 
 def _fill(points: _Array, frame: _Frame) -> NDArray[np.bool_]:
-    """Returns the pixels whose centres lie within a contour."""
+    """Returns the pixels whose centres lie within a contour, and so have an odd number of edges before."""
     if frame.affine is None:
         raise ValueError("the image has no position in the patient")
     corners = ((points - frame.affine[:3, 3]) @ np.linalg.inv(frame.affine[:3, :3]).T)[:, :2]
-    left, top = np.floor(corners.min(0)).clip(0).astype(int)
-    right, bottom = (np.ceil(corners.max(0)) + 1).clip(0, frame.shape[::-1]).astype(int)
-    rows, columns = np.mgrid[top : max(top, bottom), left : max(left, right)]
-    polygon = import_optional("matplotlib.path", "reading RTSTRUCT").Path(corners)
-    area = np.zeros(frame.shape, bool)
-    area[rows, columns] = polygon.contains_points(np.c_[columns.ravel(), rows.ravel()]).reshape(rows.shape)
-    return area
+    (x, y), (next_x, next_y) = corners.T, np.roll(corners, -1, 0).T
+    height, width = frame.shape
+    rows, edges = np.nonzero((y <= np.arange(height)[:, None]) != (next_y <= np.arange(height)[:, None]))
+    crossings = x[edges] + (rows - y[edges]) * (next_x - x)[edges] / (next_y - y)[edges]
+    counts = np.zeros((height, width + 1), np.uint8)
+    np.add.at(counts, (rows, np.ceil(crossings).clip(0, width).astype(int)), 1)
+    return np.asarray(counts.cumsum(1, np.uint8)[:, :-1] % 2 == 1)
 
 
 def _locate(dataset: Dataset, frame: int) -> _Array | None:
@@ -173,9 +173,8 @@ def _parse(path: str, _: int) -> _File:
     for study in (study for space in spaces for study in space.get("RTReferencedStudySequence", ())):
         series += study.get("RTReferencedSeriesSequence", ())
     instances = {instance for piece in pieces for instance, _ in piece.sources}
-    targets = {str(item.SeriesInstanceUID) for item in series} or {
-        str(x.get("FrameOfReferenceUID")) for x in spaces
-    }
+    targets = {str(item.SeriesInstanceUID) for item in series if item.get("SeriesInstanceUID")}
+    targets = targets or {str(space.get("FrameOfReferenceUID")) for space in spaces}
     has_no_place = bool(pieces) and bool(np.isnan(anchors).all())
     return _File(dataset, names, pieces, anchors, instances if has_no_place else targets)
 

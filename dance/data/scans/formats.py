@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Protocol, cast
 
-from dance.data.reading import import_optional
+from dance.data.common.reading import import_optional
 from dance.data.scans.slices import Plane, Scan
 from dance.errors import UnavailableError
 

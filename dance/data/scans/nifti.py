@@ -17,7 +17,7 @@ from nibabel.orientations import apply_orientation, io_orientation
 from numpy.typing import NDArray
 
 from dance.base.read_text import read_text
-from dance.data.reading import thin_out
+from dance.data.common.reading import thin_out
 from dance.data.scans.grids import find_exact_map, place_on_grid
 from dance.data.scans.slices import (
     CT,

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.data.pages import MAX_PIXELS
-from dance.data.picture import Fit, FittedImage, fit_array, import_pillow
-from dance.data.value_range import BYTES
+from dance.data.common.pages import MAX_PIXELS
+from dance.data.common.picture import Fit, FittedImage, fit_array, import_pillow
+from dance.data.common.value_range import BYTES
 from dance.errors import DanceError
 
 Window = tuple[float, float]

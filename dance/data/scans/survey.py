@@ -11,14 +11,14 @@ from pathlib import Path
 
 import numpy as np
 
-from dance.data.images import format_count
-from dance.data.layout import NO_MASKS, Layout
-from dance.data.mask_pixels import judge_scan
-from dance.data.notes import Notes
-from dance.data.patients import may_be_patients
-from dance.data.reading import thin_out, track_progress
+from dance.data.common.images import format_count
+from dance.data.common.reading import thin_out, track_progress
+from dance.data.guesses.patients import may_be_patients
 from dance.data.scans.formats import find_reader, ignore_flaws, is_volume
 from dance.data.scans.slices import CT, Scan, SkippedScanError, Slice, measure_window, sample_values
+from dance.data.sites.layout import NO_MASKS, Layout
+from dance.data.sites.mask_pixels import judge_scan
+from dance.data.sites.notes import Notes
 from dance.errors import DanceError
 
 _UNNAMED_MASK = f"with the pixels of a mask; name masks with --mask-files, or pass --mask-files {NO_MASKS}"

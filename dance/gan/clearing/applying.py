@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dance.base.interrupts import defer_interrupt
 from dance.base.transcript import say
-from dance.data.reading import reading
+from dance.data.common.reading import reading
 from dance.gan.clearing.drawn_set import DrawnSet
 from dance.gan.clearing.verdict import Verdict, parse_verdict, read_verdict, store_verdict
 from dance.gan.fitting.card import CARD, read_origin, read_section, renew_checks

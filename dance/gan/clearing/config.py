@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dance.data.layout import Layout
+from dance.data.sites.layout import Layout
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,8 +11,8 @@ from pathlib import Path, PurePosixPath
 
 from dance.base.files import explain_write_errors, write_file
 from dance.base.read_text import read_text
-from dance.data.download import compute_sha256
-from dance.data.reading import reading, track_progress
+from dance.data.common.download import compute_sha256
+from dance.data.common.reading import reading, track_progress
 from dance.gan.fitting.card import CARD
 
 MAX_SAMPLES = 100_000

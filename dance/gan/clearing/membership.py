@@ -15,7 +15,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
-from dance.data.reading import thin_out
+from dance.data.common.reading import thin_out
 from dance.gan.clearing.details import extract_details, match_details
 from dance.gan.clearing.real_images import RealImages
 from dance.gan.clearing.verdict import Auc, Membership

@@ -12,7 +12,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from PIL import Image
 from torch import Tensor
 
-from dance.data.reading import thin_out
+from dance.data.common.reading import thin_out
 from dance.gan.clearing.details import Matches, extract_details, match_details
 from dance.gan.common.copies import MIN_RELIABLE_IMAGES, list_turns
 from dance.gan.styled.students import from_bytes, to_bytes

@@ -11,7 +11,7 @@ from PIL import Image
 from torch import Tensor
 
 from dance.base.files import write_private_file
-from dance.data.site_table import locate_site
+from dance.data.sites.layout import locate_site
 from dance.gan.clearing.near_copies import NearCopies
 from dance.gan.clearing.real_images import RealImages
 from dance.gan.clearing.verdict import Verdict

@@ -8,10 +8,9 @@ from pathlib import Path
 
 from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, index_folder
-from dance.data.folder_index import IndexedImage
-from dance.data.held_out import group_by_patient, hold_out
-from dance.data.layout import Layout, copy_layout, override_layout
-from dance.data.site_table import is_table, locate_site
+from dance.data.sites.folder_index import IndexedImage
+from dance.data.sites.held_out import group_by_patient, hold_out
+from dance.data.sites.layout import Layout, copy_layout, is_table, locate_site, override_layout
 from dance.gan.clearing.config import CheckConfig
 from dance.gan.fitting.card import Origin, OriginSite, read_origin
 from dance.gan.fitting.records import read_settings

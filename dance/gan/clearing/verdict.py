@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from dance.base.read_text import read_text
-from dance.data.reading import reading
+from dance.data.common.reading import reading
 from dance.errors import DanceError
 
 _VERSION = 1

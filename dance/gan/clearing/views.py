@@ -11,10 +11,10 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from PIL import Image
 from torch import Tensor
 
-from dance.data.pages import Page, PageFailure
-from dance.data.picture import Fit
-from dance.data.picture_survey import read_picture
-from dance.data.reading import reading, track_progress
+from dance.data.common.pages import Page, PageFailure
+from dance.data.common.picture import Fit
+from dance.data.common.reading import reading, track_progress
+from dance.data.sites.picture_survey import read_picture
 from dance.errors import DanceError
 from dance.gan.common.pretrained import FrozenResNet
 

@@ -14,7 +14,7 @@ from itertools import cycle
 from typing import TYPE_CHECKING, Any
 
 from dance.base.write_text import escape_invisible
-from dance.data.images import shorten_name
+from dance.data.common.images import shorten_name
 
 if TYPE_CHECKING:
     import torch

@@ -12,7 +12,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 from dance.base.transcript import say
-from dance.data.mask_classes import IGNORED, MaskClass
+from dance.data.sites.mask_classes import IGNORED, MaskClass
 from dance.gan.attached import AttachedGan
 from dance.gan.common.rows import join_rows
 from dance.gan.common.trained import BLOCK

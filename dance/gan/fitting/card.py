@@ -11,7 +11,7 @@ import dance
 from dance.base.files import write_file
 from dance.base.read_text import read_text
 from dance.base.write_text import escape_invisible
-from dance.data.reading import reading
+from dance.data.common.reading import reading
 from dance.gan.common.trained import TrainedGenerator, fits_16_bits
 from dance.gan.fitting.history import History
 from dance.gan.fitting.report import format_scores, has_copies, list_copy_warnings

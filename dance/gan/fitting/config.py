@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from dance.data.layout import Layout
 from dance.data.scans.slices import CT_WINDOW
+from dance.data.sites.layout import Layout
 
 PRIVATE = "private"  # the subfolder of a run with what must stay at the site
 HUB_SETTINGS = (

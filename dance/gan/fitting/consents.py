@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from dance.base.files import write_file
-from dance.data.reading import reading
+from dance.data.common.reading import reading
 from dance.gan.fitting.config import PRIVATE
 from dance.gan.styled.runs import RunInfo
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dance.data.folder_index import FolderIndex
+from dance.data.sites.folder_index import FolderIndex
 from dance.gan.fitting.config import FitConfig
 
 # "What others see" in docs/own_gan.md names the same kinds.

@@ -9,18 +9,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dance.base.transcript import say
-from dance.data.folder_index import HOUNSFIELD, FolderIndex
-from dance.data.layout import copy_layout
-from dance.data.pages import allow_large_images
-from dance.data.picture import import_pillow
-from dance.data.reading import thin_out
+from dance.data.common.pages import allow_large_images
+from dance.data.common.picture import import_pillow
+from dance.data.common.reading import thin_out
+from dance.data.common.value_range import UnclearRangeError
 from dance.data.scans.slices import Slice
-from dance.data.site_table import locate_site
-from dance.data.surveys import Survey, open_survey
-from dance.data.value_range import UnclearRangeError
+from dance.data.sites.folder_index import HOUNSFIELD, FolderIndex
+from dance.data.sites.layout import copy_layout, locate_site
+from dance.data.surveys import open_survey
 from dance.gan.fitting.config import FitConfig
 
 if TYPE_CHECKING:  # a dry run needs no torch
+    from dance.data.guesses.folder_survey import FolderSurvey
+    from dance.data.sites.table_survey import TableSurvey
     from dance.gan.styled.runs import RunInfo, SiteInfo
 
 _MEASURED_PICTURES = 10
@@ -31,7 +32,7 @@ _MAX_SHRINKING = 8
 @dataclass(frozen=True)
 class SiteFolder:
     name: str
-    survey: Survey
+    survey: FolderSurvey | TableSurvey
     index: FolderIndex
 
     def adopt(self, config: FitConfig) -> SiteFolder:

@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from dance.data.reading import reading
+from dance.data.common.reading import reading
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.fitting.findings import Findings
 from dance.gan.styled.runs import BEST, DESCRIPTION, RunInfo, read_info

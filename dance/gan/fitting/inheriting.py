@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from dance.base.transcript import say
-from dance.data.class_names import match_spellings
+from dance.data.common.class_names import match_spellings
 from dance.gan.fitting.config import FitConfig
 from dance.gan.styled import Generator
 from dance.gan.styled.generator import transfer_weights

@@ -11,7 +11,7 @@ from pathlib import Path
 from dance.base.files import lock_folder, make_folder
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.transcript import say
-from dance.data.patients import may_be_patients
+from dance.data.guesses.patients import may_be_patients
 from dance.errors import DanceError
 from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
 from dance.gan.fitting.consents import Consents

@@ -12,7 +12,7 @@ from pathlib import Path
 from dance.base.files import lock_folder
 from dance.base.launch import launch, launch_forks
 from dance.base.transcript import say
-from dance.data.reading import read_memory_limit
+from dance.data.common.reading import read_memory_limit
 from dance.gan.common.devices import choose_device
 from dance.gan.fitting.config import PRIVATE, FitConfig
 from dance.gan.fitting.folders import SiteFolder, name_sites, read_folders

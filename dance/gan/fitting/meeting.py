@@ -15,8 +15,8 @@ from pathlib import Path
 from dance.base.files import write_file
 from dance.base.outbox import note_sent
 from dance.base.transcript import say
-from dance.data.class_names import find_similar_classes, join_spellings, sort_classes
-from dance.data.layout import copy_layout
+from dance.data.common.class_names import find_similar_classes, join_spellings, sort_classes
+from dance.data.sites.layout import copy_layout
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan.fitting.inheriting import describe_parent

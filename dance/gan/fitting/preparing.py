@@ -10,8 +10,8 @@ from pathlib import Path
 
 from dance.base.transcript import say
 from dance.data import FolderIndex
-from dance.data.class_names import match_spellings
-from dance.data.download import compute_sha256
+from dance.data.common.class_names import match_spellings
+from dance.data.common.download import compute_sha256
 from dance.errors import UnavailableError
 from dance.gan.common.devices import check_device
 from dance.gan.common.dinov2 import check_judge, load_dinov2

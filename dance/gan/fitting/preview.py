@@ -16,17 +16,15 @@ from numpy.typing import NDArray
 
 from dance.base.files import explain_write_errors, write_private_file
 from dance.base.transcript import say
-from dance.data.class_names import sort_classes
-from dance.data.folder_dataset import ImageReader, MaskReader
-from dance.data.folder_index import HOUNSFIELD, FolderIndex, IndexedImage
-from dance.data.folder_survey import FolderSurvey
-from dance.data.held_out import Split, group_by_patient, hold_out
-from dance.data.images import format_count
-from dance.data.mask_classes import format_code, name_number
-from dance.data.picture import Fit, import_pillow
-from dance.data.reading import thin_out
-from dance.data.site_table import format_table
-from dance.data.table_rows import list_rows
+from dance.data.common.class_names import sort_classes
+from dance.data.common.images import format_count
+from dance.data.common.picture import Fit, import_pillow
+from dance.data.common.reading import thin_out
+from dance.data.guesses.folder_survey import FolderSurvey
+from dance.data.sites.folder_dataset import ImageReader, MaskReader
+from dance.data.sites.folder_index import HOUNSFIELD, FolderIndex, IndexedImage
+from dance.data.sites.held_out import Split, group_by_patient, hold_out
+from dance.data.sites.mask_classes import format_code, name_number
 from dance.errors import DanceError
 from dance.gan.common.page import load_template
 from dance.gan.common.pictures import png_of
@@ -118,6 +116,9 @@ def write_page(config: FitConfig, views: Sequence[SiteView]) -> Path:
 
 def write_table(config: FitConfig, folder: SiteFolder) -> Path | None:
     """An earlier table may have been edited, so it is kept under another name."""
+    from dance.data.sites.site_table import format_table  # only a dry run needs these
+    from dance.data.sites.table_rows import list_rows
+
     if not isinstance(folder.survey, FolderSurvey):
         return None
     path = Path(config.out, PRIVATE, f"{folder.name.replace('/', '-')}.csv")

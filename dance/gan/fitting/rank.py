@@ -15,8 +15,8 @@ import torch
 from dance.base.launch import EXIT_INTERRUPTED, EXIT_PEERS_LOST, interrupt_on_stop_signals
 from dance.base.threads import count_usable_cores, use_torch_threads
 from dance.base.transcript import say
-from dance.data.class_names import sort_classes
-from dance.data.held_out import Split, hold_out
+from dance.data.common.class_names import sort_classes
+from dance.data.sites.held_out import Split, hold_out
 from dance.distributed.members import Members
 from dance.errors import DanceError, PeerError
 from dance.gan.common.devices import choose_device

@@ -11,9 +11,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from dance.base.files import write_file
-from dance.data.folder_index import FolderIndex
-from dance.data.layout import copy_layout
-from dance.data.reading import reading
+from dance.data.common.reading import reading
+from dance.data.sites.folder_index import FolderIndex
+from dance.data.sites.layout import copy_layout
 from dance.gan.fitting.config import PRIVATE, FitConfig, name_flag
 from dance.gan.fitting.folders import name_sites
 from dance.gan.styled.runs import RunInfo

@@ -10,7 +10,7 @@ from pathlib import Path
 from dance.base.files import write_file
 from dance.base.outbox import Amount, Route, take_sent
 from dance.base.write_text import make_unique_file_name
-from dance.data.reading import reading
+from dance.data.common.reading import reading
 from dance.gan.fitting.config import HUB_SETTINGS, PRIVATE, name_flag
 from dance.gan.fitting.disclosures import KINDS
 from dance.gan.fitting.preparing import Work

@@ -17,11 +17,11 @@ from torch.utils.data import (
 
 from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, FolderIndex
-from dance.data.folder_dataset import MaskReader
-from dance.data.folder_index import IndexedImage
-from dance.data.held_out import Split
-from dance.data.mask_classes import IGNORED
-from dance.data.reading import thin_out, track_progress
+from dance.data.common.reading import thin_out, track_progress
+from dance.data.sites.folder_dataset import MaskReader
+from dance.data.sites.folder_index import IndexedImage
+from dance.data.sites.held_out import Split
+from dance.data.sites.mask_classes import IGNORED
 from dance.errors import DanceError
 from dance.gan.fitting.folders import has_scans
 from dance.gan.fitting.order import Order, weigh_classes_evenly

@@ -28,7 +28,7 @@ def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
     if all(isinstance(site, str | os.PathLike) for site in sites):
         yield replace(config, folders=tuple(map(os.path.expanduser, sites)))
         return
-    from dance.data.dataset_files import write_dataset  # most runs have only folders
+    from dance.data.sites.dataset_files import write_dataset  # most runs have only folders
 
     replace(config, folders=("",) * len(sites)).check()
     with ExitStack() as stack:

@@ -16,9 +16,8 @@ from dance.base.files import make_folder
 from dance.base.transcript import say
 from dance.base.write_text import print_rows
 from dance.data import FolderIndex
-from dance.data.layout import Layout
-from dance.data.reading import track_progress
-from dance.data.site_table import is_table
+from dance.data.common.reading import track_progress
+from dance.data.sites.layout import Layout, is_table
 from dance.gan.common.devices import choose_device
 from dance.gan.common.rows import join_rows
 from dance.gan.common.torch_defaults import plain_torch, seeded

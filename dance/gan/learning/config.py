@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from dance.data.layout import Layout
+from dance.data.sites.layout import Layout
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.data.reading import reading
+from dance.data.common.reading import reading
 from dance.gan.common.trained import ABOUT, MAX_BATCH_SIZE, export_program
 from dance.gan.learning.colours import Colours
 from dance.gan.styled.students import Student, Symmetry

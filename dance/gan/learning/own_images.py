@@ -12,14 +12,13 @@ from torch import Tensor
 
 from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, FolderIndex
-from dance.data.class_names import match_spellings
-from dance.data.folder_dataset import MaskReader
-from dance.data.folder_index import IndexedImage
-from dance.data.held_out import hold_out
-from dance.data.layout import Layout, override_layout
-from dance.data.mask_classes import IGNORED, format_code
-from dance.data.reading import thin_out, track_progress
-from dance.data.site_table import is_table, locate_site
+from dance.data.common.class_names import match_spellings
+from dance.data.common.reading import thin_out, track_progress
+from dance.data.sites.folder_dataset import MaskReader
+from dance.data.sites.folder_index import IndexedImage
+from dance.data.sites.held_out import hold_out
+from dance.data.sites.layout import Layout, is_table, locate_site, override_layout
+from dance.data.sites.mask_classes import IGNORED, format_code
 from dance.data.surveys import open_survey
 from dance.gan.fitting.records import read_settings
 from dance.gan.fitting.site import share_out

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from dance.base.files import write_file
 from dance.base.write_text import escape_for_spreadsheet
 from dance.data import Fit, FolderDataset, FolderIndex
-from dance.data.pages import Page, allow_large_images
-from dance.data.picture import contain
-from dance.data.reading import reading, track_progress
+from dance.data.common.pages import Page, allow_large_images
+from dance.data.common.picture import contain
+from dance.data.common.reading import reading, track_progress
 from dance.data.scans.slices import Slice
-from dance.data.site_table import locate_site
+from dance.data.sites.layout import locate_site
 from dance.gan.common.pictures import png_of
 from dance.gan.learning.model import About
 from dance.gan.sampling import write_image

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from dance.data.class_names import match_spellings
-from dance.data.folder_index import FolderIndex
-from dance.data.mask_classes import IGNORED, MaskClass, format_code, name_number
+from dance.data.common.class_names import match_spellings
+from dance.data.sites.folder_index import FolderIndex
+from dance.data.sites.mask_classes import IGNORED, MaskClass, format_code, name_number
 from dance.gan.styled.runs import RunInfo
 
 _WHITE = 255

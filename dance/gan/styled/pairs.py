@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.base.files import write_file
-from dance.data.reading import reading
+from dance.data.common.reading import reading
 from dance.errors import DanceError
 from dance.gan.common.trained import BLOCK
 from dance.gan.styled.generator import Generator

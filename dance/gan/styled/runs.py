@@ -14,8 +14,8 @@ from torch import Tensor
 
 from dance.base.files import write_file
 from dance.base.read_text import read_text
-from dance.data.layout import Layout
-from dance.data.reading import reading
+from dance.data.common.reading import reading
+from dance.data.sites.layout import Layout
 from dance.errors import DanceError
 from dance.gan.common.trained import ClassLearner, TrainedGenerator
 from dance.gan.styled.generator import Generator

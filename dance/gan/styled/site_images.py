@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from dance.data import Fit, FolderDataset, index_folder
-from dance.data.folder_index import IndexedImage
-from dance.data.held_out import hold_out
-from dance.data.reading import thin_out
+from dance.data.common.reading import thin_out
+from dance.data.sites.folder_index import IndexedImage
+from dance.data.sites.held_out import hold_out
 from dance.gan.styled.runs import RunInfo, load_fitted
 
 _MAX_TRAIN_IMAGES = 2500

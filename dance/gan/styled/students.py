@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.data.mask_classes import IGNORED
+from dance.data.sites.mask_classes import IGNORED
 from dance.gan.common.muon import Muon
 from dance.gan.common.rows import join_rows
 

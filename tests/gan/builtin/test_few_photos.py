@@ -13,7 +13,7 @@ from tiny_gan import BASE, parts
 from torch import Tensor, nn
 
 from dance.data import load
-from dance.data.picture import Fit, fit_image
+from dance.data.common.picture import Fit, fit_image
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig

@@ -20,7 +20,7 @@ from sklearn.metrics import roc_auc_score
 
 from dance.cli import main
 from dance.data import Layout, index_folder
-from dance.data.held_out import hold_out
+from dance.data.sites.held_out import hold_out
 from dance.errors import DanceError
 from dance.gan import FitConfig, check, clear
 from dance.gan.attached.evaluation.scores import SiteScores

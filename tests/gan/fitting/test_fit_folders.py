@@ -54,7 +54,7 @@ def test_a_dry_run_shows_the_images_as_read_without_torch_or_weights(here):
     command = [sys.executable, "-c", code, "fit", "site", "--labels", "--image-size", "32", "--dry-run"]
     result = subprocess.run(command, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    assert [path.name for path in Path("runs/fit").rglob("*")] == ["private", "images.html"]
+    assert {path.name for path in Path("runs/fit").rglob("*")} == {"private", "images.html", "site.csv"}
     page = Path("runs/fit/private/images.html").read_text()
     assert "<b>ill" not in page
     for words in ("&lt;b&gt;ill", "12 in 12 files", "masks</td><td>for 12", "cut.png", "What leaves"):

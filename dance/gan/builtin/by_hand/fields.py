@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.images import format_shape, get_class_names, suggest_image_size
+from dance.data.common.images import format_shape, get_class_names, suggest_image_size
 from dance.errors import DanceError
 from dance.gan.builtin.by_hand.container import File
 from dance.gan.builtin.config import RunConfig

@@ -20,8 +20,8 @@ import dance
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.images import describe_dataset
-from dance.data.label_text import adopt_spellings
+from dance.data.common.images import describe_dataset
+from dance.data.common.label_text import adopt_spellings
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.gaussians import RANK, Hub, fit_node
 from dance.gan.builtin.by_hand.container import File, prepare_output, write

@@ -16,7 +16,7 @@ from dance.base.files import lock_folder, write_atomic
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData, load
-from dance.data.images import format_shape
+from dance.data.common.images import format_shape
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms import gaussians
 from dance.gan.builtin.algorithms.experts.hub import Hub

@@ -21,8 +21,8 @@ from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.codecs.packet import Packet
 from dance.data import ImageData, load
-from dance.data.images import describe_dataset, format_shape, renumber_classes
-from dance.data.label_text import adopt_spellings
+from dance.data.common.images import describe_dataset, format_shape, renumber_classes
+from dance.data.common.label_text import adopt_spellings
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.base import Algorithm

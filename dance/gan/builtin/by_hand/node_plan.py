@@ -13,7 +13,7 @@ from typing import Any
 
 from dance.base.write_text import escape_invisible
 from dance.codecs import Codec
-from dance.data.images import format_shape
+from dance.data.common.images import format_shape
 from dance.errors import DanceError
 from dance.gan.builtin.by_hand.container import File
 from dance.gan.builtin.by_hand.fields import parse_name, read_classes, read_name, read_range, read_shape

@@ -17,7 +17,7 @@ import torch
 
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible, hash_text, make_file_name
-from dance.data.label_text import adopt_spellings
+from dance.data.common.label_text import adopt_spellings
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.experts.experts import WEIGHT
 from dance.gan.builtin.algorithms.experts.hub import Hub

@@ -22,7 +22,7 @@ from torch import Tensor
 import dance
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData, load
-from dance.data.images import format_shape
+from dance.data.common.images import format_shape
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.moments import account
 from dance.gan.builtin.algorithms.moments.budget import LEAST_EPSILON

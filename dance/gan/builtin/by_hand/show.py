@@ -11,7 +11,7 @@ from torch import Tensor
 
 from dance.base.files import write_atomic
 from dance.base.write_text import escape_invisible
-from dance.data.images import format_count, format_shape
+from dance.data.common.images import format_count, format_shape
 from dance.gan.builtin.algorithms.experts.summary import MIN_CLUSTER_SIZE, thumbnail_shape
 from dance.gan.builtin.by_hand.container import File, prepare_output, read
 from dance.gan.builtin.by_hand.fields import read_classes, read_name, read_shape

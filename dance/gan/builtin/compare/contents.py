@@ -13,7 +13,7 @@ from typing import Any
 
 import dance
 from dance.base.threads import count_usable_cores
-from dance.data.images import format_count
+from dance.data.common.images import format_count
 from dance.gan.builtin.compare.curves import MEGABYTES, ROUNDS, VIRTUAL, WALL, Axis
 from dance.gan.builtin.compare.folder import Finished, by_label
 from dance.gan.builtin.compare.tables import ResultTable, build_equal_bytes_table, build_results_table

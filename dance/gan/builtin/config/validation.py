@@ -113,7 +113,7 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
 
 
 def check_partition(text: str) -> None:
-    """Raises ValueError unless `text` names a way to split the data (dance.data.partitions)."""
+    """Raises ValueError unless `text` names a way to split the data (dance.data.sets.partitions)."""
     if text in ("iid", "folders"):
         return
     name, _, value = text.partition(":")

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.images import (
+from dance.data.common.images import (
     describe_dataset,
     format_count,
     format_left_out,
@@ -25,7 +25,7 @@ from dance.data.images import (
     get_class_names,
     suggest_image_size,
 )
-from dance.data.labels import index_classes
+from dance.data.common.labels import index_classes
 from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from dance.base.store import hash_bytes
 from dance.data import Fit, ImageData
-from dance.data.in_memory import load_path, load_runner_up
-from dance.data.label_text import clean_label, keep_spellings
+from dance.data.common.label_text import clean_label, keep_spellings
+from dance.data.sets.in_memory import load_path, load_runner_up
 from dance.errors import DanceError
 
 

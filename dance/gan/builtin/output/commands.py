@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 
 from dance.base.write_text import quote_for_shell
-from dance.data.sources import list_dataset_names
+from dance.data.sets.sources import list_dataset_names
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.models.custom import is_process_local
 

@@ -17,7 +17,7 @@ import torch
 
 import dance
 from dance.data import ImageData
-from dance.data.sources import list_dataset_names
+from dance.data.sets.sources import list_dataset_names
 from dance.distributed.settings_check import (
     Gather,
     describe_differences,

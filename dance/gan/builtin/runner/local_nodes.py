@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 from dance.base.store import hash_bytes
-from dance.data.images import format_shape
+from dance.data.common.images import format_shape
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig

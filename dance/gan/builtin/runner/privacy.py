@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.sources import list_dataset_names
+from dance.data.sets.sources import list_dataset_names
 from dance.gan.builtin.algorithms.moments import account
 from dance.gan.builtin.algorithms.moments.terms import describe_unprotected, params_of
 from dance.gan.builtin.config import RunConfig, under_torchrun

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from dance.base.store import Part, gather_checkpoint_parts
-from dance.data.sources import list_dataset_names
+from dance.data.sets.sources import list_dataset_names
 from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.builtin.config import AUTO, RunConfig, under_torchrun

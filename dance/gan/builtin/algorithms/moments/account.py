@@ -19,7 +19,7 @@ from functools import cache
 from pathlib import Path
 
 from dance.base.write_text import escape_invisible, quote_for_shell
-from dance.data.folder_tree import LEDGER
+from dance.data.common.folder_tree import LEDGER
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.moments.budget import LEAST_EPSILON, compose, epsilon_of, noise_for
 from dance.gan.builtin.algorithms.moments.ledger import (

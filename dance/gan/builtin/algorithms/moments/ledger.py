@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from dance.base.files import write_atomic
 from dance.base.write_text import escape_invisible
-from dance.data.folder_tree import LEDGER
+from dance.data.common.folder_tree import LEDGER
 from dance.errors import DanceError
 
 _VERSION = 1

@@ -12,7 +12,7 @@ from dataclasses import replace
 from numbers import Real
 from typing import Any
 
-from dance.data.images import format_shape
+from dance.data.common.images import format_shape
 from dance.gan.builtin.algorithms.moments.budget import LEAST_EPSILON
 from dance.gan.builtin.algorithms.moments.stages import PrivacyParams
 from dance.gan.builtin.config import RunConfig, under_torchrun

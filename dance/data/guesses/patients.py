@@ -1,0 +1,119 @@
+"""Finds patients in paths, and keeps their names from becoming classes, which other sites would learn."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dance.data.guesses.folder_layout import TEST_NAMES, TRAIN_NAMES
+from dance.data.sites.notes import Notes
+from dance.errors import DanceError
+
+if TYPE_CHECKING:
+    from dance.data.guesses.named_columns import Tables
+
+_MIN_PATIENTS = 3
+_MAX_PATIENT_IMAGES = 500
+_MAX_CLASSES = 10  # more subfolders than this count as patients, whatever their names
+_NUMBERED_NAME = re.compile(r"\d.|.\d")  # a single digit usually names a class
+_WORDS = "pat|patient|pt|pid|mrn|sub|subj|subject|case|participant|person|record|donor"
+_RECORD_NAME = re.compile(
+    rf"(.*[-_ ])?({_WORDS})[-_ #]*\d+\w*|(p|id)[-_ ]*(0\d|\d\d\d)\d*|[1-9]\d{{5,}}|tcga[-_].*", re.IGNORECASE
+)
+_SERIAL_NAME = re.compile(r"[a-z]{0,3}[-_ ]?\d{3,}|(p|id)[-_ ]?\d+", re.IGNORECASE)
+_FINDING = re.compile(
+    r"benign|malignant|(ab)?normal|healthy|tumou?r|cancer|pos(itive)?|neg(ative)?", re.IGNORECASE
+)
+_PATIENT_HEADING = re.compile(rf"({_WORDS}) ?(id|no|nr|number|name|code)?")
+
+
+def match_patients(paths: Sequence[str], pattern: str, notes: Notes) -> dict[str, str]:
+    """Returns the patient in each path below the folder. The file's name counts before its folders."""
+    regex = re.compile(pattern)
+    patients = {}
+    for path in paths:
+        match = regex.search(Path(path).name) or regex.search(notes.shorten(path))
+        if match and match[min(1, regex.groups)]:
+            patients[path] = match[min(1, regex.groups)]
+    unknown = [path for path in paths if path not in patients]
+    if not patients:
+        raise DanceError(
+            f"{notes.root}: --patient-pattern {pattern!r} finds nothing in {notes.name_files(unknown)}; "
+            "it is a regular expression, such as 'P[0-9]+', or '^([^_]+)_' for all before an underscore"
+        )
+    if unknown:
+        notes.warnings.append(
+            f"{notes.name_files(unknown)}: the pattern finds no patient; each counts as its own"
+        )
+    return patients
+
+
+def may_be_patients(folder_names: Collection[str], num_images: int) -> bool:
+    """A few large folders are rather years or batches."""
+    num_numbered = sum(bool(_NUMBERED_NAME.search(name)) for name in folder_names)
+    are_small = num_images <= _MAX_PATIENT_IMAGES * len(folder_names)
+    return len(folder_names) > _MAX_CLASSES or (num_numbered >= _MIN_PATIENTS and are_small)
+
+
+def check_classes_are_no_patients(
+    classes: Mapping[str, str],
+    patients: Mapping[str, str],
+    tables: Tables,
+    left_out: Sequence[str],
+    notes: Notes,
+) -> None:
+    """Raises DanceError if the classes of these files are evidently patients, and warns if they may be."""
+    names = sorted(set(classes.values()))
+    level = _find_level(classes, notes)
+    inner_names = _list_inner_folders(classes, level, notes)
+    are_alike = len(names) > _MAX_CLASSES or len({re.sub(r"\d+", "", name) for name in names}) == 1
+    has_inner_classes = (
+        2 <= len(inner_names) <= len(names) / 2 and are_alike and may_be_patients(names, len(classes))
+    )
+    # Classes may well share subfolders such as left and right, so the names must tell too.
+    are_serial = len(names) > _MAX_CLASSES and all(map(_SERIAL_NAME.fullmatch, names))
+    if (
+        (has_inner_classes and (are_serial or any(map(_FINDING.fullmatch, inner_names))))
+        or sum(bool(_RECORD_NAME.fullmatch(name)) for name in names) >= max(_MIN_PATIENTS, len(names) / 20)
+        or _have_one_patient_each(classes, patients)
+        or _have_one_patient_each(classes, tables.find_column(_PATIENT_HEADING))
+    ):
+        remedies = ["name the table's column of classes with --label-column"]
+        if inner_names and level:
+            remedies.append(f"pass --label-level {level + 1} for classes such as {min(inner_names)!r}")
+        if level:
+            remedies.append(f"pass --label-level {level} if these are classes")
+        causes = "".join(f"; left out: {text}" for text in left_out if "(" in text)
+        raise DanceError(
+            f"{notes.root}: the classes would be {len(names):,} names such as {names[0]!r}, which look like "
+            f"patients, and other sites would learn them{causes}; {', '.join(remedies)}, or drop --labels"
+        )
+    if level and (has_inner_classes or len(names) > _MAX_CLASSES):
+        notes.warnings.append(
+            f"other sites learn the names of {len(names):,} classes, such as {names[0]!r}; if these are "
+            f"patients, stop, and pass --label-column or --label-level {level + 1}"
+        )
+
+
+def _find_level(classes: Mapping[str, str], notes: Notes) -> int | None:
+    """Returns the level of the folders that gave the classes; None if a table gave them."""
+    path, name = next(iter(classes.items()))
+    folders = Path(notes.shorten(path)).parts[:-1]
+    return folders.index(name) + 1 if name in folders else None
+
+
+def _list_inner_folders(classes: Mapping[str, str], level: int | None, notes: Notes) -> set[str]:
+    """Returns the folders within the classes, if all images lie in such, and none is numbered."""
+    if level is None:
+        return set()
+    folders = [Path(notes.shorten(path)).parts[level:-1] for path in classes]
+    names = {parts[0] for parts in folders if parts and parts[0].lower() not in (*TRAIN_NAMES, *TEST_NAMES)}
+    return names if all(folders) and not any(map(_NUMBERED_NAME.search, names)) else set()
+
+
+def _have_one_patient_each(classes: Mapping[str, str], patients: Mapping[str, str]) -> bool:
+    pairs = {(name, patients.get(path)) for path, name in classes.items()}
+    num_patients = len({patient for _, patient in pairs if patient})
+    return _MIN_PATIENTS <= num_patients == len(pairs) == len(set(classes.values()))

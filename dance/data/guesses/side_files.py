@@ -1,0 +1,71 @@
+"""Finds pictures that are neither images nor masks: overlays of both, and the icons of a viewer for scans."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+
+from dance.data.common.case_files import remove_extension, split_words
+from dance.data.common.picture import import_pillow
+from dance.data.scans.formats import is_volume
+from dance.data.sites.notes import TABLE, Notes
+
+_OVERLAY_WORDS = {"overlay", "overlays", "overlaid", "overlayed"}
+_PREVIEW_WORDS = {"viz", "visualization", "visualizations", "visualisation", "preview", "previews"}
+_IMAGE_WORDS = {"image", "images", "img", "imgs"}
+_VIEWER_WORDS = {"ico", "icon", "icons", "logo", "logos", "pdi", "viewer"}  # IHE_PDI has a disc's web pages
+_MAX_ICON_SIDE = 64
+_MAX_ICONS = 100  # more are rather small conversions of the scans
+
+
+def find_overlays(paths: Sequence[str], notes: Notes, *, has_masks: bool) -> list[str]:
+    """Without masks, an overlay must be named exactly like its image, since it may also be a class."""
+    words = {path: split_words(remove_extension(notes.shorten(path))) for path in paths}
+    overlays = [path for path in paths if not _OVERLAY_WORDS.isdisjoint(words[path])]
+    if len(overlays) in (0, len(paths)):
+        return []
+    ignored = _OVERLAY_WORDS | _IMAGE_WORDS
+    names = {path: tuple(word for word in words[path] if word not in ignored) for path in paths}
+    image_names = {names[path] for path in names.keys() - overlays}
+    return [path for path in overlays if has_masks or names[path] in image_names]
+
+
+def warn_of_previews(paths: Sequence[str], notes: Notes) -> None:
+    previews = [path for path in paths if not _PREVIEW_WORDS.isdisjoint(split_words(notes.shorten(path)))]
+    if 0 < len(previews) < len(paths):
+        notes.warnings.append(
+            f"{notes.name_files(previews)}: named like previews with painted outlines, but trained on; "
+            f"leave them out with --skip-files, or in {TABLE}"
+        )
+
+
+def find_icons(paths: Sequence[str], scans: Collection[str], notes: Notes) -> list[str]:
+    """Returns the pictures beside DICOM that have a viewer's words in their paths, or are few and tiny."""
+    stems = {_get_stem(path) for path in paths if path in scans and not is_volume(path)}
+    if not stems:
+        return []
+    pictures = [path for path in paths if path not in scans]
+    are_few = len(pictures) < min(len(scans), _MAX_ICONS)
+    return [
+        path
+        for path in pictures
+        if not _VIEWER_WORDS.isdisjoint(split_words(notes.shorten(path)))
+        or (are_few and _get_stem(path) not in stems and _is_tiny(path))
+    ]
+
+
+def count_stacked_pages(path: str) -> int:
+    with suppress(Exception), import_pillow().open(path) as file:  # the survey names a damaged file
+        return int(file.n_frames) if file.format == "TIFF" else 1
+    return 1
+
+
+def _get_stem(path: str) -> str:
+    return remove_extension(os.path.basename(path))
+
+
+def _is_tiny(path: str) -> bool:
+    with suppress(Exception), import_pillow().open(path) as file:  # the survey names a damaged file
+        return bool(max(file.size) <= _MAX_ICON_SIDE)
+    return False

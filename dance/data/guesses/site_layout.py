@@ -1,0 +1,217 @@
+"""Gives each image of a site its split, its class and its patient. It loads readers of tables on demand."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from dance.data.common.case_files import TEST_FOLDERS, split_words
+from dance.data.common.class_names import (
+    clean_class_name,
+    find_twin_spellings,
+    match_spellings,
+    unify_spellings,
+)
+from dance.data.common.folder_tree import Folder, describe_left_out, select_files
+from dance.data.guesses.folder_layout import (
+    TEST_NAMES,
+    TRAIN_NAMES,
+    ImageFiles,
+    leave_out_masks,
+    list_site_files,
+)
+from dance.data.guesses.patients import check_classes_are_no_patients, match_patients
+from dance.data.sites.layout import Layout
+from dance.data.sites.notes import TABLE, Notes
+from dance.errors import DanceError
+
+_TABLE_COUNT = re.compile(r"\d \.(csv|tsv|txt|jsonl?)")
+
+
+@dataclass(frozen=True)
+class SiteFiles:
+    """``train`` and ``test`` give the class of each file, which is empty without labels."""
+
+    train: Mapping[str, str]
+    test: Mapping[str, str]
+    patients: Mapping[str, str]
+    left_out: Sequence[str]
+
+
+def arrange_files(
+    tree: Folder, layout: Layout, has_labels: bool, known_patients: Mapping[str, str], notes: Notes
+) -> SiteFiles:
+    """Raises DanceError if the classes are missing or ambiguous, or an option finds nothing."""
+    tree = select_files(tree, set(tree.iterate_images()))  # a copy, since folders are removed from it
+    leave_out_masks(tree)
+    paths = list(tree.iterate_images())
+    patients = known_patients
+    if layout.patient_pattern is not None:
+        patients = match_patients(paths, layout.patient_pattern, notes)
+    if has_labels or layout.patient_column is not None:
+        from dance.data.guesses.named_columns import Tables
+
+        tables = Tables(tree.path, paths, patients)
+    if layout.patient_column is not None:
+        patients = unify_spellings(tables.read_column("--patient-column", layout.patient_column))
+        _check_all_have_patients(paths, patients, notes)
+    if has_labels and layout.label_level is not None:
+        files = _label_by_level(tree, layout.label_level, notes)
+    elif has_labels and layout.label_column is not None:
+        classes = tables.read_column("--label-column", layout.label_column)
+        files = _label_by_column(_split_files(tree, False), classes, notes)
+    elif has_labels:
+        files = _label_by_default(tree, notes)
+        check_classes_are_no_patients(files.train, patients, tables, files.left_out, notes)
+        _check_table_is_used(files, notes)
+    else:
+        files = _split_files(tree, False)
+    files = _split_by_names(files, notes)
+    train = {path: clean_class_name(name) for path, name in files.train.items()}
+    test = {path: clean_class_name(name) for path, name in files.test.items()}
+    if twins := find_twin_spellings(sorted(set(train.values()))):
+        notes.warnings.append(
+            f"{twins[0]!r} and {twins[1]!r} are two classes; if they are one, spell it one way"
+        )
+    spellings = match_spellings(test.values(), set(train.values()))
+    test = {path: spellings.get(name, name) for path, name in test.items()}
+    return SiteFiles(train, test, patients, files.left_out)
+
+
+def _split_files(tree: Folder, has_labels: bool) -> SiteFiles:
+    files = list_site_files(tree, has_labels=has_labels)
+    if has_labels:
+        from dance.data.guesses.label_table import apply_label_tables
+
+        files = apply_label_tables(Path(tree.path), files, None)
+    train = _name_classes(files, 0)
+    test = _name_classes(files, 1) if len(files.splits) > 1 else {}
+    inner_tests = {path: name for path, name in train.items() if _is_for_tests(tree, path, name)}
+    if len(inner_tests) < len(train):
+        train = {path: name for path, name in train.items() if path not in inner_tests}
+        test |= inner_tests
+    return SiteFiles(train, test, {}, files.left_out)
+
+
+def _split_by_names(files: SiteFiles, notes: Notes) -> SiteFiles:
+    """Without a test folder, testA_1.png is a test image if all others are named like train_1.png."""
+    train = {}
+    test = {}
+    for path, name in files.train.items():
+        words = set(split_words(notes.shorten(path)))
+        if not words.isdisjoint((*TRAIN_NAMES, "trainval")):
+            train[path] = name
+        elif not words.isdisjoint(TEST_NAMES):
+            test[path] = name
+        else:
+            return files
+    keeps_classes = set(test.values()) <= set(train.values())
+    return replace(files, train=train, test=test) if keeps_classes and not files.test else files
+
+
+def _name_classes(files: ImageFiles, split: int) -> dict[str, str]:
+    labels = files.labels[split]
+    if labels is None:
+        return dict.fromkeys(files.splits[split], "")
+    return {path: files.class_names[label] for path, label in zip(files.splits[split], labels, strict=True)}
+
+
+def _list_folders(tree: Folder, path: str) -> list[str]:
+    return path.removeprefix(os.path.join(tree.path, "")).split(os.sep)[:-1]
+
+
+def _is_for_tests(tree: Folder, path: str, class_name: str) -> bool:
+    """Below a folder `train`, one such as `test` is a class, also in a run without labels."""
+    folders = _list_folders(tree, path)
+    names = {folder.lower() for folder in folders if folder != class_name}
+    if "valid" in names and any(
+        Path(tree.path, *folders[:depth], "invalid").is_dir() for depth in range(len(folders))
+    ):
+        return False
+    return names.isdisjoint(TRAIN_NAMES) and not names.isdisjoint(
+        (*TEST_NAMES, *map(str.lower, TEST_FOLDERS))
+    )
+
+
+def _label_by_default(tree: Folder, notes: Notes) -> SiteFiles:
+    files = _split_files(tree, True)
+    if not any(files.train.values()):
+        causes = "".join(f"; left out: {text}" for text in files.left_out if not _TABLE_COUNT.fullmatch(text))
+        raise DanceError(
+            f"{tree.path}: the images have no classes{causes}; put each into a subfolder of its class, add a "
+            "table with the columns `file` and `label` or name its --label-column, or train without --labels"
+        )
+    unlabelled = [path for path, name in files.test.items() if not name]
+    if not unlabelled:
+        return files
+    folders = _list_folders(tree, unlabelled[0])
+    first_path, first_class = next(iter(files.train.items()))
+    is_beside_classes = _list_folders(tree, first_path)[: len(folders)] == [*folders[:-1], first_class]
+    if is_beside_classes and len(set(files.train.values())) == 1:  # as `control` beside `test`
+        return _label_by_level(tree, len(folders), notes)
+    remedy = f"; if it is a class, pass --label-level {len(folders)}" if is_beside_classes else ""
+    notes.warnings.append(f"the images in {folders[-1]} have no class, and are not used{remedy}")
+    return files
+
+
+def _check_table_is_used(files: SiteFiles, notes: Notes) -> None:
+    """Without its table, a folder's classes may be mere parts of an archive."""
+    from dance.data.guesses.label_columns import SEVERAL_LABELS
+
+    for text in files.left_out:
+        if SEVERAL_LABELS in text:
+            notes.warnings.append(
+                f"the classes are subfolders such as {min(files.train.values())!r}, and not those of {text}; "
+                f"if that is wrong, give each image one class in {TABLE}"
+            )
+
+
+def _label_by_level(tree: Folder, level: int, notes: Notes) -> SiteFiles:
+    train = {}
+    test = {}
+    for path in tree.iterate_images():
+        folders = _list_folders(tree, path)
+        if len(folders) < level:
+            notes.skip(path, "outside of the classes' folders")
+        elif _is_for_tests(tree, path, folders[level - 1]):
+            test[path] = folders[level - 1]
+        else:
+            train[path] = folders[level - 1]
+    if not train:
+        example = notes.shorten(next(tree.iterate_images()))
+        raise DanceError(
+            f"{tree.path}: --label-level {level}: no training image lies so deep; one is {example}"
+        )
+    return SiteFiles(train, test, {}, describe_left_out(tree.count_left_out()))
+
+
+def _label_by_column(files: SiteFiles, classes: Mapping[str, str], notes: Notes) -> SiteFiles:
+    from dance.data.guesses.label_columns import FRACTION, check_classes
+
+    classes = unify_spellings(classes)
+    try:  # a named column may well have grades such as 0.5
+        check_classes(notes.root, {name for name in classes.values() if not FRACTION.fullmatch(name)})
+    except ValueError as error:
+        raise DanceError(f"{notes.root}: --label-column: {error}") from error
+    for path in (*files.train, *files.test):
+        if path not in classes:
+            notes.skip(path, "without a class in the table")
+    train, test = (
+        {path: classes[path] for path in split if path in classes} for split in (files.train, files.test)
+    )
+    if not train:
+        raise DanceError(
+            f"{notes.root}: --label-column: the table has only images of the test folder; add the others"
+        )
+    return SiteFiles(train, test, {}, [text for text in files.left_out if not _TABLE_COUNT.fullmatch(text)])
+
+
+def _check_all_have_patients(paths: Collection[str], patients: Mapping[str, str], notes: Notes) -> None:
+    unknown = [path for path in paths if path not in patients]
+    if unknown:
+        notes.warnings.append(
+            f"{notes.name_files(unknown)}: the table has no patient; each counts as its own"
+        )

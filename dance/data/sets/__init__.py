@@ -1,0 +1,1 @@
+"""Whole data sets in memory, for `load`, `fetch` and `dance train`: arrays, archives and Datasets."""

@@ -1,0 +1,105 @@
+"""A site's folder of any size: one pass checks all files, and `FolderDataset` reads them again on demand."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING, NamedTuple
+
+from dance.data.common.pages import Page
+from dance.data.scans.slices import CT, CT_WINDOW, Scan, Slice
+from dance.data.sites.mask_classes import MaskClass, list_classes
+from dance.data.sites.mask_survey import Masks
+from dance.data.sites.picture_survey import PictureSurvey
+from dance.data.sites.structures import Outline
+
+HOUNSFIELD = "HU"
+
+
+class IndexedImage(NamedTuple):
+    page: Page | Slice
+    class_name: str  # empty without labels
+
+
+@dataclass(frozen=True, kw_only=True)
+class FolderIndex:
+    """The readable images of a folder; `index_folder` returns it.
+
+    Attributes:
+        train, test: The images of the two splits; ``test`` is empty without such a folder.
+        channels: 3 if any image has colours, and otherwise 1.
+        value_range: The (black, white) values of images of more than 8 bits, and the window of CT.
+        left_out: Descriptions of the files that were skipped.
+        warnings: Descriptions of what was read, but may not be meant so.
+        unit: "HU" for DICOM and NIfTI files of CT, and otherwise empty.
+        patients: The patient of each file, where tags or the `Layout` tell.
+        masks: The path of the mask of each file that has one.
+        mask_classes: The class of each value in the masks, but for a background of 0.
+        mask_names: The name of each value that has one.
+        ignored_codes: The values of pixels that nobody has annotated. They have the class 0.
+        outlines: For masks whose structures have names, all files of each image.
+        earlier_mask_classes: The ``mask_classes`` of version 0.12, which its runs keep.
+        held_out: The training images that a table holds out; None leaves the choice to `dance fit`.
+        is_table: Whether a table has said all this, so that no names of folders are interpreted.
+    """
+
+    train: Sequence[IndexedImage]
+    test: Sequence[IndexedImage]
+    channels: int
+    value_range: tuple[float, float] | None
+    left_out: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    unit: str = ""
+    patients: Mapping[str, str] = field(default_factory=dict)
+    masks: Mapping[str, str] = field(default_factory=dict)
+    mask_classes: Mapping[int, int] = field(default_factory=dict)
+    mask_names: Mapping[int, str] = field(default_factory=dict)
+    ignored_codes: frozenset[int] = frozenset()
+    outlines: Mapping[str, tuple[Outline, ...]] = field(default_factory=dict)
+    earlier_mask_classes: Mapping[int, int] = field(default_factory=dict)
+    held_out: frozenset[IndexedImage] | None = None
+    is_table: bool = False
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        names = ("patients", "masks", "mask_classes", "mask_names", "outlines", "earlier_mask_classes")
+        vars(self).update({name: {} for name in names} | state)  # for older pickles
+
+    @property
+    def class_names(self) -> list[str]:
+        """The classes that have training images, sorted as text."""
+        return sorted({image.class_name for image in self.train} - {""})
+
+    def list_mask_classes(self) -> list[MaskClass]:
+        """Returns the ``number``, the ``name`` and the original ``value`` of each class of the masks."""
+        return list_classes(self.mask_classes, self.mask_names, has_values=not self.outlines)
+
+
+def build_index(
+    scans: Mapping[str, Scan], pictures: PictureSurvey, value_range: tuple[float, float] | None, masks: Masks
+) -> Callable[..., FolderIndex]:
+    """Returns the constructor, with all that follows from the pixels."""
+    is_ct = any(scan.modality == CT for scan in scans.values())
+    value_range = (value_range or CT_WINDOW) if is_ct else pictures.find_range()
+    return partial(
+        FolderIndex,
+        channels=3 if any(scan.has_colour for scan in scans.values()) else pictures.channels,
+        value_range=None if scans and not is_ct else value_range,
+        unit=HOUNSFIELD if is_ct else "",
+        masks=masks.masks,
+        mask_classes=masks.meanings.classes,
+        mask_names=masks.meanings.names,
+        ignored_codes=masks.meanings.ignored,
+        outlines=masks.outlines,
+        earlier_mask_classes=masks.earlier_classes,
+    )
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Pickles and programs of earlier versions look for these here; the package offers them by name."""
+        if name not in ("FolderDataset", "index_folder"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module("dance.data"), name)
