@@ -72,6 +72,11 @@ def test_a_wrong_row_is_named_by_its_number(rows, words):
         read(f"path,split,slices,channel,masks,mask values\n{rows}")
 
 
+def test_a_path_finds_its_file_however_its_accents_are_encoded():
+    write_picture("\xe9.png", make_texture(0))
+    assert list_files(read("path\ne\u0301.png").train) == ["\xe9.png"]
+
+
 def test_a_table_refuses_the_flags_that_it_replaces_and_a_missing_class():
     with pytest.raises(ValueError, match=r"--skip-files: .* edit it"):
         read("path\na.png", layout=Layout(skip_files="a.png"))

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, islice
+from unicodedata import normalize
 
 from dance.base.read_text import MAX_TABLE_NBYTES, read_text
 from dance.data.common.class_names import clean_class_name
@@ -174,10 +175,11 @@ def _list_parts(cell: str) -> list[str]:
 
 
 def _resolve(path: str, folder: str) -> str:
-    """A table may come from Windows."""
-    full_path = os.path.abspath(os.path.join(folder, os.path.expanduser(path)))
-    is_foreign = "\\" in path and not os.path.exists(full_path)
-    return _resolve(path.replace("\\", "/"), folder) if is_foreign else full_path
+    """A table may come from a system that spells separators or accents differently."""
+    forms = [path, *(normalize(form, path.replace("\\", "/")) for form in ("NFC", "NFD"))]
+    spellings = [os.fsdecode(form.encode()) for form in dict.fromkeys(forms)]  # also in an ASCII locale
+    paths = [os.path.abspath(os.path.join(folder, os.path.expanduser(x))) for x in spellings]
+    return next(filter(os.path.exists, paths), paths[0]) if paths[1:] else paths[0]
 
 
 def _parse_slices(cell: str, column: str) -> list[int] | None:
