@@ -33,6 +33,8 @@ add_library(
   csrc/cpu/elias_fano.cpp
   csrc/cpu/outer_step.cpp
   csrc/cpu/parallel.cpp
+  csrc/cpu/piece_sum.cpp
+  csrc/cpu/reduce.cpp
   csrc/cpu/select.cpp
   csrc/cpu/sparse.cpp
   csrc/cpu/targets.cpp
@@ -49,7 +51,8 @@ add_library(
   csrc/messages/pair.cpp
   csrc/networks/heads.cpp
   csrc/networks/layers.cpp
-  csrc/patches/arrays.cpp)
+  csrc/patches/arrays.cpp
+  csrc/patches/sums.cpp)
 target_include_directories(dance_core PUBLIC csrc .)  # the root, for "cuda/..."
 target_compile_options(dance_core PUBLIC $<$<COMPILE_LANGUAGE:CXX>:${DANCE_MATH_FLAGS} -Wall -Wextra>)
 set_target_properties(dance_core PROPERTIES POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden

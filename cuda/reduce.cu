@@ -1,6 +1,6 @@
 // The sum of packets of one dense codec, encoded again with it, in one pass: what one rank of an all-reduce does.
 //
-// Oracle: csrc/cpu/backend.cpp. Test: tests/codecs/test_ptx.py.
+// Oracle: csrc/cpu/reduce.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/check.h"
 #include "cuda/encode.h"
 

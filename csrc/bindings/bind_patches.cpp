@@ -9,6 +9,7 @@
 #include "cpu/dispatch.h"
 #include "cuda/patches.h"
 #include "patches/arrays.h"
+#include "patches/sums.h"
 
 namespace py = pybind11;
 
@@ -67,6 +68,20 @@ bool apply(const Rows& rows) {
   return patches::apply(jobs);
 }
 
+// An addend is (payload, nbytes, dtype, whether it is lossless). Returns the first non-finite index, and the bytes.
+std::pair<int64_t, uint64_t> sum_on_cpu(const std::vector<std::array<uint64_t, 4>>& rows, uint64_t numel, float weight,
+                                        uintptr_t out, uint8_t out_dtype, bool is_lossless) {
+  std::vector<patches::Addend> addends;
+  addends.reserve(rows.size());
+  for (const auto& [payload, nbytes, dtype, is_addend_lossless] : rows) {
+    addends.push_back({reinterpret_cast<const uint8_t*>(payload), nbytes, dtype_of(static_cast<uint8_t>(dtype)),
+                       is_addend_lossless != 0});
+  }
+  const patches::SumResult result =
+      patches::sum(addends, numel, weight, {reinterpret_cast<uint8_t*>(out), dtype_of(out_dtype), is_lossless});
+  return {result.first_nonfinite, result.nbytes};
+}
+
 void encode_on_gpu(const Rows::value_type& row, uintptr_t out, uintptr_t reports, uintptr_t scratch, int device,
                    uintptr_t stream) {
   cuda::encode_patch(jobs_of({row})[0], reinterpret_cast<uint8_t*>(out), reinterpret_cast<cuda::ChunkReport*>(reports),
@@ -101,6 +116,7 @@ void bind_patches(py::module_& module) {
              py::arg("digests") = true, released);
   module.def("lossless_decode", decode_on_cpu, py::arg("jobs"), py::arg("digests") = true, released);
   module.def("lossless_check", check, py::arg("jobs"), released);
+  module.def("lossless_sum", sum_on_cpu, released);
   module.def("lossless_cuda_encode", encode_on_gpu, released);
   module.def("lossless_cuda_decode", decode_on_gpu, released);
   module.attr("lossless_cuda_scratch_nbytes") = cuda::kChunkScratch;

@@ -9,13 +9,16 @@
 //   template over Value (base/vectors.h) it is also called with vectors, which is faster with AVX2
 // - scaled(coder, value, noise): where a codec of 8 bits with kStochastic takes vectors, what encode clamps to
 //   coder.bound and rounds
-// - decode(code, scale): the value of a code, scale as float (scale_value)
+// - decode(code, scale): the value of a code, scale as float (scale_value). As a template it is also called with
+//   vectors, and sums of packets then stay in registers
 // - valid(code, levels): whether an encoder makes this code
 //
 // Drivers (csrc/cpu, cuda) loop over blocks and know nothing else about a codec.
 //
 // Oracle: tests/reference/dense.py. Test: tests/codecs/test_bits.py.
 #pragma once
+
+#include <type_traits>
 
 #include "base/host_device.h"
 #include "base/reduce.h"
@@ -40,6 +43,8 @@ struct DenseCodec {
   static constexpr Statistic statistic = Statistic::none;
   // float, or uint8_t: the biased exponent of a power of two (E8M0).
   using Scale = float;
+  // The MiniFloat whose codes are multiplied by the scale, if there is one. Such codes have faster conversions.
+  using Minifloat = void;
   // Whether encode uses its noise.
   static constexpr bool kStochastic = false;
   // Whether codes of 8 bits are cut down to job.bits; drivers extend their sign to 8 bits before decode and valid.
@@ -69,6 +74,9 @@ constexpr uint32_t kChunk = 1024;
 
 template <class Codec>
 constexpr bool has_scales = Codec::statistic != Statistic::none;
+
+template <class Codec>
+constexpr bool has_minifloats = !std::is_void_v<typename Codec::Minifloat>;
 
 // Whether codes can be narrower than a byte, and are then packed into 32-bit words.
 template <class Codec>

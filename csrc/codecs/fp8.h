@@ -10,6 +10,7 @@ namespace dance {
 
 template <class Format, uint8_t mode_id>
 struct Fp8 : DenseCodec {
+  using Minifloat = Format;
   static constexpr uint8_t id = 6;
   static constexpr uint8_t mode = mode_id;
   static constexpr const char* name = "fp8";

@@ -42,11 +42,9 @@ struct Int : DenseCodec {
     const auto rounded = nearest(stochastic ? clamp(unrounded, coder.bound) : unrounded);
     return {rounded.code, rounded.value * coder.scale};
   }
-  DANCE_HD static float decode(uint32_t code, float scale) {
-    // Compilers turn this sign extension into one instruction.
-    if (num_bits == 8) return static_cast<float>(static_cast<int8_t>(code)) * scale;
-    constexpr uint32_t shift = 32 - num_bits;
-    return static_cast<float>(static_cast<int32_t>(code << shift) >> shift) * scale;
+  template <class Code>
+  DANCE_HD static auto decode(Code code, float scale) {
+    return signed_value<num_bits>(code) * scale;
   }
   // The range is symmetric, so the most negative code is never made.
   DANCE_HD static bool valid(uint32_t code, uint32_t) { return code != 1u << (num_bits - 1); }

@@ -21,8 +21,9 @@ struct Int16 : DenseCodec {
     const auto rounded = nearest(value * coder.inverse);
     return {rounded.code, rounded.value * coder.scale};
   }
-  DANCE_HD static float decode(uint32_t code, float scale) {
-    return static_cast<float>(static_cast<int16_t>(code)) * scale;
+  template <class Code>
+  DANCE_HD static auto decode(Code code, float scale) {
+    return signed_value<bits>(code) * scale;
   }
   DANCE_HD static bool valid(uint32_t code, uint32_t) { return code != 0x8000u; }
   DANCE_HD static uint32_t largest_scale(uint32_t) { return float_bits(fit_scale(kLargest, kLargestCode).scale); }

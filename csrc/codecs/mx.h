@@ -11,6 +11,7 @@ namespace dance {
 // `max_exponent` is the exponent of the largest number of the format.
 template <class Format, uint8_t codec_id, uint8_t mode_id, uint32_t num_bits, uint32_t max_exponent>
 struct Mx : DenseCodec {
+  using Minifloat = Format;
   static constexpr uint8_t id = codec_id;
   static constexpr uint8_t mode = mode_id;
   static constexpr const char* name = num_bits == 8 ? "mxfp8" : "mxfp4";

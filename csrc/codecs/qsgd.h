@@ -39,8 +39,9 @@ struct Qsgd : DenseCodec {
     const auto rounded = nearest(clamp(scaled(coder, value, noise), coder.bound));
     return {rounded.code, rounded.value * coder.scale};
   }
-  DANCE_HD static float decode(uint32_t code, float scale) {
-    return static_cast<float>(static_cast<int8_t>(code)) * scale;
+  template <class Code>
+  DANCE_HD static auto decode(Code code, float scale) {
+    return signed_value<bits>(code) * scale;
   }
   DANCE_HD static bool valid(uint32_t code, uint32_t levels) {
     const int32_t value = static_cast<int32_t>(code << 24) >> 24;  // sign extension of the low byte

@@ -28,9 +28,10 @@ struct Sign : DenseCodec {
     const BitsOf<Value> sign = float_bits(value) & coder.mask;
     return {sign >> 31, bits_float(float_bits(coder.scale) | sign)};
   }
-  DANCE_HD static float decode(uint32_t code, float scale) {
-    const uint32_t bit = scale > 0.0f ? code & 1u : 0u;
-    return bits_float(float_bits(scale) | (bit << 31));
+  template <class Code>
+  DANCE_HD static auto decode(Code code, float scale) {
+    const uint32_t mask = scale > 0.0f ? 1u : 0u;
+    return bits_float(float_bits(scale) | (code & mask) << 31);
   }
   DANCE_HD static bool valid(uint32_t code, uint32_t) { return code <= 1u; }
   DANCE_HD static uint32_t largest_scale(uint32_t) { return float_bits(kLargest); }

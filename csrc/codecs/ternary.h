@@ -33,10 +33,17 @@ struct Ternary : DenseCodec {
     // 1 and -1 are 01 and 11: bit 0 says that it is sent, bit 1 is the sign.
     return {(1u | sign >> 30) & sent_mask, bits_float((float_bits(coder.scale) | sign) & sent_mask)};
   }
-  DANCE_HD static float decode(uint32_t code, float scale) {
-    // The shifts extend the sign of the 2-bit code.
-    return static_cast<float>(static_cast<int32_t>(code << 30) >> 30) * scale;
+  template <class Code>
+  DANCE_HD static auto decode(Code code, float scale) {
+    return signed_value<bits>(code) * scale;
   }
+#if defined(DANCE_HAS_VECTORS) && !defined(__AVX512F__)
+  DANCE_HD static CodedAs<Floats> encode(Coder coder, Floats values, FloatsBits) {
+    const FloatsInts sent_mask = magnitude(values) > static_cast<int32_t>(coder.threshold);
+    const auto codes = (FloatsBits)(((FloatsInts)values >> 31 | 1) & sent_mask);
+    return {codes, decode(codes, coder.scale)};
+  }
+#endif
   // The code 2 would stand for -2.
   DANCE_HD static bool valid(uint32_t code, uint32_t) { return code != 2u; }
   DANCE_HD static uint32_t largest_scale(uint32_t) { return float_bits(kLargest); }

@@ -48,6 +48,8 @@ const Target& active_target() {
 
 }  // namespace
 
+size_t target_index() { return &active_target() - targets().data(); }
+
 const Kernels& kernels() {
   static const Kernels& table = active_target().kernels();
   return table;

@@ -9,6 +9,7 @@
 
 #include "codecs/operation.h"
 #include "cpu/elements.h"
+#include "cpu/encode_minifloats.h"
 #include "cpu/encode_vectors.h"
 #include "cpu/noise.h"
 #include "cpu/packing.h"
@@ -107,6 +108,21 @@ inline uint32_t encode_halves(const float* __restrict x, float* __restrict state
   return 0;
 }
 
+// Encodes up to kChunk elements with a codec without scales. Returns the offset of the first non-finite one, or -1.
+template <class Codec, Operation op>
+inline int64_t encode_chunk(const float* x, float* state, float* v, uint8_t* codes, uint32_t n) {
+  uint32_t largest;
+  if constexpr (op != Operation::encode && has_float16_codes<Codec>) {
+    largest = encode_halves<op>(x, state, v, codes, n);
+  } else {
+    if (op == Operation::encode && Codec::bits == 16 && try_encode_16bit<Codec>(x, codes, n)) return -1;
+    largest = encode_unscaled<Codec, op>(x, state, v, codes, n);
+  }
+  if (__builtin_expect(largest < kInfinityBits, 1)) return -1;
+  // Any state has been updated by now, so v cannot be computed again. encode_unscaled has left a copy of it.
+  return find_nonfinite<Operation::encode>(op == Operation::encode ? x : v, nullptr, n);
+}
+
 // Writes each code into whole bytes, in the order of the elements, and updates the state.
 template <class Codec, Operation op, uint32_t kFixedSize>
 inline void encode_bytes(typename Codec::Coder coder, const float* __restrict x, float* __restrict state,
@@ -171,12 +187,14 @@ inline float compute_statistic(const float* x, const float* state, uint32_t n) {
   }
 }
 
-// Computes the statistics of `num_blocks` blocks of n elements each.
+// Computes the statistics of `num_blocks` blocks of n elements each. With a fixed size it prefetches the first half of
+// the next group.
 template <Statistic statistic, Operation op, uint32_t kFixedSize>
 DANCE_OUTLINE void compute_statistics(const float* x, const float* state, uint32_t num_blocks, uint32_t n,
                                       float* __restrict statistics) {
   n = loop_length<kFixedSize>(n);
   for (uint32_t i = 0; i < num_blocks; ++i) {
+    prefetch_inputs<op>(x, state, kGroupNumel + i * kFixedSize / 2, kFixedSize / 2);
     statistics[i] = compute_statistic<statistic, op, kFixedSize>(x + i * n, state + i * n, n);
   }
 }
@@ -185,7 +203,9 @@ DANCE_OUTLINE void compute_statistics(const float* x, const float* state, uint32
 template <class Codec, Operation op, uint32_t kFixedSize>
 inline void encode_block(const EncodeJob& job, Scratch& scratch, typename Codec::Coder coder, const float* x,
                          float* state, const uint16_t* noise, uint8_t* codes, uint32_t n) {
-  if constexpr (packs_words<Codec> && !Codec::kVariableBits && kFixedSize != 0) {
+  if constexpr (encodes_minifloats<Codec> && kFixedSize != 0) {
+    encode_minifloats<Codec, op, kFixedSize>(coder, x, state, codes);
+  } else if constexpr (packs_words<Codec> && !Codec::kVariableBits && kFixedSize != 0) {
     encode_lanes<Codec, op, kFixedSize>(coder, x, state, noise, reinterpret_cast<uint32_t*>(codes));
   } else {
     const bool is_packed = packs_words<Codec> && job.bits < 8;
@@ -290,10 +310,15 @@ inline bool encode_rotated(const EncodeJob& job, const Signs& signs, float sum, 
         },
         Prefetch<op>{x, state});
   }
+  // The norm of the block is at most 2^32, so its decoded values are far too small to make a reference overflow.
   if constexpr (op == Operation::difference) {
-    alignas(64) float decoded[kRotatedBlock];
-    decode_full_into<Codec>(signs, words, coder.scale, decoded, Prefetch<op>{x, state});
-    for (uint32_t i = 0; i < kRotatedBlock; ++i) state[i] = next_state<op>(state[i], 0.0f, decoded[i]);
+    decode_full<Codec>(
+        signs, words, coder.scale,
+        [=](uint32_t i, Words decoded) {
+          const Words next = load<Words>(state + i) + decoded;
+          std::memcpy(state + i, &next, sizeof next);
+        },
+        Prefetch<op>{x, state});
   }
   return true;
 }
@@ -335,6 +360,7 @@ inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, 
   for (uint32_t i = 0; i < num_blocks; ++i) {
     // A test within this loop would make it up to 1.2 times as slow for blocks of 32.
     for (const uint32_t end = i + count_finite(statistic + i, num_blocks - i); i < end; ++i) {
+      prefetch_inputs<op>(x, state, kGroupNumel * 3 / 2 + i * kFixedSize / 2, kFixedSize / 2);
       encode_block<Codec, op, kFixedSize>(job, scratch, coder[i], x + i * n, state + i * n, noise + i * n,
                                           codes + i * codes_nbytes, n);
     }
@@ -485,24 +511,14 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
               ? encode_group<Codec, op, kBlock>(job, scratch, b, static_cast<uint32_t>(num_blocks), x, state, kBlock)
               : encode_group<Codec, op, kRuntimeSize>(job, scratch, b, static_cast<uint32_t>(num_blocks), x, state, n);
     } else {
-      // A codec without scales. Its blocks are chunks of kChunk elements.
-      for (uint32_t i = 0; i < num_blocks; ++i) {
-        uint8_t* codes = job.codes + codes_offset<Codec>(b + i, job.block, job.bits);
-        const uint32_t block_start = i * kBlock;
-        uint32_t largest;
-        if constexpr (op != Operation::encode && has_float16_codes<Codec>) {
-          largest = encode_halves<op>(x + block_start, state + block_start, scratch.v, codes, n);
-        } else {
-          if (op == Operation::encode && Codec::bits == 16 && try_encode_16bit<Codec>(x + block_start, codes, n)) {
-            continue;
-          }
-          largest = encode_unscaled<Codec, op>(x + block_start, state + block_start, scratch.v, codes, n);
-        }
-        // Any state has been updated by now, so v cannot be computed again. encode_unscaled has left a copy of it.
-        if (__builtin_expect(largest >= kInfinityBits, 0) && nonfinite_offset < 0) {
-          nonfinite_offset = block_start + find_nonfinite<Operation::encode>(
-                                               op == Operation::encode ? x + block_start : scratch.v, nullptr, n);
-        }
+      // A codec without scales has no blocks. With a state it goes in short steps, each of which prefetches.
+      constexpr uint32_t kStep = op != Operation::encode && kPlainLoopsPrefetch ? 2 * kPrefetchStep : kChunk;
+      uint8_t* codes = job.codes + codes_offset<Codec>(b, job.block, job.bits);
+      for (uint32_t i = 0; i < group_numel; i += kStep) {
+        if (kStep < kChunk) prefetch_inputs<op>(x, state, i + kPrefetchBytes / sizeof(float), kStep);
+        const int64_t offset = encode_chunk<Codec, op>(x + i, state + i, scratch.v, codes + i * (Codec::bits / 8),
+                                                       group_numel - i < kStep ? group_numel - i : kStep);
+        if (offset >= 0 && nonfinite_offset < 0) nonfinite_offset = i + offset;
       }
     }
     if (op != Operation::encode) store_elements(state, job.state, job.state_dtype, array_offset, group_numel);

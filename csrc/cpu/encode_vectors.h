@@ -188,6 +188,7 @@ struct VectorLoops {
 #pragma GCC unroll 1
       for (uint64_t i = 0; i < kDefaultBlock; i += kStepFloats) {
         prefetch(i);
+        if (kPlainLoopsPrefetch) prefetch_ahead(codes + i, kStepFloats);
         // Without a state no decoded values are needed, so codes are clamped as bytes, four times as many at once.
         if constexpr (Codec::kStochastic && op == Operation::encode) {
 #pragma GCC unroll 4

@@ -7,6 +7,7 @@
 #include "codecs/list.h"
 #include "cpu/decode.h"
 #include "cpu/encode.h"
+#include "cpu/sum.h"
 #include "cpu/target.h"
 
 namespace dance::cpu {
@@ -43,7 +44,9 @@ constexpr DenseKernels make_kernels() {
           {encode_blocks<Codec, Operation::encode>, encode_blocks<Codec, Operation::feedback>,
            encode_blocks<Codec, Operation::difference>},
           {decode_blocks<Codec, /*add=*/false>, decode_blocks<Codec, /*add=*/true>},
-          check_blocks<Codec>};
+          check_blocks<Codec>,
+          find_sum<Codec>(),
+          kMinSumBlock<Codec>};
 }
 
 template <class... Codecs>

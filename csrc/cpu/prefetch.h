@@ -2,6 +2,7 @@
 #pragma once
 
 #include "base/vectors.h"
+#include "codecs/operation.h"
 #include "cpu/cache_line.h"
 
 namespace dance::cpu {
@@ -23,6 +24,24 @@ template <class Element>
 inline __attribute__((always_inline)) void prefetch_ahead(const Element* elements, uint32_t n) {
   const char* ahead = reinterpret_cast<const char*>(elements) + kPrefetchBytes;
   for (uint32_t i = 0; kPrefetches && i < n * sizeof(Element); i += kLineBytes) __builtin_prefetch(ahead + i);
+}
+
+// Whether the loops that the compiler vectorizes prefetch too. It was measured only with AVX2.
+#if defined(DANCE_HAS_VECTORS) && !defined(__AVX512F__)
+constexpr bool kPlainLoopsPrefetch = true;
+#else
+constexpr bool kPlainLoopsPrefetch = false;
+#endif
+
+// Requests n elements of an encoder's input and state, from `offset` on.
+template <Operation op>
+inline __attribute__((always_inline)) void prefetch_inputs(const float* x, const float* state, uint32_t offset,
+                                                           uint32_t n) {
+#pragma GCC unroll 8
+  for (uint32_t i = 0; kPlainLoopsPrefetch && i < n; i += kLineFloats) {
+    __builtin_prefetch(x + offset + i);
+    if (op != Operation::encode) __builtin_prefetch(state + offset + i);
+  }
 }
 
 }  // namespace

@@ -6,6 +6,7 @@
 
 #include "cpu/cache_line.h"
 #include "cpu/noise.h"
+#include "cpu/prefetch.h"
 #include "cpu/shuffle.h"
 #include "cpu/target.h"
 #include "cpu/threshold_mask.h"
@@ -175,13 +176,15 @@ uint64_t collect(const SelectJob& job, uint64_t first, uint64_t last, uint32_t t
   for (uint64_t i = first; i < last; i += step) {
     const uint32_t n = static_cast<uint32_t>(last - i < step ? last - i : step);
 #if defined(DANCE_HAS_VECTORS)
-    // Feedback on float32 computes v, the new state and the mask in one pass.
-    if (op == Operation::feedback && writes_state && job.dtype == Dtype::float32 && job.state_dtype == Dtype::float32 &&
-        n % kMaskBits == 0) {
+    // With a state of float32, one pass computes v, the mask and, with feedback, the new state.
+    const bool is_fused = op == Operation::feedback ? writes_state : op == Operation::difference && kPlainLoopsPrefetch;
+    if (is_fused && job.dtype == Dtype::float32 && job.state_dtype == Dtype::float32 && n % kMaskBits == 0) {
       const float* x = static_cast<const float*>(job.x) + i;
       float* state = static_cast<float*>(job.state) + i;
       const Prefetcher</*num_arrays=*/2> prefetch{{x, state}};
       const auto mask = [&](uint64_t offset) {
+        if (op == Operation::difference)
+          return subtract_and_mask(x + offset, state + offset, buffer + offset, threshold);
         return add_and_mask(x + offset, state + offset, buffer + offset, threshold, sent_threshold);
       };
       const uint64_t num_hits = has_many_hits ? scan<kManyHits>(buffer, n, i, threshold, mask, prefetch,

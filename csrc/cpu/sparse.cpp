@@ -132,6 +132,43 @@ void for_each_index(const CodecSpec& codec, uint64_t seed, const uint8_t* payloa
   }
 }
 
+// Writes or adds values to an array. Each waits until a few more have come, while its element is prefetched.
+class Scatter {
+ public:
+  Scatter(const DecodeRequest& request, const DenseLayout& layout, const uint8_t* values, uint64_t count)
+      : request_(request), read_(layout, values, request.seed, count, request.weight) {}
+  ~Scatter() { flush(); }
+  Scatter(const Scatter&) = delete;
+  Scatter& operator=(const Scatter&) = delete;
+
+  // Takes value i, which belongs at `index`. The numbers i must be consecutive.
+  void operator()(uint64_t i, uint64_t index) {
+    __builtin_prefetch(static_cast<uint8_t*>(request_.out) + index * dtype_nbytes(request_.out_dtype));
+    indices_[num_waiting_++] = static_cast<uint32_t>(index);
+    end_ = i + 1;
+    if (num_waiting_ == kBatch) flush();
+  }
+
+ private:
+  static constexpr uint64_t kBatch = 256;
+
+  void flush() {
+    void* out = request_.out;
+    const Dtype dtype = request_.out_dtype;
+    for (uint64_t j = 0, first = end_ - num_waiting_; j < num_waiting_; ++j) {
+      float value = read_(first + j);
+      if (request_.add) value = add_finite(load_element(out, dtype, indices_[j]), value);
+      store_element(out, dtype, indices_[j], value);
+    }
+    num_waiting_ = 0;
+  }
+
+  const DecodeRequest& request_;
+  ValueReader read_;
+  uint64_t num_waiting_ = 0, end_ = 0;
+  uint32_t indices_[kBatch];
+};
+
 // The buffers that a thread reuses from call to call.
 struct Buffers {
   Buffer<uint32_t> indices;
@@ -345,7 +382,11 @@ void update_sent_states(const EncodeRequest& request, const Chosen& chosen, cons
       }
       return;
     }
+    constexpr uint64_t kValuesAhead = 32;  // the distance of prefetching
+    const auto* state_bytes = static_cast<const uint8_t*>(request.state);
+    const uint64_t state_nbytes = dtype_nbytes(request.state_dtype);
     for (uint64_t i = first; i < last; ++i) {
+      __builtin_prefetch(state_bytes + state_nbytes * chosen.indices[std::min(i + kValuesAhead, last - 1)]);
       const float v = chosen.values[i];
       const uint64_t index = chosen.indices[i];
       const float state = feedback ? 0.0f : load_element(request.state, request.state_dtype, index);
@@ -371,16 +412,9 @@ void send_values(const EncodeRequest& request, const Chosen& chosen, uint8_t* pa
   if (request.operation != Operation::encode) update_sent_states(request, chosen, layout, payload);
 }
 
-}  // namespace
-
-EncodeResult encode_sparse(const EncodeRequest& request) {
+// Writes the indices and values of the chosen elements, and finishes their state.
+EncodeResult send(const EncodeRequest& request, const Chosen& chosen) {
   const CodecSpec& codec = request.codec;
-  const uint64_t total = total_count(request.numel, codec.scope, codec.count);
-  // Memory is allocated before the state is touched, so that a failure leaves the state unchanged.
-  thread_local_buffers().finite_values.reserve(codec.id == Threshold::id ? request.numel
-                                               : codec.id == Dgc::id     ? 2 * total
-                                                                         : total);
-  const Chosen chosen = select(request, total);
   if (chosen.count > 0) {
     if (codec.scope == 0 && !is_seeded(codec.id)) {
       write_elias_fano(EliasFano(request.numel, chosen.count), chosen.indices, request.payload);
@@ -390,6 +424,44 @@ EncodeResult encode_sparse(const EncodeRequest& request) {
   trim_selection();
   thread_local_buffers().trim();
   return {chosen.first_nonfinite, is_fixed_size(codec.id) ? codec.count : static_cast<uint32_t>(chosen.count)};
+}
+
+}  // namespace
+
+EncodeResult encode_sparse(const EncodeRequest& request) {
+  const CodecSpec& codec = request.codec;
+  const uint64_t total = total_count(request.numel, codec.scope, codec.count);
+  // Memory is allocated before the state is touched, so that a failure leaves the state unchanged.
+  thread_local_buffers().finite_values.reserve(codec.id == Threshold::id ? request.numel
+                                               : codec.id == Dgc::id     ? 2 * total
+                                                                         : total);
+  return send(request, select(request, total));
+}
+
+bool selects_from_entries(const EncodeRequest& request) {
+  const CodecSpec& codec = request.codec;
+  return request.operation == Operation::encode && codec.scope == 0 &&
+         (codec.id == TopK::id || codec.id == Threshold::id);
+}
+
+std::optional<EncodeResult> encode_entries(const EncodeRequest& request, const Entries& entries) {
+  if (entries.count == 0 || (request.codec.id == TopK::id && entries.count < request.codec.count)) return std::nullopt;
+  EncodeRequest compact = request;
+  compact.x = entries.values;
+  compact.numel = entries.count;
+  const Chosen chosen = select(compact, request.codec.count);
+  for (uint64_t i = 0; i < chosen.count; ++i) chosen.indices[i] = entries.indices[chosen.indices[i]];
+  return send(request, chosen);
+}
+
+void read_entries(const DecodeRequest& packet, float weight, const Entries& entries) {
+  if (entries.count == 0) return;
+  for_each_index(packet.codec, packet.seed, packet.payload, packet.numel, [&] {
+    return [indices = entries.indices](uint64_t i, uint64_t index) { indices[i] = static_cast<uint32_t>(index); };
+  });
+  const uint8_t* values = packet.payload + sent_indices_nbytes(packet.codec, packet.numel, entries.count);
+  decode_dense(dense_layout(packet.codec, packet.dtype, entries.count), values, packet.seed, entries.values,
+               Dtype::float32, entries.count, /*add=*/false, weight);
 }
 
 void check_indices(const CodecSpec& codec, const uint8_t* payload, uint64_t numel) {
@@ -430,15 +502,8 @@ void decode_sparse(const DecodeRequest& request) {
   if (total == 0) return;
   const DenseLayout layout = dense_layout(codec, request.dtype, total);
   const uint8_t* values = request.payload + sent_indices_nbytes(codec, request.numel, total);
-  // The outer lambda makes the body of one part, with a ValueReader of its own.
-  for_each_index(codec, request.seed, request.payload, request.numel, [&] {
-    return [&, read = ValueReader(layout, values, request.seed, total, request.weight)](uint64_t i,
-                                                                                        uint64_t index) mutable {
-      float value = read(i);
-      if (request.add) value = add_finite(load_element(request.out, request.out_dtype, index), value);
-      store_element(request.out, request.out_dtype, index, value);
-    };
-  });
+  for_each_index(codec, request.seed, request.payload, request.numel,
+                 [&] { return Scatter(request, layout, values, total); });
 }
 
 void read_indices(const CodecSpec& codec, uint64_t seed, const uint8_t* payload, uint64_t numel, int64_t* out) {

@@ -3,6 +3,8 @@
 // Oracle: tests/reference/sparse.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
+#include <optional>
+
 #include "codec_api.h"
 #include "cpu/kernels.h"
 
@@ -11,6 +13,23 @@ namespace dance::cpu {
 // Encodes with a sparse codec (arguments checked, numel > 0): selects, writes indices and values, finishes the state.
 // Any number of threads gives the same bits.
 EncodeResult encode_sparse(const EncodeRequest& request);
+
+// Some elements of an array, in order of index.
+struct Entries {
+  uint32_t* indices;
+  float* values;
+  uint64_t count;
+};
+
+// Whether the selection of a request depends only on the nonzero elements, as long as there are enough of them.
+bool selects_from_entries(const EncodeRequest& request);
+
+// Does encode_sparse for such a request, and an array that is zero but for `entries`, which are finite and nonzero.
+// Returns nothing if they are too few.
+std::optional<EncodeResult> encode_entries(const EncodeRequest& request, const Entries& entries);
+
+// Writes the indices of a packet and its weighted values, once check_indices has passed.
+void read_entries(const DecodeRequest& packet, float weight, const Entries& entries);
 
 // Throws FrameError unless the indices are those of the codec (nothing to check where none are sent).
 void check_indices(const CodecSpec& codec, const uint8_t* payload, uint64_t numel);

@@ -13,7 +13,8 @@ struct Target {
   const char* name;
   const Kernels& (*kernels)();
   const SelectKernels& (*select_kernels)();
-  bool (*supported)();  // whether this CPU has all instructions that the target uses
+  bool (*supported)();         // whether this CPU has all instructions that the target uses
+  bool (*supports_patches)();  // and the further ones that its lossless kernels use
 };
 
 // From the plainest to the widest.

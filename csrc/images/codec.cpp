@@ -22,19 +22,6 @@ constexpr uint32_t kBatchTiles = 16;  // whose codes stay in the first cache bet
 constexpr uint32_t kBatchCodes = kBatchTiles * kSide * kBlockNumel;
 constexpr uint64_t kGrainChunks = 2;  // they take about as long as waking a thread
 
-Kernel* choose_kernel() {
-#if defined(DANCE_HAS_AVX2)
-  const std::string_view target = cpu::kernels().target;
-  if (target == "avx512") return run_avx512;
-  if (target == "avx2") return run_avx2;
-#endif
-#if defined(DANCE_HAS_NEON)
-  return run_neon;
-#else
-  return run_baseline;
-#endif
-}
-
 struct Chunk {
   uint32_t number;
   uint32_t first_tile;
@@ -64,7 +51,7 @@ void visit_chunks(const Images& images, Visit visit) {
 
 // Returns no tokens if a code is out of range.
 std::vector<Token> tokenize(const Job& job, const Chunk& chunk, Tokenizer tokenizer, const int16_t* all_codes) {
-  Kernel* const kernel = choose_kernel();
+  Kernel* const kernel = DANCE_CHOSEN(run_);
   const uint64_t tile_codes = count_tile_codes(job.images);
   const std::unique_ptr<Token[]> tokens(new Token[(chunk.end_tile - chunk.first_tile) * (tile_codes + kSide)]);
   Token* end = tokens.get();
@@ -85,7 +72,7 @@ std::vector<Token> tokenize(const Job& job, const Chunk& chunk, Tokenizer tokeni
 }
 
 void decode_chunk(const Job& job, const Chunk& chunk, ChunkReader reader, int16_t* all_codes) {
-  Kernel* const kernel = choose_kernel();
+  Kernel* const kernel = DANCE_CHOSEN(run_);
   const uint64_t tile_codes = count_tile_codes(job.images);
   alignas(64) int16_t batch_codes[kBatchCodes];
   for (uint32_t first = chunk.first_tile; first < chunk.end_tile; first += kBatchTiles) {
@@ -120,7 +107,7 @@ void check_sizes(const Images& images) {
 }
 
 void run(Pass pass, const Job& job, int16_t* codes) {
-  Kernel* const kernel = choose_kernel();
+  Kernel* const kernel = DANCE_CHOSEN(run_);
   visit_chunks(job.images, [&](const Chunk& chunk) {
     int16_t* chunk_codes = pass == Pass::round ? nullptr : codes + chunk.first_tile * count_tile_codes(job.images);
     kernel(pass, job, chunk.first_tile, chunk.end_tile, chunk_codes);

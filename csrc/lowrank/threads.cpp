@@ -2,7 +2,6 @@
 #include <algorithm>
 #include <atomic>
 #include <memory>
-#include <string_view>
 
 #include "cpu/dispatch.h"
 #include "cpu/float_mode.h"
@@ -11,20 +10,6 @@
 
 namespace dance::lowrank {
 namespace {
-
-// Returns the passes of the CPU target that the codecs use.
-Kernels choose_target() {
-#if defined(DANCE_HAS_AVX2)
-  const std::string_view target = cpu::kernels().target;
-  if (target == "avx512") return kernels_avx512();
-  if (target == "avx2") return kernels_avx2();
-#endif
-#if defined(DANCE_HAS_NEON)
-  return kernels_neon();
-#else
-  return kernels_baseline();
-#endif
-}
 
 // Returns the number of tiles or rows of `item_numel` elements that are worth a thread.
 uint64_t find_grain(uint64_t item_numel) { return (cpu::kGrain + item_numel - 1) / item_numel; }
@@ -49,7 +34,7 @@ uint64_t count_scratch_lines(const Message& message) {
 }  // namespace
 
 void run(TilePass pass, const Message& message) {
-  const Kernels kernels = choose_target();
+  const Kernels kernels = DANCE_CHOSEN(kernels_)();
   const uint64_t grain = find_grain(message.numel / message.num_tiles);
   cpu::parallel_for(message.num_tiles, grain, [&](uint32_t, uint64_t first, uint64_t last) {
     const cpu::FloatMode mode;
@@ -58,7 +43,7 @@ void run(TilePass pass, const Message& message) {
 }
 
 void run(RowPass pass, const Message& message, const Stack& stack) {
-  const Kernels kernels = choose_target();
+  const Kernels kernels = DANCE_CHOSEN(kernels_)();
   const uint64_t num_rows = uint64_t{stack.num_tiles} * stack.rows;
   cpu::parallel_for(num_rows, find_grain(stack.columns), [&](uint32_t, uint64_t first, uint64_t last) {
     const cpu::FloatMode mode;
@@ -67,7 +52,7 @@ void run(RowPass pass, const Message& message, const Stack& stack) {
 }
 
 void run(ProductPass pass, const Message& message) {
-  const Kernels kernels = choose_target();
+  const Kernels kernels = DANCE_CHOSEN(kernels_)();
   const uint32_t num_threads = cpu::num_threads_for(message.num_tiles, find_grain(message.numel / message.num_tiles));
   const uint64_t num_lines = count_scratch_lines(message);
   const std::unique_ptr<CacheLine[]> scratch(new CacheLine[num_threads * num_lines]);

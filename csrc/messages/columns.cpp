@@ -18,19 +18,6 @@ namespace {
 
 using Floats = std::vector<float>;
 
-ScalingKernels choose_kernels() {
-#if defined(DANCE_HAS_AVX2)
-  const std::string_view target = cpu::kernels().target;
-  if (target == "avx512") return kernels_avx512();
-  if (target == "avx2") return kernels_avx2();
-#endif
-#if defined(DANCE_HAS_NEON)
-  return kernels_neon();
-#else
-  return kernels_baseline();
-#endif
-}
-
 // The memory for the normalized values of one call. A thread keeps it for the next, unless it is large.
 class Scratch {
  public:
@@ -67,7 +54,7 @@ Ranges view_ranges(Floats& scales, const Columns& columns) {
 Floats find_scales(const Columns& columns, Form form) {
   Floats scales(2 * columns.count);
   const Ranges ranges = view_ranges(scales, columns);
-  choose_kernels().find_ranges(columns, ranges);
+  DANCE_CHOSEN(kernels_)().find_ranges(columns, ranges);
   if (form == Form::ranged) return scales;
   for (uint64_t i = 0; i < columns.count; ++i)
     scales[i] = std::max(std::fabs(ranges.lows[i]), std::fabs(ranges.highs[i]));
@@ -136,7 +123,7 @@ Encoding encode_columns(const Columns& columns, Form form, bool may_have_labels,
   Encoding encoding{form, std::string(reinterpret_cast<const char*>(scales.data()), scales.size() * sizeof(float))};
   Scratch scratch;
   float* normalized = scratch.reserve(numel);
-  choose_kernels().normalize(columns, form, view_ranges(scales, columns), normalized);
+  DANCE_CHOSEN(kernels_)().normalize(columns, form, view_ranges(scales, columns), normalized);
   if (!append_packet(normalized, numel, codec, seed, encoding.bytes)) return {};
   return encoding;
 }
@@ -151,7 +138,7 @@ void decode_columns(std::string_view bytes, Form form, const Columns& columns) {
   Scratch scratch;
   float* normalized = columns.is_interleaved ? scratch.reserve(count_elements(columns)) : columns.values;
   decode_packet(bytes.substr(scales_nbytes), normalized, count_elements(columns));
-  choose_kernels().denormalize(columns, form, view_ranges(scales, columns), normalized);
+  DANCE_CHOSEN(kernels_)().denormalize(columns, form, view_ranges(scales, columns), normalized);
 }
 
 }  // namespace dance::messages

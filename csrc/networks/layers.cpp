@@ -2,7 +2,6 @@
 #include "networks/layers.h"
 
 #include <algorithm>
-#include <string_view>
 #include <utility>
 
 #include "base/error.h"
@@ -88,18 +87,7 @@ class Panels {
 }  // namespace
 
 const Kernels& choose_kernels() {
-  static const Kernels kernels = [] {
-#if defined(DANCE_HAS_AVX2)
-    const std::string_view target = cpu::kernels().target;
-    if (target == "avx512") return kernels_avx512();
-    if (target == "avx2") return kernels_avx2();
-#endif
-#if defined(DANCE_HAS_NEON)
-    return kernels_neon();
-#else
-    return kernels_baseline();
-#endif
-  }();
+  static const Kernels kernels = DANCE_CHOSEN(kernels_)();
   return kernels;
 }
 

@@ -12,7 +12,9 @@
 #include <string>
 
 #include "base/error.h"
+#include "cpu/dispatch.h"
 #include "cpu/parallel.h"
+#include "cpu/targets.h"
 
 namespace dance::patches {
 namespace {
@@ -130,7 +132,6 @@ bool for_each_task(const std::vector<Task>& tasks, const Body& body) {
       failed = out_of_memory = true;
     }
   };
-  constexpr uint64_t kChunksPerThread = 8;
   if (cpu::num_threads_for(tasks.size(), kChunksPerThread) > 1) {
     cpu::parallel_for(tasks.size(), kChunksPerThread,
                       [&](uint32_t part, uint64_t first, uint64_t last) { run(part, first, last); });
@@ -250,32 +251,18 @@ class UndoLog {
 }  // namespace
 
 std::vector<const Kernels*> supported_kernels() {
-#if defined(DANCE_HAS_NEON)
-  std::vector<const Kernels*> supported = {patch_kernels_neon()};
-#else
-  std::vector<const Kernels*> supported = {patch_kernels_baseline()};
-#endif
-#if defined(DANCE_HAS_AVX512)
-  if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("bmi") || !__builtin_cpu_supports("bmi2")) {
-    return supported;
+  std::vector<const Kernels*> supported;
+  for (const cpu::Target& target : cpu::targets()) {
+    if (!target.supported() || !target.supports_patches()) break;
+    supported.push_back(DANCE_OF_TARGET(patch_kernels_, supported.size())());
   }
-  supported.push_back(patch_kernels_avx2());
-  if (__builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl") &&
-      __builtin_cpu_supports("avx512vbmi") && __builtin_cpu_supports("avx512vbmi2") &&
-      __builtin_cpu_supports("avx512vpopcntdq")) {
-    supported.push_back(patch_kernels_avx512());
-  }
-#endif
   return supported;
 }
 
 const Kernels*& active_kernels() {
   static const Kernels* active = [] {
-    const char* forced = std::getenv("DANCE_CPU");
-    const std::string name = forced == nullptr ? "" : forced;
     const std::vector<const Kernels*> supported = supported_kernels();
-    // The list is ordered by width: baseline or NEON, then AVX2, then AVX-512.
-    return supported[std::min<size_t>(name == "baseline" ? 0 : name == "avx2" ? 1 : 2, supported.size() - 1)];
+    return supported[std::min(cpu::target_index(), supported.size() - 1)];
   }();
   return active;
 }

@@ -8,6 +8,9 @@
 
 namespace dance::patches {
 
+// The fewest chunks that are worth a thread.
+constexpr uint64_t kChunksPerThread = 8;
+
 // One array, or a part of one that begins at element `start`, a multiple of kChunk. Addresses are aligned to elements.
 struct Job {
   const void* old = nullptr;  // the base, or null if there is none

@@ -5,6 +5,7 @@
 // Oracle: tests/reference/lossless.py. Test: tests/patches/test_payloads.py.
 #pragma once
 
+#include "patches/planes_avx2.h"
 #include "patches/scan.h"
 
 namespace dance::patches {
@@ -136,6 +137,7 @@ const uint8_t* decode_plane(const uint8_t*& cursor, const uint8_t* end, uint32_t
 // Distributes the bytes of n elements over the planes, with the exponent of a float rotated into the highest.
 template <class T, bool kFloat>
 void split_planes(const T* __restrict data, uint32_t n, Scratch::Plain& __restrict plain) {
+  if constexpr (has_plane_shuffles<T, kFloat>) return split_floats(data, n, plain);
   for (uint32_t i = 0; i < n; ++i) {
     const T element = kFloat ? exponent_first(data[i]) : data[i];
     for (uint32_t p = 0; p < sizeof(T); ++p) plain.planes[p][i] = static_cast<uint8_t>(element >> 8 * p);
@@ -150,6 +152,10 @@ void merge_planes(const uint8_t* const* planes, uint32_t n, T* __restrict data, 
   for (uint32_t p = 0; p < sizeof(T); ++p) sources[p] = planes[p];
   for (size_t start = 0; start < n; start += 64) {
     prefetch_lines(prefetcher, 1);
+    if constexpr (has_plane_shuffles<T, kFloat>) {
+      merge_floats(sources, start, data);
+      continue;
+    }
 #pragma GCC ivdep
     for (size_t i = start; i < start + 64; ++i) {
       T element = 0;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dance.base.threads import limit_torch_threads
 from dance.cli.parsing import parse
 from dance.gan.clearing.config import CheckConfig, ClearConfig
 
@@ -17,6 +18,8 @@ examples:
     config = parse(CheckConfig, "dance check", description, arguments)
     config.check()
     from dance.gan.clearing import checking
+
+    limit_torch_threads()
 
     checking.check(**vars(config))
     return 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dance.base.threads import limit_torch_threads
 from dance.cli.parsing import parse
 from dance.gan.learning.config import LearnConfig
 
@@ -18,6 +19,8 @@ examples:
     config = parse(LearnConfig, "dance learn", description, arguments)
     config.check()
     from dance.gan.learning import command
+
+    limit_torch_threads()
 
     command.learn(**vars(config))
     return 0

@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.threads import limit_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.cli.parsing import merge_repeats, parse
 from dance.errors import DanceError
 
 if TYPE_CHECKING:
+    import torch
+
     from dance.gan.common.trained import TrainedGenerator
     from dance.gan.styled.runs import RunInfo
 
@@ -41,6 +44,9 @@ class SampleConfig:
     """Draw each class in each style of a run of `dance fit --labels`, also where a site lacks the class."""
     masks: bool = True
     """Draw masks too, in nnU-Net's layout, if the run is one of `dance fit --masks`."""
+    device: str = "cpu"
+    """Where to draw: cpu, cuda, cuda:1, or auto for a GPU if there is one. A GPU rounds differently, so its
+    pixels may differ by a level."""
 
 
 @dataclass(frozen=True)
@@ -66,11 +72,14 @@ examples:
     config = parse(SampleConfig, "dance sample", description, merge_repeats(arguments, ("--classes",)))
     if config.number < 1:
         raise ValueError(f"--number: expected at least 1, got {config.number}")
+    from dance.gan.common.devices import choose_device
     from dance.gan.sampling import check_free
     from dance.gan.styled.crossing import check_all_classes
     from dance.gan.styled.pairs import PAIRS
     from dance.gan.styled.runs import read_info
 
+    device = choose_device(config.device, None)
+    limit_torch_threads()
     run = Path(config.run).expanduser()
     out = Path(config.out or run / "generated")
     check_free(out)
@@ -78,9 +87,9 @@ examples:
     if config.all_classes:
         check_all_classes(run, info)
     if info is not None and config.masks and (run / PAIRS).exists() and out.suffix not in (".png", ".pt2"):
-        drawn = _draw_pairs(config, run, info, out)
+        drawn = _draw_pairs(config, run, info, out, device)
     else:
-        drawn = _draw_images(config, info, out)
+        drawn = _draw_images(config, info, out, device)
     if info is not None and drawn.count:
         _describe_files(config, run, info, drawn, out)
     if drawn.stopped:
@@ -93,7 +102,7 @@ examples:
     return EXIT_INTERRUPTED if drawn.stopped else 0
 
 
-def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path) -> _Drawn:
+def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path, device: torch.device) -> _Drawn:
     from dance.gan.loading import load_generator
     from dance.gan.sampling import write_sample
     from dance.gan.styled.runs import load_fitted
@@ -105,15 +114,17 @@ def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path) -> _Draw
             Path(config.run).expanduser(), info, config.site, all_classes=config.all_classes
         )
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
+    if out.suffix != ".pt2":  # an exported program must open without a GPU
+        generator.to(device)
     with _show_progress(config.number) as progress:
         result = write_sample(
             generator, out, config.number, seed=config.seed, classes=classes, progress=progress
         )
     names = [site.name for site in info.styles if config.site in (None, site.name)] if info else []
-    return _Drawn(generator, result.count, result.stopped, names)
+    return _Drawn(generator.cpu(), result.count, result.stopped, names)
 
 
-def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _Drawn:
+def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, device: torch.device) -> _Drawn:
     from dance.gan.fitting.pair_files import write_pairs
     from dance.gan.sampling import check_fits_memory
     from dance.gan.styled.pairs import Pairs
@@ -124,6 +135,8 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _D
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
     check_fits_memory(generator, out, config.number)
     sites = pairs.list_sites(config.site, classes, all_classes=config.all_classes)
+    pairs.net.to(device)
+    pairs.segmenter.to(device)
     blocks = pairs.draw(config.number, sites, config.seed, classes, all_classes=config.all_classes)
     with _show_progress(config.number) as progress:
         result = write_pairs(pairs, generator, blocks, out, progress)
@@ -140,7 +153,7 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> _D
         )
     if (step := load_fitted(run, info).round) != pairs.step:
         notes.append(f"the run is at step {step}; for its pairs, finish `dance fit --masks`")
-    return _Drawn(generator, result.count, result.stopped, [info.sites[n].name for n in sites], notes)
+    return _Drawn(generator.cpu(), result.count, result.stopped, [info.sites[n].name for n in sites], notes)
 
 
 def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _thread
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -11,6 +12,8 @@ from operator import index
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+from dance.base.threads import read_cpu_quota
 
 try:
     import dance._core as _core
@@ -67,6 +70,7 @@ lossless_digest = _core.lossless_digest
 lossless_encode = _core.lossless_encode
 lossless_decode = _core.lossless_decode
 lossless_check = _core.lossless_check
+lossless_sum = _core.lossless_sum
 lossless_apply = _core.lossless_apply
 lossless_cuda_encode = _core.lossless_cuda_encode
 lossless_cuda_decode = _core.lossless_cuda_decode
@@ -85,6 +89,20 @@ _MAX_THREADS = 256  # csrc/cpu/parallel.h: kMaxThreads
 _MIN_DRIVERS = {"12": 525, "13": 580}  # by major version of CUDA
 _SMALL_GRAINS = 12  # the right shift of a grain, a thread's least share: 2^18 elements become 64
 _syncs_with_torch = True
+
+
+def _find_thread_limit() -> int:
+    """Returns this process's share of a container's CPU quota, unless the user has set the threads."""
+    quota = read_cpu_quota()
+    if quota is None or {"DANCE_NUM_THREADS", "OMP_NUM_THREADS"} & os.environ.keys():
+        return _MAX_THREADS
+    num_processes = os.environ.get("LOCAL_WORLD_SIZE", "")
+    return max(1, quota // max(1, int(num_processes) if num_processes.isdecimal() else 1))
+
+
+_THREAD_LIMIT = min(_find_thread_limit(), _MAX_THREADS)
+if _THREAD_LIMIT < _MAX_THREADS:
+    _core.set_num_threads(min(_core.get_num_threads(), _THREAD_LIMIT))
 
 
 def cuda_problem() -> str:
@@ -107,7 +125,8 @@ def set_num_threads(num_threads: int) -> None:
     """Sets the number of CPU threads of the codecs; results do not depend on it.
 
     The default is PyTorch's number if it is imported, else ``DANCE_NUM_THREADS``, ``OMP_NUM_THREADS``, or the
-    available CPUs divided by ``LOCAL_WORLD_SIZE``.
+    available CPUs divided by ``LOCAL_WORLD_SIZE``. Without those variables it stays within a container's CPU
+    quota.
 
     Args:
         num_threads: 1 to 256.
@@ -145,7 +164,7 @@ def sync_threads_with_torch(numel: int = PARALLEL_NUMEL) -> None:
         return
     else:
         count = _read_torch_threads(torch)
-    _core.set_num_threads(min(count, _MAX_THREADS))
+    _core.set_num_threads(min(count, _THREAD_LIMIT))
 
 
 _local = threading.local()  # is_synced_by_callers: see `leave_threads_to_others`

@@ -7,9 +7,9 @@ The core can also return digests of the arrays, which only `dance.patches` needs
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from dance.codecs import Uncompressed, _native, lossless
+from dance.codecs import Lossless, Uncompressed, _native, lossless
 from dance.codecs.arrays import CPU, Kind
 from dance.codecs.checks import ELEMENT_NBYTES, ranges_overlap
 from dance.codecs.packet import Packet, nonfinite_error
@@ -56,6 +56,29 @@ def read_lossless(packet: Packet, address: int, kind: Kind) -> None:
         scratch, scratch_address = kind.new_payload(_native.lossless_cuda_packet_scratch_nbytes(job), device)
         _native.lossless_cuda_decode_packet(job, scratch_address, device, stream_address)
         del scratch
+
+
+def can_sum_in_slices(packets: Sequence[Packet]) -> bool:
+    """Returns whether `sum_in_slices` takes these packets: lossless and uncompressed ones on the CPU."""
+    codecs = {type(packet.codec) for packet in packets}
+    if Lossless not in codecs or not codecs <= {Lossless, Uncompressed}:
+        return False
+    return all(packet._device == CPU and packet.numel == packets[0].numel > 0 for packet in packets)
+
+
+def sum_in_slices(
+    packets: Sequence[Packet], weight: float, address: int, dtype: int, *, is_lossless: bool
+) -> tuple[int, int]:
+    """Writes the sum to an array or a payload; returns the payload's first non-finite index and its bytes."""
+    numel = packets[0].numel
+    _native.sync_threads_with_torch(numel)
+    addends = []
+    for packet in packets:
+        is_coded = type(packet.codec) is Lossless
+        if is_coded:
+            lossless.check(numel, packet._dtype, packet._address, packet._payload_nbytes)
+        addends.append((packet._address, packet._payload_nbytes, packet._dtype, is_coded))
+    return _native.lossless_sum(addends, numel, weight, address, dtype, is_lossless)
 
 
 def expand_lossless(packet: Packet) -> Packet:

@@ -29,8 +29,10 @@ from dance.codecs.gpu import new_scratch, prepare_gpu_encode
 from dance.codecs.packet import Packet, nonfinite_error
 from dance.codecs.recoding import (
     UNCOMPRESSED,
+    can_sum_in_slices,
     expand_lossless,
     recode_lossless,
+    sum_in_slices,
 )
 
 
@@ -68,15 +70,17 @@ def reduce(
     if type(packets) is not list or not packets or not all(type(packet) is Packet for packet in packets):
         check_packets(packets)  # slower, and also accepts other sequences
     seed = check_options("reduce", seed, nonfinite)  # returns the seed as a plain int
-    packets = _expand_lossless(packets)
     weight = float(np.float32(1.0 / len(packets))) if mean else 1.0
-    reduction = _prepare_reduction(packets, weight, is_encoded=codec is not None)
     if codec is not None:
-        return _encode_sum(reduction, packets, codec, residual, seed, nonfinite, out)
+        return _reduce_to_packet(packets, weight, codec, residual, seed, nonfinite, out)
     if residual is not None:
         raise ValueError("reduce: a residual keeps the error of an encode; pass codec, too")
     if isinstance(out, Packet):
         raise ValueError("reduce: without codec the sum is an array, but out is a Packet; pass codec, too")
+    reduction = None
+    if not can_sum_in_slices(packets):
+        packets = _expand_lossless(packets)
+        reduction = _prepare_reduction(packets, weight, is_encoded=False)
     first_packet = packets[0]
     kind = first_packet._kind  # its stream and scratch memory serve for an `out` of any library
     device = first_packet._device
@@ -85,8 +89,11 @@ def reduce(
     else:
         out_memory = _open_output("out", out, packets)
     out_address, _, _, out_owner, out_dtype = out_memory
-    reduction.store(out_address, out_dtype)
-    _run_reduction(reduction, kind, device)
+    if reduction is None:
+        sum_in_slices(packets, weight, out_address, out_dtype, is_lossless=False)
+    else:
+        reduction.store(out_address, out_dtype)
+        _run_reduction(reduction, kind, device)
     # For a DLPack library the owner is a NumPy array, which `result` converts to that library.
     return kind.result(out_owner) if out is None else out
 
@@ -95,9 +102,54 @@ def encode_weighted_sum(
     packets: Sequence[Packet], weight: float, *, codec: Codec, out: Packet, seed: int, residual: Array
 ) -> None:
     """Does `reduce` into the packet ``out``, and multiplies each of ``packets`` by ``weight``."""
-    packets = _expand_lossless(packets)
-    reduction = _prepare_reduction(packets, weight, is_encoded=True)
-    _encode_sum(reduction, packets, codec, residual, seed, "raise", out)
+    _reduce_to_packet(packets, weight, codec, residual, seed, "raise", out)
+
+
+def _reduce_to_packet(
+    packets: Sequence[Packet],
+    weight: float,
+    codec_like: Like,
+    residual: Array,
+    seed: int,
+    nonfinite: str,
+    out: Packet | None,
+) -> Packet:
+    """Encodes the weighted sum of ``packets`` into a new packet or ``out``; see `reduce`."""
+    codec = codec_like if isinstance(codec_like, Codec) else to_codec(codec_like)
+    if out is not None and not isinstance(out, Packet):
+        raise make_out_error("reduce: with codec", out)
+    is_sliced = isinstance(codec, Lossless) and residual is None and can_sum_in_slices(packets)
+    if not is_sliced or any(out is packet for packet in packets):
+        packets = _expand_lossless(packets)
+        reduction = _prepare_reduction(packets, weight, is_encoded=True)
+        return _encode_sum(reduction, packets, codec, residual, seed, nonfinite, out)
+    packet = _prepare_packet(packets, codec, seed, out)
+    nonfinite_index, nbytes = sum_in_slices(packets, weight, packet._address, packet._dtype, is_lossless=True)
+    packet._resize_payload(nbytes)
+    if nonfinite_index != ALL_FINITE and nonfinite == "raise":
+        raise nonfinite_error(packet, nonfinite_index)
+    return packet
+
+
+def _prepare_packet(packets: Sequence[Packet], codec: Codec, seed: int, out: Packet | None) -> Packet:
+    """Returns a new packet for the sum of ``packets``, or ``out`` made ready for it."""
+    first_packet = packets[0]
+    kind = first_packet._kind
+    numel = first_packet.numel
+    device = first_packet._device
+    layout = codec.layout(numel, first_packet._dtype)
+    if out is None:
+        spec, capacity, _ = layout
+        payload, payload_address = kind.new_payload(capacity, device)
+        payload_memory = (payload_address, capacity, device, payload, 0)
+        packet = Packet(codec, first_packet.shape, spec, kind, payload_memory, numel)
+    else:
+        packet = out
+        check_no_overlap("out", packet._address, packet._capacity, packets)
+        packet._reuse(codec, first_packet.shape, numel, kind, device, layout)
+    packet.seed = seed
+    packet._dtype = first_packet._dtype
+    return packet
 
 
 def _expand_lossless(packets: Sequence[Packet]) -> list[Packet]:
@@ -147,44 +199,27 @@ def _open_output(name: str, array: Array, packets: Sequence[Packet]) -> Memory:
 def _encode_sum(
     reduction: _native.Reduction,
     packets: Sequence[Packet],
-    codec_like: Like,
+    codec: Codec,
     residual: Array,
     seed: int,
     nonfinite: str,
     out: Packet | None,
 ) -> Packet:
     """Runs ``reduction``, the sum of ``packets``, into a new packet or ``out``; see `reduce`."""
-    codec = codec_like if isinstance(codec_like, Codec) else to_codec(codec_like)
-    if out is not None and not isinstance(out, Packet):
-        raise make_out_error("reduce: with codec", out)
-    first_packet = packets[0]
-    kind = first_packet._kind
-    numel = first_packet.numel
-    device = first_packet._device
+    kind = packets[0]._kind
+    numel = packets[0].numel
+    device = packets[0]._device
     residual_address = 0
     residual_dtype = 0
     if residual is not None:
         residual_address, _, _, _, residual_dtype = _open_output("residual", residual, packets)
-    layout = codec.layout(numel, first_packet._dtype)
-    # `spec` has the codec's options for the core, and `capacity` is the most bytes that the payload takes.
-    spec, capacity, has_fixed_size = layout
-
-    if out is None:
-        payload, payload_address = kind.new_payload(capacity, device)
-        payload_memory = (payload_address, capacity, device, payload, 0)
-        packet = Packet(codec, first_packet.shape, spec, kind, payload_memory, numel)
-    else:
-        packet = out
-        payload_address = packet._address
-        check_no_overlap("out", payload_address, packet._capacity, packets)
         residual_nbytes = ELEMENT_NBYTES[residual_dtype] * numel
-        if residual is not None and ranges_overlap(
-            payload_address, packet._capacity, residual_address, residual_nbytes
-        ):
+        if out is not None and ranges_overlap(out._address, out._capacity, residual_address, residual_nbytes):
             raise ValueError("reduce: residual lies in the memory of out; pass an array of its own")
-        packet._reuse(codec, first_packet.shape, numel, kind, device, layout)
-    packet.seed = seed
-    packet._dtype = first_packet._dtype
+    packet = _prepare_packet(packets, codec, seed, out)
+    payload_address = packet._address
+    # `spec` has the codec's options for the core, and `capacity` is the most bytes that the payload takes.
+    spec, capacity, has_fixed_size = codec.layout(numel, packet._dtype)
 
     if isinstance(codec, Lossless):
         # The kernel cannot write lossless packets: it sums into an uncompressed one, which is then recoded.

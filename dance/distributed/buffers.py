@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
 
@@ -12,6 +12,7 @@ import torch
 from dance.codecs import DTYPES, SPARSE, Codec, Lossless, Uncompressed, coding
 from dance.codecs.packet import Packet, derive_seed
 from dance.codecs.reducing import encode_weighted_sum
+from dance.distributed.overflow import has_float16_codes, report_overflow, write_sum
 from dance.distributed.pieces import Pieces, divide_exactly, divided, find_headroom
 from dance.errors import NonFiniteError
 from dance.plan import Span
@@ -100,13 +101,22 @@ class EncodeBuffer:
             self.add(packets, out, mean=divisor > 1)
         self.store(span, out)
 
+    def store_float16_sum(self, span: Span, packet: Packet) -> None:
+        """Stores a sum that another rank has encoded, and that may not fit into this buffer of float16."""
+        out = self.get_output(span)
+        write_sum(lambda total: coding.decode(packet, out=total), out)
+        self.store(span, out)
+
     def add(self, packets: Sequence[Packet], out: torch.Tensor, *, mean: bool = False) -> torch.Tensor:
         """Writes the sum or the mean of ``packets`` to ``out``, and returns that; it is rounded once.
 
-        The kernels saturate. A ``lossless`` sum overflows to infinity instead, as those of torch do.
+        A sum in float16 or ``lossless`` overflows to infinity, as those of torch do. Others saturate.
         """
         if type(self.codec) is not Lossless:
-            coding.reduce(packets, mean=mean, out=out)
+            if mean:
+                coding.reduce(packets, mean=True, out=out)
+            else:
+                write_sum(lambda total: coding.reduce(packets, out=total), out)
             return out
         with torch.inference_mode(out.is_inference()):
             total = _add_in_torch(packets)
@@ -177,6 +187,8 @@ class EncodeBuffer:
                 coding.encode_feedback(x, residual, codec, seed=seed, out=packet)
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
+        if x.dtype != torch.float16:
+            self._note_overflow(span, packet, lambda: x, residual)
         if residual is not None:
             self.store_residual(span, residual, packet)
         self.encode_s += time.perf_counter() - start_s
@@ -203,8 +215,19 @@ class EncodeBuffer:
                 )
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
+        if headroom == 1:
+            self._note_overflow(span, packet, lambda: _add_in_torch(packets), residual)
         if residual is not None:
             self.store_residual(span, residual, None)
+
+    def _note_overflow(
+        self, span: Span, packet: Packet, read: Callable[[], torch.Tensor], residual: torch.Tensor | None
+    ) -> None:
+        """Records a value that is too large for the float16 codes of ``packet`` like a non-finite one."""
+        if has_float16_codes(packet.codec, self.dtype):
+            index = report_overflow(packet, read, residual)
+            if index >= 0:
+                self._note_nonfinite(span[0] + index)
 
     def read_kernel_report(self, span: Span, packet: Packet) -> None:
         """Records a non-finite element that a GPU found when it encoded ``span``; waits for that GPU."""
@@ -219,8 +242,10 @@ class EncodeBuffer:
             return
         values = self.read(span)
         extremes = torch.stack(torch.aminmax(values))
+        if has_float16_codes(self.codec, self.dtype):
+            extremes = extremes.half()
         if not extremes.isfinite().all():
-            first_nonfinite = int(values.isfinite().byte().argmin())
+            first_nonfinite = int(values.to(extremes.dtype).isfinite().byte().argmin())
             self._note_nonfinite(span[0] + first_nonfinite)
 
     def _note_nonfinite(self, index: int) -> None:

@@ -10,6 +10,7 @@ from functools import lru_cache
 import torch
 
 from dance.codecs import Codec
+from dance.distributed.overflow import OVERFLOW_NOTE
 from dance.distributed.streams import Download, Enqueued, Stopwatch
 from dance.errors import NonFiniteError, PeerError
 from dance.plan import direct_nbytes, plan
@@ -72,7 +73,7 @@ class CallStats:
         if self.found_nonfinite():
             raise NonFiniteError(
                 f"{self.collective}: the input of some rank was NaN or infinite; its blocks counted as zero; "
-                "fix the input or pass nonfinite='zero'"
+                "fix the input or pass nonfinite='zero'" + (OVERFLOW_NOTE if "fp16" in self.codec else "")
             )
 
     def complete(self, watch: Stopwatch, findings: Download | None) -> None:

@@ -177,7 +177,7 @@ class Nccl(Transport):
             gathered = self._gather_with_flags(buffers, messages)
         for buffer, is_sharded, payloads in zip(buffers, are_sharded, gathered, strict=True):
             if is_sharded:
-                decode_sums(buffer, payloads, buffer.find_headroom(divisor) / divisor)
+                decode_sums(buffer, payloads, divisor)
             else:
                 buffer.add(wrap_gathered(buffer, payloads), buffer.values, mean=request.mean)
 

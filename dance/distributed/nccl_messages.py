@@ -132,10 +132,14 @@ def wrap_gathered(buffer: EncodeBuffer, payloads: Sequence[torch.Tensor]) -> lis
     return packets
 
 
-def decode_sums(buffer: EncodeBuffer, payloads: Sequence[torch.Tensor], weight: float) -> None:
-    """Writes the sum of each rank's shard, times ``weight``, to the buffer."""
+def decode_sums(buffer: EncodeBuffer, payloads: Sequence[torch.Tensor], divisor: int) -> None:
+    """Writes the sum of each rank's shard to the buffer, divided by ``divisor``."""
+    weight = buffer.find_headroom(divisor) / divisor
     for sender, (start, stop) in enumerate(shards(buffer.values.numel(), len(payloads))):
         if stop > start:
             packet = wrap_in_packet(buffer, stop - start, payloads[sender])
             packet.seed = buffer.packet_seed("sum", sender, rank=sender)
-            decode(packet, out=buffer.values[start:stop], weight=weight)
+            if divisor == 1 and buffer.values.dtype == torch.float16:
+                buffer.store_float16_sum((start, stop), packet)
+            else:
+                decode(packet, out=buffer.values[start:stop], weight=weight)

@@ -30,6 +30,7 @@ from dance.distributed.gloo.broadcasts import broadcast_parts
 from dance.distributed.headroom import divide_codec
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.lifetime import interrupt
+from dance.distributed.overflow import OVERFLOW_NOTE
 from dance.distributed.pieces import divide_in_any_mode, divided, find_headroom
 from dance.distributed.request import Request
 from dance.distributed.settings_check import has_gloo
@@ -168,6 +169,7 @@ class TwoLevelCall:
                 raise NonFiniteError(
                     f"{name}: the input of some rank is NaN or infinite; its blocks counted as zero for its "
                     "whole site; fix the input or pass nonfinite='zero'"
+                    + (OVERFLOW_NOTE if "fp16" in self.inner.stats.codec else "")
                 )
 
     def _run_collective(self, out: torch.Tensor) -> None:

@@ -111,7 +111,7 @@ def _write_one_file(
     try:
         for images, labels in blocks:
             if is_picture:
-                tensors.append(images)
+                tensors.append(images.cpu())
             else:
                 arrays.append(to_pixel_values(images, generator.value_range))
             all_labels += _list_labels(images, labels)
@@ -156,7 +156,7 @@ def to_pixel_values(images: torch.Tensor, value_range: tuple[float, float] | Non
     uint8 for data of 8 bits, uint16 for whole numbers of up to 16 bits, float32 for all others.
     """
     low, high = value_range or (0.0, 255.0)
-    values = low + (images.double().clamp(-1, 1).numpy() + 1) * ((high - low) / 2)
+    values = low + (images.cpu().double().clamp(-1, 1).numpy() + 1) * ((high - low) / 2)
     values = values[:, 0] if values.shape[1] == 1 else values.transpose(0, 2, 3, 1)
     if value_range is None:
         return np.rint(values).astype(np.uint8)

@@ -248,11 +248,15 @@ class AllReduce:
     def _decode_sums(self, part: Part, packets: Sequence[Packet | None]) -> None:
         start_s = time.perf_counter()
         for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
-            if packet is not None:
-                buffer = self._buffers[buffer_index]
-                is_whole = self._may_skip_headroom(buffer) and packet.seed == _WHOLE_SUM
-                divisor = self._divisor / (1 if is_whole else buffer.find_headroom(self._divisor))
-                buffer.store_sum(span, [self._stager.upload(packet)], divisor)
+            if packet is None:
+                continue
+            buffer = self._buffers[buffer_index]
+            if self._divisor == 1 and buffer.values.dtype == torch.float16:
+                buffer.store_float16_sum(span, self._stager.upload(packet))
+                continue
+            is_whole = self._may_skip_headroom(buffer) and packet.seed == _WHOLE_SUM
+            divisor = self._divisor / (1 if is_whole else buffer.find_headroom(self._divisor))
+            buffer.store_sum(span, [self._stager.upload(packet)], divisor)
         self._call.decode_times_s.append(time.perf_counter() - start_s)
 
 

@@ -32,6 +32,7 @@ from dance.distributed.gloo.identity import NONFINITE, REFUSED, CallIdentity
 from dance.distributed.gloo.receiver import Incoming, Receiver
 from dance.distributed.gloo.sender import Sender
 from dance.distributed.gloo.wire import Wire
+from dance.distributed.overflow import OVERFLOW_NOTE, has_float16_codes
 from dance.distributed.request import CallId
 from dance.distributed.timeouts import LostPeerError
 from dance.distributed.work import CallStats
@@ -159,6 +160,8 @@ class WireCall:
     def _describe_nonfinite(self, buffers: Sequence[EncodeBuffer]) -> NonFiniteError:
         collective = self._identity.collective
         remedy = "it counted as zero everywhere; fix the input or pass nonfinite='zero'"
+        if any(has_float16_codes(buffer.codec, buffer.dtype) for buffer in buffers):
+            remedy += OVERFLOW_NOTE
         for buffer in buffers:
             if buffer.nonfinite_at >= 0:
                 element = f"element {buffer.nonfinite_at}"

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from functools import partial
 
+import torch
 import torch.distributed as dist
 
 from dance.codecs import SPARSE, _native
@@ -21,6 +22,7 @@ from dance.distributed.gloo.messages import WHOLE_NBYTES, Layout, Outgoing, Pack
 from dance.distributed.gloo.receiver import Incoming
 from dance.distributed.gloo.sender import is_announcement_due, is_link_slow
 from dance.distributed.gloo.wire import Wire
+from dance.distributed.overflow import has_float16_codes
 from dance.distributed.request import CallId, Request
 from dance.distributed.work import CallStats
 from dance.plan import CHUNK_NUMEL
@@ -34,6 +36,10 @@ def plan_pair_sum(wire: Wire, request: Request, buffer: EncodeBuffer) -> PairSum
         return None
     if not 0 < numel <= CHUNK_NUMEL or not codec.fixed_size or isinstance(codec, SPARSE):
         return None
+    is_float16 = buffer.values.dtype == torch.float16
+    may_overflow = not request.mean if is_float16 else has_float16_codes(codec, buffer.dtype)
+    if may_overflow:
+        return None  # only the buffer's own methods look for an overflow
     layout = get_layout(PacketSpec(codec, numel, buffer.dtype))
     return PairSum(wire, request, layout) if layout.nbytes <= WHOLE_NBYTES else None
 

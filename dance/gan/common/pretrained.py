@@ -18,6 +18,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 from dance.data import cache_dir
+from dance.distributed.streams import upload
 from dance.errors import UnavailableError, remedy
 
 RESNET18 = "timm/resnet18.a1_in1k"
@@ -140,7 +141,8 @@ def normalize_for_imagenet(images: Tensor) -> Tensor:
     """Returns grey or colour images (n, c, h, w) in [-1, 1] as networks trained on ImageNet expect them."""
     if images.dim() != 4 or images.shape[1] not in (1, 3):
         raise ValueError(f"expected images (n, 1 or 3, height, width), got {tuple(images.shape)}")
-    mean, std = images.new_tensor((_IMAGENET_MEAN, _IMAGENET_STD))[:, :, None, None]
+    moments = torch.tensor((_IMAGENET_MEAN, _IMAGENET_STD), dtype=images.dtype, device="cpu")
+    mean, std = upload(moments, images.device)[:, :, None, None]
     # This is ((images + 1) / 2 - mean) / std. Broadcasting gives grey images three channels.
     return torch.div(images + (1 - 2 * mean), 2 * std)
 

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from dance.distributed.streams import upload
 from dance.gan.styled import Generator
 from dance.gan.styled.generator import FusedGenerator
 from dance.gan.styled.runs import RunInfo
@@ -53,6 +54,7 @@ class FeedbackLimit:
     """Clips each sample's feedback by its site's history, since one huge gradient would stall Adam."""
 
     def __init__(self, num_sites: int, device: torch.device) -> None:
+        self.device = device
         self._usual_norms = torch.full((num_sites,), _FIRST_NORM, device=device)
         self._counts = torch.zeros(num_sites, device=device)
 
@@ -85,6 +87,10 @@ class LimitedGenerator(FusedGenerator):
         self._limit = limit
 
     def forward(self, noise: Tensor, sites: Tensor, labels: Tensor | None = None) -> Tensor:
+        # Orders arrive on the host, where they are checked without a wait for the GPU.
+        if noise.is_cpu:
+            noise, sites = upload(noise, self._limit.device), upload(sites, self._limit.device)
+            labels = None if labels is None else upload(labels, self._limit.device)
         images = super().forward(noise, sites, labels)
         if images.requires_grad:
             images.register_hook(partial(self._limit.clip, sites))  # type: ignore[no-untyped-call]

@@ -49,9 +49,10 @@ def write_pairs(
     try:
         for block in blocks:
             site = pairs.info.sites[block.site].name
+            labels = None if block.labels is None else block.labels.tolist()
             for row, image in enumerate(to_pixel_values(block.images, generator.value_range)):
                 name = f"site{block.site + 1}_{len(cases):05d}"
-                label = None if block.labels is None else int(block.labels[row])
+                label = None if labels is None else labels[row]
                 writer.add(name, image, block.masks[row].numpy())
                 cases.append(_Case(name, site, label, block.is_from_site))
             progress(len(cases))

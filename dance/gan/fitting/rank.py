@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 
 from dance.base.launch import EXIT_INTERRUPTED, EXIT_PEERS_LOST, interrupt_on_stop_signals
-from dance.base.threads import count_usable_cores, use_torch_threads
+from dance.base.threads import count_usable_cores, limit_torch_threads, use_torch_threads
 from dance.base.transcript import say
 from dance.data.common.class_names import sort_classes
 from dance.data.sites.held_out import Split, hold_out
@@ -53,6 +53,7 @@ def run_rank(work: Work) -> None:
     num_ranks = int(os.environ["LOCAL_WORLD_SIZE"])
     if work.divides_cores and num_ranks > 1:
         torch.set_num_threads(max(1, count_usable_cores() // num_ranks))
+    limit_torch_threads()
     torch.set_flush_denormal(True)
     torch.manual_seed(secrets.randbits(63) if work.config.invitation else work.config.seed)  # of a segmenter
     device = choose_device(work.config.device, int(os.environ["LOCAL_RANK"]))

@@ -22,6 +22,7 @@ from dance.data.sites.folder_dataset import MaskReader
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import Split
 from dance.data.sites.mask_classes import IGNORED
+from dance.distributed.streams import upload
 from dance.errors import DanceError
 from dance.gan.fitting.folders import has_scans
 from dance.gan.fitting.order import Order, weigh_classes_evenly
@@ -96,8 +97,9 @@ class Site:
         return DataLoader(self._images, batch_size, sampler=sampler, collate_fn=self._collate)
 
     def _collate(self, items: Sequence[tuple[Tensor, int]]) -> list[Tensor]:
-        batch = default_collate([(self._augment(image), label) for image, label in items])
-        return [tensor.to(self.device) for tensor in batch]
+        """The labels stay on the host, from where orders are sent."""
+        images, labels = default_collate([(self._augment(image), label) for image, label in items])
+        return [upload(images, self.device), labels]
 
     def _augment(self, image: Tensor) -> Tensor:
         if (self._config.mirror or self._config.turn) and self._rng.integers(2):
@@ -113,7 +115,7 @@ class Site:
     ) -> tuple[Tensor, Tensor, Tensor]:
         """Returns the generator's arguments for a batch of images and labels."""
         _, labels = batch
-        noise = torch.randn(len(labels), Generator.noise_size, generator=rng).to(labels.device)
+        noise = upload(torch.randn(len(labels), Generator.noise_size, generator=rng), labels.device)
         return noise, torch.full_like(labels, self.number), labels
 
     def read_examples(self, *, masks: bool, held_out: bool) -> Examples | None:

@@ -13,6 +13,7 @@ from torch import nn
 from dance.base.threads import count_usable_cores
 from dance.base.transcript import say
 from dance.distributed.members import Members
+from dance.distributed.streams import upload
 from dance.gan.attached import attach
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
@@ -88,8 +89,8 @@ def train(
         g_optimizer.register_step_post_hook(lambda *_: progress.end_step())  # it runs at the hub
         while gan.step < config.steps:
             loader = site.make_loader(_count_epoch_steps(gan.step, config.steps)) if site else None
-            for (real, labels), fake in gan.samples(loader, inputs=site.make_order if site else list):
-                _, sites, _ = gan.inputs
+            for (real, _), fake in gan.samples(loader, inputs=site.make_order if site else list):
+                sites, labels = (upload(tensor, device) for tensor in gan.inputs[1:])
                 loss = critic.step(gan.match(real, rounding="nearest"), fake, sites, labels)
                 if info.keeps_variety:
                     loss = loss + floor.compute_generator_loss(real, fake, labels)

@@ -10,6 +10,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
+from dance.distributed.streams import upload
 from dance.gan.common.pretrained import FrozenResNet, normalize_for_imagenet, resnet18
 from dance.gan.styled.trunk import Trunk
 
@@ -44,7 +45,7 @@ def _cut_views(images: Tensor) -> Tensor:
     lines = corners[:, :, None] + torch.arange(-_MAX_SHIFT, _VIEW_SIDE - _MAX_SHIFT, device="cpu")
     last = torch.tensor([[height - 1], [width - 1]], device="cpu")
     lines = last - (last - lines.abs()).abs()  # reflected at the edges
-    rows, columns = lines.to(images.device).unbind(1)
+    rows, columns = upload(lines, images.device).unbind(1)
     pixels = columns[:, None, :].add(rows[:, :, None], alpha=width).view(len(images), 1, -1)
     views = images.flatten(2).gather(2, pixels.expand(-1, images.shape[1], -1))
     return torch.unflatten(views, 2, (_VIEW_SIDE, _VIEW_SIDE))

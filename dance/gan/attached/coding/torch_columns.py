@@ -8,7 +8,7 @@ encoded and decoded on its GPU, unless dance's kernels cannot run there: `coding
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal
@@ -97,13 +97,17 @@ class Outgoing:
         if kind == "input":  # labels beside noise must not be rounded
             self.checks[form] &= ~_has_integer_column(columns)
 
-    def encode(self, check_results: Downloads) -> _Body:
-        """Returns the tensor in the first form that passes its check and saves bytes, on its device.
+    @property
+    def is_predictable(self) -> bool:
+        """Whether only NaN or infinity can fail its checks, and its GPU may encode it before they are read."""
+        if "int8" in self.checks:
+            return False
+        return not self.checks or (self._tensor.is_cuda and self._codec.fixed_size)
 
-        ``check_results`` has the host's copies of the `checks`.
-        """
+    def encode(self, passes: Callable[[Tensor], object]) -> _Body:
+        """Returns the tensor in the first form that ``passes`` its check and saves bytes, on its device."""
         for form, check in self.checks.items():
-            if not check_results.get_tensor(check):
+            if not passes(check):
                 continue
             if form == "int8":
                 return _Body(form, _view_bytes(self._tensor.to(torch.int8)))
@@ -113,15 +117,20 @@ class Outgoing:
         return _Body("raw", _view_bytes(self._tensor.permute(self.header["order"])))
 
 
-def to_bytes(tensors: Sequence[Outgoing]) -> list[Encoding]:
-    """Returns the header and the bytes of each tensor. It waits twice for a GPU, however many there are."""
-    checks: list[Tensor] = []
-    for tensor in tensors:
-        checks.extend(tensor.checks.values())
-    check_results = Downloads(tensors=checks)
-    bodies = [tensor.encode(check_results) for tensor in tensors]
+def _download(bodies: Sequence[_Body], checks: Sequence[Tensor] = ()) -> Downloads:
     packets = [body.packet for body in bodies if body.packet is not None]
-    downloads = Downloads(packets, [body.exact_bytes for body in bodies])
+    return Downloads(packets, [*checks, *(body.exact_bytes for body in bodies)])
+
+
+def to_bytes(tensors: Sequence[Outgoing]) -> list[Encoding]:
+    """Returns the header and the bytes of each tensor. It waits once or twice for a GPU, for all of them."""
+    checks = [check for tensor in tensors for check in tensor.checks.values()]
+    is_predictable = all(tensor.is_predictable for tensor in tensors)
+    bodies = [tensor.encode(lambda _: True) for tensor in tensors] if is_predictable else []
+    downloads = _download(bodies, checks)
+    if not is_predictable or not all(map(downloads.get_tensor, checks)):
+        bodies = [tensor.encode(downloads.get_tensor) for tensor in tensors]
+        downloads = _download(bodies)
     encodings: list[Encoding] = []
     for tensor, body in zip(tensors, bodies, strict=True):
         data = downloads.get_tensor(body.exact_bytes).numpy().tobytes()

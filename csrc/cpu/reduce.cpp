@@ -1,0 +1,153 @@
+// `reduce` on the CPU (backend.h): stores or encodes each piece of a sum while it is in the cache.
+//
+// Oracle: tests/reference/operations.py. Test: tests/codecs/test_sums.py.
+#include <algorithm>
+#include <cstring>
+
+#include "cpu/backend.h"
+#include "cpu/buffer.h"
+#include "cpu/parallel.h"
+#include "cpu/piece_sum.h"
+
+namespace dance::cpu {
+namespace {
+
+void* element_address(void* array, Dtype dtype, uint64_t i) {
+  return array == nullptr ? nullptr : static_cast<uint8_t*>(array) + dtype_nbytes(dtype) * i;
+}
+
+// Calls body(part, begin, n) for every piece, on several threads.
+template <class Body>
+void for_each_piece(const ReduceRequest& request, uint64_t piece, const Body& body) {
+  const uint64_t grain = std::max<uint64_t>(1, kGrain / (piece * request.num_packets));
+  parallel_for(divide_up(request.numel, piece), grain, [&](uint32_t part, uint64_t first, uint64_t last) {
+    for (uint64_t p = first; p < last; ++p) body(part, p * piece, std::min(piece, request.numel - p * piece));
+  });
+}
+
+// Writes the whole sum as float32.
+void write_floats(const ReduceRequest& request, PieceSum& sum, float* out) {
+  if (sum.piece() != 0) {
+    return for_each_piece(request, sum.piece(), [&](uint32_t part, uint64_t begin, uint64_t n) {
+      sum.compute(part, begin, n, out + begin, /*is_array=*/true);
+    });
+  }
+  for (uint32_t i = 0; i < request.num_packets; ++i) {
+    DecodeRequest packet = request.packets[i];
+    packet.out = out;
+    packet.out_dtype = Dtype::float32;
+    packet.add = i > 0;
+    packet.weight = request.weight;
+    cpu::decode(packet);
+  }
+}
+
+// A float32 array of the whole sum, for the cases that cannot go in pieces. A thread keeps a small one.
+class WholeSum {
+ public:
+  WholeSum(const ReduceRequest& request, PieceSum& sum) { write_floats(request, sum, buffer().reserve(request.numel)); }
+  ~WholeSum() { buffer().trim(kReductionCacheNbytes); }
+  WholeSum(const WholeSum&) = delete;
+  WholeSum& operator=(const WholeSum&) = delete;
+
+  const float* data() const { return buffer().data(); }
+
+ private:
+  static Buffer<float>& buffer() {
+    thread_local Buffer<float> floats;
+    return floats;
+  }
+};
+
+// Writes the sum in 16 bits. Floats are converted by decoding them as a packet of `none`.
+void write_halves(const ReduceRequest& request, PieceSum& sum) {
+  const DenseLayout none = dense_layout(None::id, /*mode=*/0, /*block=*/0, /*levels=*/0, Dtype::float32, request.numel);
+  if (sum.piece() == 0) {
+    const WholeSum whole(request, sum);
+    return decode_dense(none, reinterpret_cast<const uint8_t*>(whole.data()), /*seed=*/0, request.out,
+                        request.out_dtype, request.numel, /*add=*/false, /*weight=*/1.0f);
+  }
+  for_each_piece(request, sum.piece(), [&](uint32_t part, uint64_t begin, uint64_t n) {
+    alignas(64) float floats[kLargestPiece];
+    sum.compute(part, begin, n, floats, /*is_array=*/false);
+    const DecodeJob job{reinterpret_cast<const uint8_t*>(floats),
+                        /*scales=*/nullptr,
+                        element_address(request.out, request.out_dtype, begin),
+                        request.out_dtype,
+                        n,
+                        /*begin=*/0,
+                        none.block,
+                        none.bits,
+                        /*weight=*/1.0f,
+                        /*seed=*/0};
+    none.kernels->decode[0](job, 0, divide_up(n, none.block));
+  });
+}
+
+EncodeResult encode_dense_sum(const ReduceRequest& request) {
+  const EncodeRequest& target = *request.encode_into;
+  const DenseLayout layout = dense_layout(target.codec, target.dtype, request.numel);
+  PieceSum sum(request, layout.block);
+  if (sum.piece() == 0) {
+    const WholeSum whole(request, sum);
+    return {encode_dense(layout, target.operation, whole.data(), Dtype::float32, target.state, target.state_dtype,
+                         request.numel, target.seed, target.payload),
+            0};
+  }
+  // Zeroes the padding between the codes and the scales, which the kernels do not write.
+  if (layout.has_scales && layout.bits >= 8) {
+    const uint64_t used_nbytes = request.numel * (layout.bits / 8);
+    std::memset(target.payload + used_nbytes, 0, layout.codes_size - used_nbytes);
+  }
+  const EncodeBlocks encode = layout.kernels->encode[static_cast<int>(target.operation)];
+  int64_t first_nonfinite[kMaxParts];
+  std::fill_n(first_nonfinite, kMaxParts, int64_t{-1});
+  for_each_piece(request, sum.piece(), [&](uint32_t part, uint64_t begin, uint64_t n) {
+    alignas(64) float floats[kLargestPiece];
+    sum.compute(part, begin, n, floats, /*is_array=*/false);
+    const EncodeJob job{floats,         element_address(target.state, target.state_dtype, begin),
+                        Dtype::float32, target.state_dtype,
+                        target.payload, target.payload + layout.codes_size,
+                        request.numel,  begin,
+                        layout.block,   layout.bits,
+                        layout.levels,  target.seed};
+    const int64_t index = encode(job, begin / layout.block, divide_up(begin + n, layout.block));
+    if (index >= 0 && first_nonfinite[part] < 0) first_nonfinite[part] = index;
+  });
+  for (const int64_t index : first_nonfinite) {
+    if (index >= 0) return {index, 0};  // parts are in order
+  }
+  return {};
+}
+
+// A selection needs the whole sum, unless the packets' few values decide it.
+EncodeResult encode_sparse_sum(const ReduceRequest& request) {
+  EncodeRequest target = *request.encode_into;
+  // The sum is float32, and the values keep the type of the packet.
+  target.codec.values = stored_as(target.codec.values, target.dtype);
+  target.dtype = Dtype::float32;
+  PieceSum sum(request, /*target_block=*/1);
+  const std::optional<Entries> entries = selects_from_entries(target) ? sum.merge() : std::nullopt;
+  const std::optional<EncodeResult> result = entries ? encode_entries(target, *entries) : std::nullopt;
+  if (result) return *result;
+  const WholeSum whole(request, sum);
+  target.x = whole.data();
+  return encode_sparse(target);
+}
+
+}  // namespace
+
+EncodeResult reduce(const ReduceRequest& request) {
+  if (request.encode_into != nullptr) {
+    return is_sparse(request.encode_into->codec.id) ? encode_sparse_sum(request) : encode_dense_sum(request);
+  }
+  PieceSum sum(request, /*target_block=*/1);
+  if (request.out_dtype == Dtype::float32) {
+    write_floats(request, sum, static_cast<float*>(request.out));
+  } else {
+    write_halves(request, sum);
+  }
+  return {};
+}
+
+}  // namespace dance::cpu

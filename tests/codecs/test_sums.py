@@ -1,0 +1,108 @@
+"""Every way in which the CPU sums packets gives the oracle's bits: in registers, from lists, and in slices."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import reference
+import torch
+
+import dance
+from dance.codecs import _native
+from dance.errors import NonFiniteError
+
+NUMEL = 3 * 4096 + 77
+LARGEST = np.finfo(np.float32).max
+UNSCALED = ["none", "fp16", "bf16"]
+SCALED = ["int8", "int4", "int2", "int16", "sign", "ternary", "qsgd:levels=255", "qsgd:levels=15"]
+MINIFLOATS = ["fp8:format=e4m3", "fp8:format=e5m2"]
+BLOCKED = [
+    f"{codec}{',' if ':' in codec else ':'}block={block}"
+    for codec in SCALED + MINIFLOATS
+    for block in (32, 64, 96, 256, 2048)
+]
+DENSE = [*UNSCALED, *BLOCKED, "mxfp8:format=e4m3", "mxfp8:format=e5m2", "mxfp4", "eden:bits=3"]
+
+
+def draw(seed, numel=NUMEL):
+    """Magnitudes over thirty octaves within a block, with stretches of zeros of both signs."""
+    rng = np.random.default_rng(seed)
+    x = rng.standard_normal(numel) * 2.0 ** rng.integers(-25, 5, numel)
+    x[1024:3072] *= 0.0
+    return x.astype(np.float32)
+
+
+def encode_both(codecs, arrays):
+    pairs = list(enumerate(zip(codecs, arrays, strict=True)))
+    ours = [dance.encode(x, codec, seed=seed) for seed, (codec, x) in pairs]
+    oracles = [reference.encode(reference.codec(codec), x, seed=seed).packet for seed, (codec, x) in pairs]
+    return ours, oracles
+
+
+def assert_oracles_bits(codecs, arrays, into, mean=False):
+    ours, oracles = encode_both(codecs, arrays)
+    weight = float(np.float32(1 / len(ours))) if mean else 1.0
+    assert dance.reduce(ours, mean=mean).tobytes() == reference.reduce(oracles, weight=weight).tobytes()
+    expected, _ = reference.reduce_encode(reference.codec(into), oracles, weight=weight, seed=5)
+    assert bytes(dance.reduce(ours, codec=into, mean=mean, seed=5).payload) == bytes(expected.payload)
+
+
+@pytest.mark.parametrize("mean", [False, True])
+@pytest.mark.parametrize("codec", DENSE)
+def test_a_sum_with_uncompressed_shares(codec, mean):
+    share = UNSCALED[DENSE.index(codec) % 3]
+    codecs = [share, codec, codec] if mean else [codec, codec, share, codec, codec]
+    assert_oracles_bits(codecs, [draw(seed) for seed in range(len(codecs))], codec, mean)
+
+
+@pytest.mark.parametrize("codec", ["none", "bf16", "int8", "int4", "sign", "fp8", "mxfp4", "eden"])
+def test_each_addition_saturates(codec):
+    """The first two overflow, and the third brings their sum back into range."""
+    arrays = [draw(seed) for seed in range(3)]
+    for x, factor in zip(arrays, (0.7, 0.7, -0.7), strict=True):
+        x[4096:5120] = factor * LARGEST
+    assert_oracles_bits([codec] * 3, arrays, codec)
+
+
+@pytest.mark.parametrize(
+    "into", ["topk:ratio=0.01", "topk:ratio=0.2", "threshold:value=9.0", "dgc:ratio=0.01"]
+)
+@pytest.mark.parametrize("others", ["topk:ratio=0.01", "randk:ratio=0.02,values=int8", "none"])
+@pytest.mark.parametrize("values", ["random", "cancelling", "tied", "huge"])
+def test_sparse_sums(values, others, into):
+    """A ratio of 0.2, and values that cancel, leave fewer nonzero sums than top-k sends."""
+    x = draw(0)
+    arrays = {
+        "random": [x, draw(1), draw(2)],
+        "cancelling": [x, 0 * x, -x],
+        "tied": [np.sign(x), np.sign(draw(1)), np.roll(np.sign(x), 5000)],
+        "huge": [np.sign(x) * LARGEST] * 3,
+    }[values]
+    assert_oracles_bits(["topk:ratio=0.01", others, "topk:ratio=0.01"], arrays, into)
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_lossless_sums_are_those_of_torch(dtype, threads):
+    arrays = [torch.from_numpy(draw(seed, 17 * 65536 + 5)).to(dtype) for seed in range(3)]
+    expected = ((arrays[0].float() + arrays[1].float()) + arrays[2].float()).to(dtype)
+    packets = [
+        dance.encode(x, codec) for x, codec in zip(arrays, ["lossless", "none", "lossless"], strict=True)
+    ]
+    with _native.num_threads(threads):
+        assert torch.equal(dance.reduce(packets).view(torch.uint8), expected.view(torch.uint8))
+        assert (
+            dance.reduce(packets, codec="lossless").to_bytes()
+            == dance.encode(expected, "lossless").to_bytes()
+        )
+
+
+def test_a_lossless_sum_names_its_first_nan_and_may_replace_an_addend():
+    x = torch.ones(3 * 65536)
+    x[[70_000, 140_000]] = torch.nan
+    packets = [dance.encode(x, "lossless"), dance.encode(torch.ones_like(x), "lossless")]
+    with pytest.raises(NonFiniteError) as caught:
+        dance.reduce(packets, codec="lossless")
+    assert caught.value.index == 70_000
+    total = dance.reduce(packets, codec="lossless", nonfinite="zero", out=packets[0])
+    assert torch.equal(dance.decode(total), (x + 1).nan_to_num(0.0))
