@@ -178,10 +178,16 @@ bool check_blocks(const DecodeJob& job, uint32_t levels, uint64_t first, uint64_
     }
   } else {
     alignas(64) uint8_t unpacked[kMaxBlock];
-    for (uint64_t b = first; b < last; ++b) {
-      const uint32_t n = blocks.size(b);
+    // Codes of whole bytes are consecutive, so many blocks go into one loop.
+    const uint64_t step = job.bits < 8 ? 1 : 256;
+    for (uint64_t b = first; b < last; b += step) {
+      const uint64_t last_block = b + step < last ? b + step - 1 : last - 1;
+      const uint32_t n = static_cast<uint32_t>(last_block - b) * job.block + blocks.size(last_block);
       const auto* codes = load_codes<Codec>(job, b, unpacked, n);
-      for (uint32_t i = 0; i < n; ++i) any_invalid |= Codec::valid(codes[i], levels) ? 0u : 1u;
+      // A flag as narrow as the codes saves widening them.
+      CodeOf<Codec> is_invalid = 0;
+      for (uint32_t i = 0; i < n; ++i) is_invalid |= Codec::valid(codes[i], levels) ? 0 : 1;
+      any_invalid |= is_invalid;
     }
   }
   return any_invalid == 0;

@@ -59,6 +59,17 @@ void count_codec(const std::string& name, const CodecSpec& codec, Dtype dtype) {
   const Encoded packet = encode_array(Operation::encode, codec, x, nullptr, 7);
   count(name + " decode", [&] { decode(decode_request(packet, out, false, 1.0f)); });
   count(name + " decode + add", [&] { decode(decode_request(packet, out, true, 0.5f)); });
+  // As in `dance bench`: three packets and an uncompressed share, encoded again.
+  const Encoded share = encode_array(Operation::encode, CodecSpec{}, x, nullptr, 0);
+  const DecodeRequest addend = decode_request(packet, out, false, 1.0f);
+  const DecodeRequest addends[] = {addend, decode_request(share, out, false, 1.0f), addend, addend};
+  request.operation = Operation::encode;
+  ReduceRequest sum;
+  sum.packets = addends;
+  sum.num_packets = 4;
+  sum.numel = kNumel;
+  sum.encode_into = &request;
+  count(name + " reduce", [&] { reduce(sum); });
 }
 
 void count_round(const std::string& name, const CodecSpec& codec) {

@@ -23,7 +23,7 @@ from dance.codecs.packet import Packet
 from dance.distributed.gloo.checker import Checker
 from dance.distributed.gloo.identity import CallIdentity, describe_difference
 from dance.distributed.gloo.messages import EMPTY_LAYOUT, HeaderFields, Inbox, Layout, OpeningBuffer
-from dance.distributed.gloo.sender import Sender
+from dance.distributed.gloo.sender import Sender, is_link_slow
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, Wire
 from dance.distributed.lifetime import POLL_S
 from dance.distributed.timeouts import should_drain
@@ -31,6 +31,7 @@ from dance.distributed.work import CallStats
 from dance.errors import FrameError, PeerError
 
 _MAX_INLINE_MESSAGES = 1  # from a single source; for so few, switching threads costs more than it overlaps
+_TIME_EVERY = 13  # calls; a prime, so that each call of a training step gets its turn
 
 
 @dataclass(slots=True)
@@ -77,6 +78,7 @@ class Receiver:
         self._lock = threading.RLock()
         self._changed: threading.Condition | None = None  # only if threads receive
         self._failure: Exception | None = None  # the group is unusable
+        self._is_timed = True  # whether the link meters get the times of this call
         self._has_stuck_threads = False  # they wait in gloo for a group that is gone
         self._num_receiving = 0  # sources that have not finished
         self._num_accepting = 0  # threads that are inside `accept`
@@ -146,11 +148,16 @@ class Receiver:
 
     def _needs_thread(self, source: int) -> bool:
         """Returns whether the only source of data needs a thread of its own."""
-        # An eager payload may arrive while the calling thread is too busy to time it.
-        if self._wire.waiters.is_interruptible or self._identity.is_eager:
-            return True
         messages = self._expected[source]
-        return len(messages) > _MAX_INLINE_MESSAGES or messages[-1].phase > 0
+        if self._wire.waiters.is_interruptible or messages[-1].phase > 0:
+            return True
+        if not self._identity.is_eager:
+            return len(messages) > _MAX_INLINE_MESSAGES
+        # An eager payload may arrive while the calling thread is too busy to time it. But on a fast link a
+        # thread costs up to a third of the call, so only some calls are timed there.
+        is_due = self._identity.number % _TIME_EVERY == 0 or not self._wire.last_delivery_s
+        self._is_timed = is_due or self._wire.is_distant or is_link_slow(self._wire)
+        return self._is_timed
 
     def has_arrived(self, phase: int, index: int) -> bool:
         """Returns whether message ``index`` of ``phase`` came from all peers, refused or not."""
@@ -288,8 +295,9 @@ class Receiver:
         # A later phase may begin while this thread is busy with an earlier one, and would look too fast.
         # If there is no earlier one, its first message is metered; the next may wait for a third rank.
         is_metered = ends_phase if message.phase == 0 else message is self._find_first_payload(message.source)
-        if is_metered:
+        if is_metered and self._is_timed:
             self._wire.deliveries.append((message.source, num_bytes, end_s - start_s))  # for the link meters
+        if is_metered:
             self._wire.last_delivery_s = end_s - start_s
 
     def _find_first_payload(self, source: int) -> Incoming:

@@ -279,6 +279,38 @@ def test_scans_with_classes_and_masks_train_from_an_earlier_run(tmp_path, device
     assert result.stdout.count("from samples alone") == 2, result.stdout
     assert main(["sample", f"{tmp_path}/new", "-n", "3", "--out", f"{tmp_path}/pairs.npz"]) == 0
     assert np.load(tmp_path / "pairs.npz")["masks"].shape == (3, size, size)
+    for flags, out in (("", "on_device.npz"), ("--no-masks", "folder"), ("", "grid.png"), ("", "g.pt2")):
+        command = [sys.executable, *f"-m dance sample new -n 3 --device {device} --out {out} {flags}".split()]
+        subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=HANGS_S)
+    images, expected = (np.load(tmp_path / name)["images"] for name in ("on_device.npz", "pairs.npz"))
+    assert np.abs(images.astype(float) - expected).max() <= 1
+
+
+COUNT_WAITS = """
+from dance.gan.fitting.progress import Progress
+waits = []
+def end_step(self, usual=Progress.end_step):
+    usual(self)
+    waits.append(simulated_gpu.host_waits())
+Progress.end_step = end_step
+atexit.register(lambda: waits and print("WAITS", *(b - a for a, b in zip(waits[14:], waits[15:]))))
+"""
+
+
+@pytest.mark.slow
+def test_a_step_waits_for_its_gpu_only_where_the_manual_says(discs, tmp_path):
+    simulated_gpu.require()
+    (tmp_path / "sitecustomize.py").write_text(ON_GPU + COUNT_WAITS)
+    flags = "red blue --steps 26 --batch-size 2 --image-size 32 --device cuda --no-evaluate"
+    printed = subprocess.check_output(
+        [sys.executable, "-m", "dance", "fit", *flags.split()],
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        text=True,
+        timeout=2 * HANGS_S,
+    )
+    medians = [np.median([int(x) for x in line.split()]) for line in re.findall("WAITS (.*)", printed)]
+    assert len(medians) == 3
+    assert max(medians) <= 6, printed
 
 
 class InvitedFit(behind_nat.Run):
