@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import subprocess
 import sys
 from pathlib import Path
-
-from PIL import Image
 
 from benchmarks.findings import say
 
@@ -27,15 +24,8 @@ class Clone:
             (self._folder / commit).touch()
         self.paths = self._run_git("ls-tree", "-rz", "--name-only", commit).decode().split("\0")[:-1]
 
-    def list_pictures(self, folder: str) -> list[str]:
-        paths = [path for path in self.paths if path.startswith(f"{folder}/") and "/." not in path]
-        return sorted(path for path in paths if path.lower().endswith((".jpg", ".bmp", ".png")))
-
-    def read_text(self, path: str) -> str:
-        return self._run_git("show", f"{self._commit}:{path}").decode()
-
-    def read_picture(self, path: str) -> Image.Image:
-        return Image.open(io.BytesIO(self._run_git("show", f"{self._commit}:{path}"))).convert("RGB")
+    def read(self, path: str) -> bytes:
+        return self._run_git("show", f"{self._commit}:{path}")
 
     def _run_git(self, *arguments: str) -> bytes:
         process = subprocess.run(["git", *arguments], cwd=self._folder, stdout=subprocess.PIPE, check=False)

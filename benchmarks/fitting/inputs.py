@@ -37,9 +37,9 @@ def _read_digit_sites(cache: Path) -> Iterator[tuple[Examples, Tensor]]:
     """Yields MNIST, USPS, Semeion, the optical digits, and as the unseen site MNIST's test set."""
     mnist, optical = dance.data.load("mnist"), dance.data.load("digits")
     usps = Clone("acremisini/hadoop_knn", "cce19f0c6b9769f7a229d1432d6592819931a735", cache)
-    usps_rows = _parse_table(usps.read_text("zip.test"), 257)
+    usps_rows = _parse_table(usps.read("zip.test").decode(), 257)
     semeion = Clone("claytonkb/basic_nn", "ece06403dabc4d5458fb1a017ba75aef5cd0ae02", cache)
-    semeion_rows = _parse_table(semeion.read_text("semeion.data"), 266)
+    semeion_rows = _parse_table(semeion.read("semeion.data").decode(), 266)
     for images, digits in (
         (mnist.images, mnist.labels),
         (usps_rows[:, 1:].view(-1, 1, 16, 16), usps_rows[:, 0]),

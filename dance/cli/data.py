@@ -14,7 +14,7 @@ from dance.cli.dispatch import Command, NoConfig
 from dance.cli.parsing import parse
 from dance.data import available, fetch
 from dance.data.common.folder_tree import LEDGER
-from dance.data.sets import cells
+from dance.data.sets import cells, labs
 
 if TYPE_CHECKING:
     from dance.gan.builtin.algorithms.moments.account import Account
@@ -28,8 +28,9 @@ def _list_datasets(arguments: list[str]) -> int:
             print(f"{'':<15}not downloaded; `dance data fetch {dataset.name}`")
         else:
             print(f"{'':<15}{dataset.folder}")
-    print(f"{cells.NAME:<15}{cells.TITLE}")
-    print(f"{'':<15}`dance data fetch {cells.NAME}` downloads them if need be, and names their folders")
+    for name, title in ((cells.NAME, cells.TITLE), (labs.NAME, labs.TITLE)):
+        print(f"{name:<15}{title}")
+        print(f"{'':<15}`dance data fetch {name}` downloads them if need be, and names their folders")
     print("\nYour own data: --data PATH of a folder of images (sub-folders are classes) or a file of arrays")
     print("(.npz, .npy, .pt ...); see docs/train/data.md. --partition folders: one folder per node.")
     return 0
@@ -38,7 +39,7 @@ def _list_datasets(arguments: list[str]) -> int:
 @dataclass(frozen=True, kw_only=True)
 class FetchConfig:
     name: str
-    """cells, mnist, fashion-mnist or cifar10"""
+    """labs, cells, mnist, fashion-mnist or cifar10"""
 
 
 def _fetch_dataset(arguments: list[str]) -> int:
@@ -53,6 +54,9 @@ example:
     if config.name == cells.NAME:
         folders = " ".join(quote_for_shell(folder / site) for site in cells.SITES)
         print(f"{cells.CREDITS}\nTo train on them: dance fit {folders} --turn --out run")
+    if config.name == labs.NAME:
+        folders = " ".join(quote_for_shell(folder / site) for site in labs.TRAINED_CLASSES)
+        print(f"{labs.CREDITS}\nTo train on them: dance fit {folders} --labels --turn --out run")
     return 0
 
 
@@ -114,6 +118,6 @@ def _print_account(account: Account, delta: float) -> None:
 
 COMMANDS = {
     "list": Command("list the built-in data sets and their folders", _list_datasets),
-    "fetch": Command("download cells, mnist, fashion-mnist or cifar10", _fetch_dataset),
+    "fetch": Command("download labs, cells, mnist, fashion-mnist or cifar10", _fetch_dataset),
     "spent": Command("show or limit the privacy budget of images", _show_budget),
 }

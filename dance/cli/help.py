@@ -10,7 +10,7 @@ from __future__ import annotations
 import shutil
 import textwrap
 from argparse import ArgumentParser, HelpFormatter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from typing import Any
 
@@ -24,7 +24,7 @@ _OPTIONS_HEADING = "options"
 _MOST_USED_HEADING = "most used"
 _EXPERIMENTS_HEADING = "experiments"
 _MIN_WIDTH = 40
-_LAST_FLAGS = {field.name for field in fields(Layout)}  # `dance fit` inherits them, and seldom needs them
+_LAST_FLAGS = {field.name for field in fields(Layout)}  # commands inherit them, and seldom need them
 # Flags that the help names, but never explains.
 UNEXPLAINED = {
     "earlier": "Flags of earlier versions, which still work; prefer --codecs and --d-optimizer",
@@ -93,7 +93,7 @@ def format_help(config_class: type[Any], program: str, description: str, topic: 
         parser.epilog = "\n\n".join(footnotes)
         return parser.format_help()
 
-    for heading in (_OPTIONS_HEADING, _MOST_USED_HEADING):
+    for heading in (_OPTIONS_HEADING, *_get_own_groups(config_class), _MOST_USED_HEADING):
         if heading in sections:
             _add_section(parser, heading, sections.pop(heading))
     return parser.format_help() + _format_index(sections)
@@ -149,6 +149,10 @@ def _join_names(flags: list[Flag]) -> str:
 
 def group_by_heading(config_class: type[Any]) -> dict[str, list[Flag]]:
     """Returns the flags of a command under their headings, in the order of the help."""
+    if own_groups := _get_own_groups(config_class):
+        flags = {flag.path: flag for flag in iterate_flags(config_class)}
+        groups = {heading: [flags.pop(name) for name in names] for heading, names in own_groups.items()}
+        return {_OPTIONS_HEADING: list(flags.values()), **groups}
     headings = (_OPTIONS_HEADING, _MOST_USED_HEADING, *HEADINGS.values(), _EXPERIMENTS_HEADING, *UNEXPLAINED)
     sections: dict[str, list[Flag]] = {heading: [] for heading in headings}
     section_heading = _OPTIONS_HEADING
@@ -163,6 +167,11 @@ def group_by_heading(config_class: type[Any]) -> dict[str, list[Flag]]:
             heading = "earlier"
         sections[heading].append(flag)
     return {heading: flags for heading, flags in sections.items() if flags}
+
+
+def _get_own_groups(config_class: type[Any]) -> Mapping[str, Sequence[str]]:
+    """Returns the fields under each heading, of a command that groups its flags itself."""
+    return getattr(config_class, "help_groups", {})
 
 
 def _choose_command_heading(flag: Flag) -> str:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dance.base.files import write_file
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.threads import limit_torch_threads
 from dance.base.write_text import escape_invisible
@@ -41,9 +42,12 @@ class SampleConfig:
     site: str | None = None
     """Site whose images to draw, from a run of `dance fit`; None: all equally."""
     all_classes: bool = False
-    """Draw each class in each style of a run of `dance fit --labels`, also where a site lacks the class."""
+    """Draw each class in each style of a run of `dance fit --labels`, also where a site lacks the class.
+    FILE.png then has two samples of each pair, in labelled rows."""
     masks: bool = True
     """Draw masks too, in nnU-Net's layout, if the run is one of `dance fit --masks`."""
+    card_inside: bool = True
+    """Write the card of a run of `dance fit` into the folder, as README.txt; otherwise beside it."""
     device: str = "cpu"
     """Where to draw: cpu, cuda, cuda:1, or auto for a GPU if there is one. A GPU rounds differently, so its
     pixels may differ by a level."""
@@ -86,6 +90,14 @@ examples:
     info = read_info(run)
     if config.all_classes:
         check_all_classes(run, info)
+    if (
+        info is not None
+        and config.all_classes
+        and out.suffix == ".png"
+        and not (config.site or config.classes)
+    ):
+        _draw_class_grid(run, info, out)
+        return 0
     if info is not None and config.masks and (run / PAIRS).exists() and out.suffix not in (".png", ".pt2"):
         drawn = _draw_pairs(config, run, info, out, device)
     else:
@@ -100,6 +112,19 @@ examples:
         content = "the generator"
     print(escape_invisible(f"{content}, after {drawn.generator.round} rounds of training: {out}"))
     return EXIT_INTERRUPTED if drawn.stopped else 0
+
+
+def _draw_class_grid(run: Path, info: RunInfo, out: Path) -> None:
+    from dance.gan.fitting.outputs import draw_class_grid
+    from dance.gan.styled.crossing import describe_unlinked_sites
+    from dance.gan.styled.runs import load_network
+
+    net, step = load_network(run, info)
+    write_file(out, draw_class_grid(net, info))
+    if warning := describe_unlinked_sites(info.sites):
+        print(escape_invisible(f"warning: {warning}"))
+    print("each site has a row, and a frame marks a class that it lacks, which nobody could check")
+    print(escape_invisible(f"the classes in all styles, after {step} rounds of training: {out}"))
 
 
 def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path, device: torch.device) -> _Drawn:
@@ -157,7 +182,7 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, devic
 
 
 def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:
-    from dance.gan.fitting.card import describe_crossing, describe_values, warn_of_copies, write_card
+    from dance.gan.fitting.card import CARD, describe_crossing, describe_values, warn_of_copies, write_card
     from dance.gan.fitting.failures import find_failures
     from dance.gan.fitting.history import History
     from dance.gan.styled import Generator
@@ -192,7 +217,13 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
         print(escape_invisible(note))
     if out.is_dir():
         notes += [f"warning: {text}" for text in failures.describe(Path(run.resolve().name))]
-        write_card(out, run, info, drawn.generator, drawn.site_names, notes)
+        path = out / CARD
+        # Version 0.11 wrote only images into the folder, and no masks.
+        if not config.card_inside or (info.is_of_0_11 and not (out / "dataset.json").exists()):
+            path = out.resolve().with_name(f"{out.resolve().name}.{CARD}")
+        write_card(path, run, info, drawn.generator, drawn.site_names, notes)
+        remedy = "; --no-card-inside leaves only images there" if path.parent == out else ""
+        print(escape_invisible(f"{path} describes the images{remedy}"))
 
 
 @contextmanager

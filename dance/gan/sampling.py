@@ -197,7 +197,8 @@ def encode_image(image: NDArray[Any], generator: TrainedGenerator) -> tuple[str,
 def _class_folders(out: Path, generator: TrainedGenerator) -> list[Path]:
     """Returns the folder of each label, named like its class if a folder can be.
 
-    A run of `dance train` has plain names in lower case, unless a trainer would then number them differently.
+    A run of `dance train` or of version 0.11 has plain names in lower case, unless a trainer would then
+    number them differently.
     """
     class_names = generator.class_names
     if not class_names:
@@ -205,7 +206,8 @@ def _class_folders(out: Path, generator: TrainedGenerator) -> list[Path]:
     names = [make_file_name(name, fallback="class") for name in class_names]
     pairs = sorted(zip(class_names, names, strict=True))
     keeps_order = all(first < second for (_, first), (_, second) in pairwise(pairs))
-    if isinstance(generator.module, SiteMixture) or not keeps_order:
+    is_exact = isinstance(generator.module, SiteMixture) and not generator.module.has_plain_folders
+    if is_exact or not keeps_order:
         names = [
             name if _is_folder_name(name) else plain_name
             for name, plain_name in zip(class_names, names, strict=True)

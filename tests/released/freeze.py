@@ -2,7 +2,8 @@
 
 tests/released/VERSION gets the documented names, arguments and flags, snapshots, pickles and checkpoints of
 two ranks, states of `dance.gan.attach` and of "lowrank", the histories of members, short runs, the files that
-nodes exchange offline, patches, invitations without their keys, and whole programs with their results.
+nodes exchange offline, patches, invitations without their keys, whole programs with their results, and how it
+reads folders and runs its commands.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from processes import run_ranks
 from released import (
     attached,
     attached_gans,
+    behaviour,
     generators,
     histories,
     invitations,
@@ -54,6 +56,7 @@ def freeze() -> None:
         sys.exit(f"{folder} is there: what was released stays as it is; raise the version first")
     folder.mkdir()
     surface.write(folder / "surface.json")
+    behaviour.write(folder / behaviour.RECORD)
     run_ranks(states.begin, 2, str(folder))
     run_ranks(trainers.begin, 2, str(folder))
     run_ranks(attached.begin, 2, folder / "attached")

@@ -66,10 +66,10 @@ class FolderSurvey:
     def damaged(self) -> Sequence[str]:
         return self._notes.damaged
 
-    def make_index(self, has_labels: bool) -> FolderIndex:
+    def make_index(self, has_labels: bool, known_classes: Collection[str] = ()) -> FolderIndex:
         notes = Notes(self._notes.root)  # of this arrangement alone
         patients = find_patients(self._scans, notes)
-        files = arrange_files(self._tree, self._layout, has_labels, patients, notes)
+        files = arrange_files(self._tree, self._layout, has_labels, patients, notes, known_classes)
         with allow_large_images(), ignore_flaws():
             self._finder.check_doubtful(files.train, self._candidates)
             train, test = self._list_images(files.train), self._list_images(files.test)

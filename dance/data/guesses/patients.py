@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dance.data.guesses.folder_layout import TEST_NAMES, TRAIN_NAMES
-from dance.data.sites.notes import Notes
+from dance.data.sites.notes import TABLE, Notes
 from dance.errors import DanceError
 
 if TYPE_CHECKING:
@@ -20,12 +20,14 @@ _MAX_CLASSES = 10  # more subfolders than this count as patients, whatever their
 _NUMBERED_NAME = re.compile(r"\d.|.\d")  # a single digit usually names a class
 _WORDS = "pat|patient|pt|pid|mrn|sub|subj|subject|case|participant|person|record|donor"
 _RECORD_NAME = re.compile(
-    rf"(.*[-_ ])?({_WORDS})[-_ #]*\d+\w*|(p|id)[-_ ]*(0\d|\d\d\d)\d*|[1-9]\d{{5,}}|tcga[-_].*", re.IGNORECASE
+    rf"(.*[-_ ])?({_WORDS})[-_ #]*\d+\w*|(p|id)[-_ ]*(0\d|\d\d\d)\d*|tcga[-_]\w\w[-_]\w{{4}}.*", re.IGNORECASE
 )
+_LONG_NUMBER = re.compile(r"(?!(19|20)\d\d(0[1-9]|1[0-2])$)[1-9]\d{5,}")  # but no month, such as 202401
 _SERIAL_NAME = re.compile(r"[a-z]{0,3}[-_ ]?\d{3,}|(p|id)[-_ ]?\d+", re.IGNORECASE)
 _FINDING = re.compile(
     r"benign|malignant|(ab)?normal|healthy|tumou?r|cancer|pos(itive)?|neg(ative)?", re.IGNORECASE
 )
+_CLINICAL_FINDING = re.compile(r"benign|malignant|tumou?r|cancer", re.IGNORECASE)
 _PATIENT_HEADING = re.compile(rf"({_WORDS}) ?(id|no|nr|number|name|code)?")
 
 
@@ -73,10 +75,17 @@ def check_classes_are_no_patients(
         2 <= len(inner_names) <= len(names) / 2 and are_alike and may_be_patients(names, len(classes))
     )
     # Classes may well share subfolders such as left and right, so the names must tell too.
-    are_serial = len(names) > _MAX_CLASSES and all(map(_SERIAL_NAME.fullmatch, names))
+    are_many = len(names) > _MAX_CLASSES
+    if all(map(_SERIAL_NAME.fullmatch, names)):
+        do_names_tell = are_many or any(map(_FINDING.fullmatch, inner_names))
+    else:
+        do_names_tell = are_many and any(map(_CLINICAL_FINDING.fullmatch, inner_names))
+    # A few long numbers may be the codes of diagnoses.
+    num_long = sum(bool(_LONG_NUMBER.fullmatch(name)) for name in names)
+    num_records = sum(bool(_RECORD_NAME.fullmatch(name)) for name in names) + are_many * num_long
     if (
-        (has_inner_classes and (are_serial or any(map(_FINDING.fullmatch, inner_names))))
-        or sum(bool(_RECORD_NAME.fullmatch(name)) for name in names) >= max(_MIN_PATIENTS, len(names) / 20)
+        (has_inner_classes and do_names_tell)
+        or num_records >= max(_MIN_PATIENTS, len(names) / 20)
         or _have_one_patient_each(classes, patients)
         or _have_one_patient_each(classes, tables.find_column(_PATIENT_HEADING))
     ):
@@ -85,12 +94,13 @@ def check_classes_are_no_patients(
             remedies.append(f"pass --label-level {level + 1} for classes such as {min(inner_names)!r}")
         if level:
             remedies.append(f"pass --label-level {level} if these are classes")
+        remedies.append(f"give the classes in {TABLE}")
         causes = "".join(f"; left out: {text}" for text in left_out if "(" in text)
         raise DanceError(
             f"{notes.root}: the classes would be {len(names):,} names such as {names[0]!r}, which look like "
             f"patients, and other sites would learn them{causes}; {', '.join(remedies)}, or drop --labels"
         )
-    if level and (has_inner_classes or len(names) > _MAX_CLASSES):
+    if level and (has_inner_classes or are_many or num_long >= _MIN_PATIENTS):
         notes.warnings.append(
             f"other sites learn the names of {len(names):,} classes, such as {names[0]!r}; if these are "
             f"patients, stop, and pass --label-column or --label-level {level + 1}"

@@ -6,6 +6,8 @@ import os
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
+import numpy as np
+
 from dance.data.common.case_files import remove_extension, split_words
 from dance.data.common.picture import import_pillow
 from dance.data.scans.formats import is_volume
@@ -15,6 +17,8 @@ _OVERLAY_WORDS = {"overlay", "overlays", "overlaid", "overlayed"}
 _PREVIEW_WORDS = {"viz", "visualization", "visualizations", "visualisation", "preview", "previews"}
 _IMAGE_WORDS = {"image", "images", "img", "imgs"}
 _VIEWER_WORDS = {"ico", "icon", "icons", "logo", "logos", "pdi", "viewer"}  # IHE_PDI has a disc's web pages
+_COMPARED_PAIRS = 3
+_MAX_DIFFERENCE = 8  # grey levels, in most of the pixels
 _MAX_ICON_SIDE = 64
 _MAX_ICONS = 100  # more are rather small conversions of the scans
 
@@ -27,8 +31,28 @@ def find_overlays(paths: Sequence[str], notes: Notes, *, has_masks: bool) -> lis
         return []
     ignored = _OVERLAY_WORDS | _IMAGE_WORDS
     names = {path: tuple(word for word in words[path] if word not in ignored) for path in paths}
-    image_names = {names[path] for path in names.keys() - overlays}
-    return [path for path in overlays if has_masks or names[path] in image_names]
+    if has_masks:
+        return overlays
+    images = {names[path]: path for path in names.keys() - overlays}
+    twins = {path: images[names[path]] for path in overlays if names[path] in images}
+    # A folder such as asphalt_overlay beside asphalt is a class, unless its pictures show the same.
+    doubtful = [path for path in twins if _is_in_named_folder(path)]
+    if doubtful and not any(_show_the_same(path, twins[path]) for path in doubtful[:_COMPARED_PAIRS]):
+        return [path for path in twins if not _is_in_named_folder(path)]
+    return list(twins)
+
+
+def _is_in_named_folder(path: str) -> bool:
+    words = set(split_words(os.path.basename(os.path.dirname(path))))
+    return bool(words & _OVERLAY_WORDS and words - _OVERLAY_WORDS - _IMAGE_WORDS)
+
+
+def _show_the_same(*paths: str) -> bool:
+    thumbnails = []
+    for path in paths:
+        with suppress(Exception), import_pillow().open(path) as file:  # the survey names a damaged file
+            thumbnails.append(np.asarray(file.convert("L").resize((16, 16)), np.float32))
+    return len(thumbnails) == 2 and float(np.median(np.abs(thumbnails[0] - thumbnails[1]))) < _MAX_DIFFERENCE
 
 
 def warn_of_previews(paths: Sequence[str], notes: Notes) -> None:

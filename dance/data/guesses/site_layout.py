@@ -28,6 +28,11 @@ from dance.data.sites.layout import Layout
 from dance.data.sites.notes import TABLE, Notes
 from dance.errors import DanceError
 
+# Beside one of these, a folder is a group of the data, and no split.
+_OPPOSITES = {
+    "valid": ("invalid", "Invalid"),
+    "test": ("control", "Control", "CONTROL", "controls", "ctrl", "placebo", "reference"),
+}
 _TABLE_COUNT = re.compile(r"\d \.(csv|tsv|txt|jsonl?)")
 
 
@@ -42,9 +47,17 @@ class SiteFiles:
 
 
 def arrange_files(
-    tree: Folder, layout: Layout, has_labels: bool, known_patients: Mapping[str, str], notes: Notes
+    tree: Folder,
+    layout: Layout,
+    has_labels: bool,
+    known_patients: Mapping[str, str],
+    notes: Notes,
+    known_classes: Collection[str] = (),
 ) -> SiteFiles:
-    """Raises DanceError if the classes are missing or ambiguous, or an option finds nothing."""
+    """Raises DanceError if the classes are missing or ambiguous, or an option finds nothing.
+
+    ``known_classes`` are those of a stored run, which nobody can keep from other sites any more.
+    """
     tree = select_files(tree, set(tree.iterate_images()))  # a copy, since folders are removed from it
     leave_out_masks(tree)
     paths = list(tree.iterate_images())
@@ -65,11 +78,13 @@ def arrange_files(
         files = _label_by_column(_split_files(tree, False), classes, notes)
     elif has_labels:
         files = _label_by_default(tree, notes)
-        check_classes_are_no_patients(files.train, patients, tables, files.left_out, notes)
+        if not set(map(clean_class_name, files.train.values())) <= set(known_classes):
+            check_classes_are_no_patients(files.train, patients, tables, files.left_out, notes)
         _check_table_is_used(files, notes)
     else:
         files = _split_files(tree, False)
     files = _split_by_names(files, notes)
+    _warn_of_inner_tests(tree, files, notes)
     train = {path: clean_class_name(name) for path, name in files.train.items()}
     test = {path: clean_class_name(name) for path, name in files.test.items()}
     if twins := find_twin_spellings(sorted(set(train.values()))):
@@ -127,13 +142,28 @@ def _is_for_tests(tree: Folder, path: str, class_name: str) -> bool:
     """Below a folder `train`, one such as `test` is a class, also in a run without labels."""
     folders = _list_folders(tree, path)
     names = {folder.lower() for folder in folders if folder != class_name}
-    if "valid" in names and any(
-        Path(tree.path, *folders[:depth], "invalid").is_dir() for depth in range(len(folders))
-    ):
-        return False
+    for depth, folder in enumerate(folders):
+        opposites = _OPPOSITES.get(folder.lower(), ())
+        if any(Path(tree.path, *folders[:depth], name).is_dir() for name in opposites):
+            return False
     return names.isdisjoint(TRAIN_NAMES) and not names.isdisjoint(
         (*TEST_NAMES, *map(str.lower, TEST_FOLDERS))
     )
+
+
+def _warn_of_inner_tests(tree: Folder, files: SiteFiles, notes: Notes) -> None:
+    """Without a folder `train`, one such as DRUG/test may also be a group of an experiment."""
+    inner_tests = [path for path in files.test if _is_inner_test(_list_folders(tree, path))]
+    has_train = any(x.lower() in TRAIN_NAMES for path in files.train for x in _list_folders(tree, path))
+    if inner_tests and not has_train:
+        notes.warnings.append(
+            f"{notes.name_files(inner_tests)}: in a test folder, and so not trained on; if that is a group "
+            f"of your data, set their split in {TABLE}"
+        )
+
+
+def _is_inner_test(folders: Sequence[str]) -> bool:
+    return any(name.lower() in TEST_NAMES for name in folders[1:])
 
 
 def _label_by_default(tree: Folder, notes: Notes) -> SiteFiles:

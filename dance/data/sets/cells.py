@@ -5,15 +5,13 @@ from __future__ import annotations
 import hashlib
 import io
 import shutil
-import zlib
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, NamedTuple
-from zipfile import BadZipFile, ZipFile
+from zipfile import ZipFile
 
-from dance.data.common.download import DownloadError, download
 from dance.data.common.picture import import_pillow
 from dance.data.common.reading import track_progress
-from dance.errors import DanceError
+from dance.data.sets.archives import ArchiveFiles, download_archive
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -31,6 +29,7 @@ collection under the MIT licence at https://github.com/lugan113/TXL-PBC_Dataset.
   bccd       BCCD, https://github.com/Shenggan/BCCD_Dataset
 The laboratory of each image is inferred from its size.
 """
+SUFFIXES = (".jpg", ".txt")  # of the files that the digest covers
 _ARCHIVE = "TXL-PBC.zip"
 _LICENSE = "LICENSE.txt"
 _WHITE_CELL = "0"  # the class of its boxes
@@ -57,18 +56,12 @@ def fetch_cells(folder: Path, show_progress: bool) -> None:
     if not missing_sites:
         return
     archive_path = folder / _ARCHIVE
-    if not archive_path.exists() or hash_contents(archive_path) != CONTENT_SHA256:
-        try:
-            download(URL, CONTENT_SHA256, archive_path, show_progress, compute_digest=hash_contents)
-        except DownloadError as error:
-            raise DanceError(
-                f"data {NAME!r}: could not download {URL} ({error}). Check the network, or save that file as "
-                f"{archive_path} by hand; then call it again"
-            ) from error
+    download_archive(NAME, URL, CONTENT_SHA256, archive_path, SUFFIXES, show_progress)
     staging = folder / ".cropping"
     with ZipFile(archive_path) as archive:
-        _crop_all(archive, staging, show_progress)
-        (folder / _LICENSE).write_bytes(archive.read(_list_members(archive)[_LICENSE]))
+        files = ArchiveFiles(archive)
+        _crop_all(files, staging, show_progress)
+        (folder / _LICENSE).write_bytes(files.read(_LICENSE))
     (folder / "CREDITS.txt").write_text(CREDITS)
     for site in missing_sites:
         (staging / site).rename(folder / site)
@@ -76,34 +69,15 @@ def fetch_cells(folder: Path, show_progress: bool) -> None:
     archive_path.unlink()
 
 
-def hash_contents(path: Path) -> str:
-    """Returns a SHA-256 of an archive's images and texts, since GitHub does not promise equal archives."""
-    digest = hashlib.sha256()
-    try:
-        with ZipFile(path) as archive:
-            for name, member in _list_members(archive).items():
-                digest.update(name.encode())
-                digest.update(hashlib.sha256(archive.read(member)).digest())
-    except (BadZipFile, zlib.error, EOFError, ValueError, OSError):
-        return ""
-    return digest.hexdigest()
-
-
-def _list_members(archive: ZipFile) -> dict[str, str]:
-    """Returns the images and texts in order, by their paths below the archive's top folder."""
-    members = sorted(member for member in archive.namelist() if member.endswith((".jpg", ".txt")))
-    return {member.partition("/")[2]: member for member in members}
-
-
-def _crop_all(archive: ZipFile, folder: Path, show_progress: bool) -> None:
-    members = [member for member in _list_members(archive).values() if member.endswith(".jpg")]
+def _crop_all(archive: ArchiveFiles, folder: Path, show_progress: bool) -> None:
+    members = [member for member in archive.paths if member.endswith(".jpg")]
     digests = set()  # the collection has some images twice
     for member in track_progress(members, len(members), "cropping cells") if show_progress else members:
         image = import_pillow().open(io.BytesIO(archive.read(member)))
         camera = _CAMERA_BY_WIDTH.get(image.width)
         if camera is None:
             continue
-        boxes = archive.read(member.replace("/images/", "/labels/").removesuffix(".jpg") + ".txt").decode()
+        boxes = archive.read(member.replace("images/", "labels/", 1).removesuffix(".jpg") + ".txt").decode()
         cell = _crop_cell(image, boxes, camera.crop_side)
         if cell is None:
             continue

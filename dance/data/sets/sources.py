@@ -19,7 +19,7 @@ import numpy as np
 from dance.data.common.download import DownloadError, cache_dir, compute_sha256, download
 from dance.data.common.images import ImageData
 from dance.data.common.reading import import_optional
-from dance.data.sets import cells, cifar, idx
+from dance.data.sets import cells, cifar, idx, labs
 from dance.errors import DanceError, needed_by
 
 # The Gaussians: their number, the radius of their ring, their standard deviation, the numbers of points.
@@ -235,8 +235,8 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
     Existing files are kept and partial downloads resumed. Concurrent calls wait for the first.
 
     Args:
-        name: "mnist", "fashion-mnist" or "cifar10"; or "cells", which has a folder of images for each of
-            three laboratories.
+        name: "mnist", "fashion-mnist" or "cifar10"; or "cells" or "labs", which have a folder of images for
+            each of three laboratories. Those of "labs" have classes.
         show_progress: Show the progress of the download.
 
     Returns:
@@ -254,8 +254,11 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
     if name in BUILT_IN:
         raise ValueError(f"data {name!r} needs no download; use it as --data {name}")
     source = SOURCES.get(name)
-    if source is None and name != cells.NAME:  # which is no source, since `load` takes it for a path
-        raise ValueError(f"unknown data {name!r}; dance data fetch knows: {', '.join(SOURCES)}, {cells.NAME}")
+    # These are no sources, since `load` takes their names for paths.
+    folder_fetchers = {cells.NAME: cells.fetch_cells, labs.NAME: labs.fetch_labs}
+    if source is None and name not in folder_fetchers:
+        names = ", ".join([*SOURCES, *folder_fetchers])
+        raise ValueError(f"unknown data {name!r}; dance data fetch knows: {names}")
     data_root = os.environ.get("DANCE_DATA")
     folder = Path(data_root).expanduser() / name if data_root else cache_dir() / "data" / name
     try:
@@ -265,7 +268,7 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
             with suppress(OSError, NotImplementedError):
                 stack.enter_context(FileLock(folder.with_name(f".{name}.lock")))
             if source is None:
-                cells.fetch_cells(folder, show_progress)
+                folder_fetchers[name](folder, show_progress)
             else:
                 for file in source.sha256:
                     _fetch_file(source, file, folder, show_progress)

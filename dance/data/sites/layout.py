@@ -58,7 +58,7 @@ class Layout:
     modality: str | None = None
     """Read only DICOM files with this code, such as CT or MR, and take NIfTI files for it."""
     channel: int | None = None
-    """The volume of a 4D file, or nnU-Net's channel, from 0; None: the first."""
+    """The volume of a 4D file, or nnU-Net's channel, from 0; by default the first."""
 
     def check(self) -> None:
         """Raises ValueError for an invalid option."""

@@ -55,7 +55,8 @@ class TableSurvey:
     def describe_unread_masks(self) -> list[str]:
         return ["name them in the column `masks`"]
 
-    def make_index(self, has_labels: bool) -> FolderIndex:
+    def make_index(self, has_labels: bool, known_classes: Collection[str] = ()) -> FolderIndex:
+        """``known_classes`` matter only to the guesses about a folder."""
         splits: dict[IndexedImage, str] = {}
         rows_by_page: dict[Page | Slice, Row] = {}
         for row in self._rows:

@@ -88,7 +88,7 @@ def describe_crossing(
 
 
 def write_card(
-    out: Path,
+    path: Path,
     run: Path,
     info: RunInfo,
     generator: TrainedGenerator,
@@ -109,7 +109,7 @@ def write_card(
     lines += [note[0].upper() + note[1:] + ("" if note.endswith(":") else ".") for note in notes]
     lines += ["", *(_list_scores(history, info, generator.round) or ["No site has scored this generator."])]
     lines += ["", _CHECKS, f"Not checked by: {', '.join(site.name for site in info.sites)}."]
-    _write_lines(out, [*lines, "", _ORIGIN + json.dumps(asdict(Origin.describe(info)))])
+    _write_lines(path, [*lines, "", _ORIGIN + json.dumps(asdict(Origin.describe(info)))])
 
 
 def warn_of_copies(history: History, info: RunInfo, step: int) -> list[str]:
@@ -149,7 +149,7 @@ def renew_checks(folder: Path, checks: Sequence[str], last_line: str) -> None:
     start = len(_HEAD) if lines[:1] and lines[0].startswith("These images are generated") else 0
     body = lines[start : lines.index(_CHECKS) if _CHECKS in lines else None]
     gap = [] if body[-1:] == [""] else [""]
-    _write_lines(folder, [*_HEAD, *body, *gap, _CHECKS, *checks, "", *origin, last_line])
+    _write_lines(folder / CARD, [*_HEAD, *body, *gap, _CHECKS, *checks, "", *origin, last_line])
 
 
 def _read_lines(folder: Path) -> list[str]:
@@ -159,8 +159,8 @@ def _read_lines(folder: Path) -> list[str]:
         return read_text(folder / CARD).splitlines()
 
 
-def _write_lines(folder: Path, lines: Sequence[str]) -> None:
-    write_file(folder / CARD, "".join(f"{escape_invisible(line)}\n" for line in lines).encode())
+def _write_lines(path: Path, lines: Sequence[str]) -> None:
+    write_file(path, "".join(f"{escape_invisible(line)}\n" for line in lines).encode())
 
 
 def _list_scores(history: History, info: RunInfo, step: int) -> list[str]:

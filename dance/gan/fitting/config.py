@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from dance.data.scans.slices import CT_WINDOW
-from dance.data.sites.layout import Layout
+from dance.data.sites.layout import FOLDER_OPTIONS, Layout
 
 PRIVATE = "private"  # the subfolder of a run with what must stay at the site
 HUB_SETTINGS = (
@@ -35,7 +37,8 @@ class FitConfig(Layout):
     pad: bool = False
     """Pad images to a square instead."""
     image_range: tuple[float, float] | None = None
-    """Values of black and white in this machine's images of more than 8 bits; None: inferred."""
+    """Values of black and white in this machine's images of more than 8 bits; by default they
+    follow from the images."""
     ct_window: tuple[float, float] = CT_WINDOW
     """Hounsfield units of black and white in DICOM and NIfTI files of CT, at all sites."""
     labels: bool = False
@@ -64,6 +67,15 @@ class FitConfig(Layout):
     """At the hub, an earlier run whose generator a new one inherits. Sites and classes may come and go."""
     site_names: tuple[str, ...] = ()
     """Names of the sites, in the order of their folders; if not given, those of the folders."""
+
+    help_groups: ClassVar[Mapping[str, tuple[str, ...]]] = {
+        "what to learn": ("labels", "masks", "mirror", "turn", "image_size", "pad"),
+        "training": ("batch_size", "seed", "evaluate", "start_from", "new_images"),
+        "sites on other machines": ("invitation", "share_generator", "share_scores"),
+        "scans and deep images": ("ct_window", "image_range", "modality", "channel"),
+        "masks": ("structures", "binary_masks", "mask_background"),
+        "odd folders, for which you can also edit the table of --dry-run": FOLDER_OPTIONS,
+    }
 
     def check(self) -> None:
         """Raises ValueError for an invalid setting."""

@@ -65,7 +65,7 @@ def read_folders(config: FitConfig, names: Sequence[str], earlier_run: RunInfo |
             raise ValueError(f"--out: {config.out} lies among the images of {path}; choose another")
     paths = dict(zip(names, config.folders, strict=True))
     earlier_sites = {site.name: site for site in earlier_run.sites} if earlier_run else {}
-    clear_folders = _read_clear_folders(config, paths)
+    clear_folders = _read_clear_folders(config, paths, earlier_sites)
     folders = [
         clear_folders.get(name) or _read_folder(config, name, path, earlier_sites.get(name))
         for name, path in paths.items()
@@ -126,23 +126,27 @@ def _format_range(value_range: tuple[float, float] | None) -> str:
 
 
 def _read_folder(config: FitConfig, name: str, path: str, earlier_site: SiteInfo | None) -> SiteFolder:
+    known_classes = earlier_site.class_names if earlier_site else ()
     try:
-        return _survey(config, name, path, config.image_range)
+        return _survey(config, name, path, config.image_range, known_classes)
     except UnclearRangeError:
         if earlier_site is None or earlier_site.value_range is None:
             raise
         black, white = earlier_site.value_range
-        return _survey(config, name, path, (black, white))
+        return _survey(config, name, path, (black, white), known_classes)
 
 
-def _read_clear_folders(config: FitConfig, paths: Mapping[str, str]) -> dict[str, SiteFolder]:
+def _read_clear_folders(
+    config: FitConfig, paths: Mapping[str, str], earlier_sites: Mapping[str, SiteInfo]
+) -> dict[str, SiteFolder]:
     """If only some folders need --image-range, it does not clip the others."""
     if config.image_range is None or len(paths) < 2:
         return {}
     folders = {}
     for name, path in paths.items():
         with suppress(UnclearRangeError):
-            folder = _survey(config, name, path, None)
+            known_classes = earlier_sites[name].class_names if name in earlier_sites else ()
+            folder = _survey(config, name, path, None, known_classes)
             if not folder.survey.pictures.has_little_contrast():
                 folders[name] = folder
     if len(folders) == len(paths):
@@ -158,6 +162,12 @@ def _read_clear_folders(config: FitConfig, paths: Mapping[str, str]) -> dict[str
     return folders
 
 
-def _survey(config: FitConfig, name: str, path: str, value_range: tuple[float, float] | None) -> SiteFolder:
+def _survey(
+    config: FitConfig,
+    name: str,
+    path: str,
+    value_range: tuple[float, float] | None,
+    known_classes: Sequence[str],
+) -> SiteFolder:
     survey = open_survey(path, value_range, copy_layout(config), wants_masks=config.masks)
-    return SiteFolder(name, survey, survey.make_index(config.labels))
+    return SiteFolder(name, survey, survey.make_index(config.labels, known_classes))

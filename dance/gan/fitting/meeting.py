@@ -77,6 +77,11 @@ def _begin_run(work: Work, members: Members) -> RunInfo:
         parent=describe_parent(config),
     )
     write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
+    if info.class_names != sorted(info.class_names):
+        say(
+            "warning: the classes are numbered by their values, and not in the order of text; "
+            "take their numbers from the generator's class_names"
+        )
     return info
 
 

@@ -10,10 +10,11 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from dance.data import Fit, FolderDataset, index_folder
+from dance.data import Fit, FolderDataset, Layout
 from dance.data.common.reading import thin_out
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import hold_out
+from dance.data.surveys import open_survey
 from dance.gan.styled.runs import RunInfo, load_fitted
 
 _MAX_TRAIN_IMAGES = 2500
@@ -57,12 +58,8 @@ def load_site_images(
     for name, folder in folders.items():
         site = info.sites[info.find_site(name)]
         bounds = value_range or site.value_range
-        index = index_folder(
-            folder,
-            labels=bool(site.class_names),
-            value_range=(bounds[0], bounds[1]) if bounds else None,
-            layout=info.layout,
-        )
+        survey = open_survey(folder, (bounds[0], bounds[1]) if bounds else None, info.layout or Layout())
+        index = survey.make_index(bool(site.class_names), site.class_names)
         fit = Fit(size=info.image_size, channels=info.channels, value_range=index.value_range, pad=info.pad)
         if site.holds_out:
             split = hold_out(index)

@@ -100,3 +100,9 @@ def test_the_grid_frames_the_classes_that_a_site_lacks(tmp_path):
     is_orange = (abs(pixels - (255, 115, 0)) < 10).all(2)
     cells = [[cell.sum() > 200 for cell in np.array_split(row, 3, 1)] for row in np.array_split(is_orange, 2)]
     assert cells == [[False, False, True], [True, False, False]]
+
+
+def test_a_picture_of_all_classes_is_that_grid(tmp_path):
+    info, net = write_tinted(tmp_path, LINKED)
+    assert main(["sample", str(tmp_path), "--all-classes", "--out", str(tmp_path / "classes.png")]) == 0
+    assert (tmp_path / "classes.png").read_bytes() == draw_class_grid(net, info)

@@ -99,7 +99,7 @@ class Outgoing:
 
     @property
     def is_predictable(self) -> bool:
-        """Whether only NaN or infinity can fail its checks, and its GPU may encode it before they are read."""
+        """Whether only NaN or infinity can fail its checks, so that a GPU may encode it beforehand."""
         if "int8" in self.checks:
             return False
         return not self.checks or (self._tensor.is_cuda and self._codec.fixed_size)
