@@ -1,1 +1,13 @@
-"""Helpers for all other packages: files, text, processes, snapshots, and import paths of earlier versions."""
+"""Helpers for all other packages: files, text, processes, snapshots, and import paths of earlier versions.
+
+files, store, packing                atomic writes, the checkpoint store, and states as safetensors
+snapshot, other_world                snapshots of per-rank state, and their refusal by all ranks
+read_text, write_text, charts        users' text files, the escaping of their text, and SVG charts
+say, transcript                      lines for the user, and their copy in a log
+launch, forking, rendezvous, slurm   local processes, their store, and Slurm as a launcher
+program, startup, site_names         a user's program under `dance run` or `dance join`
+threads, interrupts                  the usable cores, and blocks that Ctrl-C must not end
+tcp, outbox                          measurements of connections, and counts of sent messages
+patching                             changes to foreign objects, and their undoing
+lazy, moved, spelling                lazy names, old import paths, and aliases of arguments
+"""

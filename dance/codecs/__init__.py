@@ -1,5 +1,15 @@
 """Codecs: frozen, hashable values with a string form such as ``int8:block=256``.
 
+    base, dense, sparse, lossless          the base class, and the codecs
+    packet, header                         one encoded array, and its 64-byte header
+    coding, checks                         the public operations, and the checks of their arguments
+    encoding, decoding, reducing, mixing   one operation each
+    recoding, outer_step                   ``lossless`` packets, and the fused passes of local SGD
+    feedback, momentum                     error feedback, and its momentum correction
+    feedback_snapshot, undo_log            its saved state, and the undoing of a step
+    _native, arrays, gpu, fallback         the core, the memory that it gets, and a warning without kernels
+    speed                                  the measured speed of codecs on this device
+
 Terms:
 
 - A codec's *spec* holds its options as numbers, for the header of a packet and for the core. ``spec`` makes

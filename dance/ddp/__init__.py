@@ -1,6 +1,16 @@
 """Compressed gradients for DistributedDataParallel, with state by parameter name (docs/training.md).
 
 state = dance.ddp.attach(ddp_model, codec="lowrank", optimizer=optimizer)
+
+The modules:
+
+    hook, algorithm, parameters        `attach`, its ``codec`` argument, and each parameter's codec
+    buckets, layout, reduction         the parts of buckets, their parameters, and their mean
+    overlap, futures, accumulation     buckets that travel together, callbacks, and accumulated steps
+    state, snapshot, stacks            the state between steps, its saved form, and its storage
+    powersgd, powersgd_settings        PowerSGD; `orthonormal` has its Gram-Schmidt
+    low_rank, timing, all_ranks_norm   the connections to `dance.lowrank`, `dance.pace` and `AllSitesNorm`
+    broadcast_buffers                  a warning about buffers that no hook can compress
 """
 
 from dance.errors import needed_by

@@ -16,6 +16,25 @@ ARCHITECTURE.md follows that call through these modules:
 `two_level` and `policies` are imported by the first call that needs them.
 Training methods pass a `Request` to `execution.submit`, or start an `Execution` with buffers of their own.
 
+The other modules, by subject:
+
+    arguments, codec_choice, repeats       a call's checks and codecs, and their reuse
+    pieces, residuals, temporaries         tensors and residuals as vectors, and reused memory
+    sliced, headroom, hierarchy            two wrappers of transports, and the sites of a group
+    overflow, spikes                       overflows of float16, and the detection of spikes
+    work, threads, unawaited, timeouts     asynchronous calls, their threads, and their failures
+    streams, device_packets, pcie          side streams, and copies between GPU and host
+    nccl_messages, staging                 the messages of NCCL, and accelerators other than CUDA
+    stats, call_stats, totals, profiling   the statistics of calls, and their entries in torch's profiler
+    meters, connections, sockets           the meters of links, and the TCP connections under them
+    lifetime, backends, freeing, twins     the creation and the end of gloo groups
+    torch_internals, bypass                torch's private parts, and calls that `compress_all` leaves alone
+    exchange, members, recovery            messages between nodes, the live nodes, and repairs after a loss
+    store_logging, tracebacks              short errors of the store, and the node's name in tracebacks
+    settings_check, model_tensors          settings and tensors that all ranks must share at the start
+    optimizer_states, scaled_rates         optimizers in checkpoints, without one step's scaling
+    trainer_group                          keeps Accelerate from waiting for the default group
+
 CONTRIBUTING.md says what a new collective needs.
 
 Terms:

@@ -1,6 +1,19 @@
 """Compressed communication in one line: `attach` for the trainers of transformers, Accelerate and Lightning,
 and `compress_all` for any torch.distributed program.
 
+    adapters, options, attachment, run   the choice of an adapter, and what all of them share
+    transformers, callbacks              the adapter for a Trainer; `transformers_division` reads its resume
+    accelerate, accelerate_steps         the adapter for an Accelerator, and the ends of its steps
+    preparing, loaders, gathers          an Accelerator's models, loaders and collectives
+    lightning, lightning_steps           the adapter for Lightning, and its extra steps
+    lightning_checkpoints                each rank's file; `lightning_metrics` has the logged values
+    own_data, fingerprints, division     which ranks have the same data, and how they divide it
+    extra_batches, stream_evaluation     the batches of extra steps, and evaluation on unequal streams
+    averaging, agreement                 syncs, and agreement between ranks at different steps
+    checkpoints, sharded, patching       rank files, models under FSDP2, and replaced methods
+    report, overheads                    a run's output, and what else the program sends
+    any_program                          `compress_all`
+
 Terms:
 
 - An *adapter* connects one kind of trainer to a `Run`, which holds the state of one call of `attach`.

@@ -1,24 +1,36 @@
 """Local SGD (Stich 2019) and DiLoCo (Douillard et al. 2023): ranks train alone and average every H steps.
 
-local         `LocalSGD`, the facade
-rounds        `Rounds`: the loop over the next four
-schedule      `Schedule`: what is due after a step
-shared_model  `SharedModel`: the shared weights; sends an update and applies the mean
-model         `TrackedModel`: the rank's own tensors, which may change at any time
-update        `Update` and `Segment`: the arithmetic of one message
-streamed      `StreamedMean`: its all-reduce
-placement     `Placement`: the process groups
-auto          `TunedRounds`: extends the loop for ``every="auto"``, with the measurements of a `Tuner`
-extra_steps   `ExtraStepRounds`: extends the loop for ``extra_steps``
-script_calls  `DeadlockGuard`: finds a collective of the script that extra steps have left without a partner
-replica       `LocalReplica`: wraps the loop for ``members``, with `receipts` and `hand_count`
-learning_rate `RateScale`: hooks on the inner optimizers, for ``scale_lr``
-swaps         `SwapWatcher`: notices weights that the program has put in, such as a moving average
-realign       makes the ranks agree again after layers were added, replaced or loaded
-snapshot      the typed form of `LocalSGD.state_dict`, with `message_state` and `tuner_state`
-emergency     recognizes a save that must not wait for a peer
-stats         the figures of `LocalSGD.stats`
-waiting       the warning about waiting, and its cause
+local          `LocalSGD`, the facade
+rounds         `Rounds`: the loop over the next four
+schedule       `Schedule`: what is due after a step
+shared_model   `SharedModel`: the shared weights; sends an update and applies the mean
+model          `TrackedModel`: the rank's own tensors, which may change at any time
+update         `Update` and `Segment`: the arithmetic of one message
+streamed       `StreamedMean`: its all-reduce
+placement      `Placement`: the process groups
+auto           `TunedRounds`: extends the loop for ``every="auto"``, with the measurements of a `Tuner`
+extra_steps    `ExtraStepRounds`: extends the loop for ``extra_steps``
+script_calls   `DeadlockGuard`: finds a collective of the script that extra steps have left without a partner
+replica        `LocalReplica`: wraps the loop for ``members``, with `receipts` and `hand_count`
+learning_rate  `RateScale`: hooks on the inner optimizers, for ``scale_lr``
+swaps          `SwapWatcher`: notices weights that the program has put in, such as a moving average
+realign        makes the ranks agree again after layers were added, replaced or loaded
+snapshot       the typed form of `LocalSGD.state_dict`, with `message_state` and `tuner_state`
+emergency      recognizes a save that must not wait for a peer
+stats          the figures of `LocalSGD.stats`
+waiting        the warning about waiting, and its cause
+
+These modules serve the ones above:
+
+    arguments, loops              the checks of the arguments, and the loop that they select
+    message, routine, two_level   one all-reduce, its speculative start on NCCL, and its path between sites
+    vectors, outer, low_rank      spans of tensors, the outer step, and updates as two factors
+    loads, probes, ignored        loaded weights, changes of frozen ones, and those that DDP ignores
+    model_buffers, classifier     the mean of buffers, and the fit of a last layer to all ranks' examples
+    shards, sites                 models that are sharded within a site
+    tuner, choice, limits         the measurements, choices and limits of ``every="auto"``
+    checks, overheads, warning    warnings about the script
+    wait_timer, pickles           the time spent waiting, and copies of `LocalSGD`
 
 tests/local_sgd/plain_local_sgd.py is the algorithm alone, in a few lines. Read it first.
 

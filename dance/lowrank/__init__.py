@@ -14,4 +14,8 @@ Nothing here is public. Start with ``algorithm.py``, which has the whole method.
 
 ``reducer.py`` runs the all-reduces of a step and holds the state. ``look_ahead.py`` and ``rollback.py``
 work with any codec.
+
+    tiles, planner, budget        the state of tiles, the plans of messages, and each tensor's share
+    rate_choice, worth, outlook   the automatic setting, and what the model allows it to choose
+    peers, moves, masks           the other ranks, the steps of the look-ahead, and masked gradients
 """

@@ -1,5 +1,15 @@
 """Lossless patches between two states of a model, for tensors of PyTorch or NumPy (docs/patches.md).
 
+    patch, encoding, decoding, writer   `Patch`, `diff`, `apply`, and a patch streamed into a file
+    elements, jobs, cuda                dtypes and views, the calls of the core, and tensors on a GPU
+    files, segments, bases              patches between checkpoints, and the old tensor of each new one
+    publisher, follower, peers          the two ends of a series of versions, also over a process group
+    layout, records, index              the batches, the published files, and the list of versions
+    weights, models, matching           a model's tensors, their published dtypes, and a follower's match
+    stores, locations, storage_errors   versions in a folder or at a URL
+    downloads, spool, progress          a follower's transfers
+    target, shards                      the writing of a version into weights, also sharded ones
+
 Terms:
 
 - A patch turns one mapping of tensors, its *base*, into another, its *result*.

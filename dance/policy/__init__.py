@@ -5,6 +5,10 @@ For a point-to-point packet the sender decides, but the receiver measures the li
 sender's own meter of the reverse direction is valid only for symmetric links. For collectives, all ranks of a
 group make the same decision, from measurements that they have agreed on (`Policy`).
 
+    base, candidates, log               the base class, the codecs that a send may use, and the log of times
+    auto, fixed, table, per_layer       the policies
+    consensus, model, transport_model   what ranks agree on, and the predicted time of a collective
+
 Terms:
 
 - A *send* is a packet to a peer or one call of a collective. Its ``kind`` is what the packet carries or the

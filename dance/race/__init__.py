@@ -1,6 +1,10 @@
 """`dance race`: a simulator in which communication strategies train one model over one modelled link.
 
 The strategies are simplified reimplementations, "dance" included: `LocalSGD` and the DDP hook are not used.
+
+    running, workers, link, tasks   the loop, the workers, their network, and what they train
+    strategy, strategies, sweep     the base class, the built-in strategies, and their tuning
+    outcome                         the table and the curves
 """
 
 from dance.errors import needed_by

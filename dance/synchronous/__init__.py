@@ -22,7 +22,7 @@ Terms:
 The modules, in order:
 
     ddp/              `dance.attach` with members: averages when the backward pass ends, as DDP does
-    run               `SynchronousRun`, the result of this package's `attach`
+    run               `SynchronousRun`, which this package's `attach` builds (`attachment`)
     watched           its lockstep, which averages when a `gradient_watch` sees the script read a gradient
     loop              takes a node through its steps, for both
     lockstep          the rounds of a step, for one or several groups of parameters

@@ -1,5 +1,9 @@
 """`dance bench`: the speed of the codecs, relative to a bare pass over the same arrays.
 
+    config, bed, timing             the flags, the arrays and calls, and their timing
+    images, low_rank, llama         the codecs of images; "lowrank", also on the shapes of Llama
+    results, output, summary, gpu   the results, their tables, and the description of the GPU
+
 Terms:
 
 - A *case* is a codec, an operation and a size.

@@ -6,6 +6,9 @@ is a position in `DTYPES`. An argument ``label`` names the array in errors.
 
 Dtypes are float32, float16 and bfloat16; float64 inputs are converted to float32. Only NumPy is imported
 here: torch, CuPy and ml_dtypes (bfloat16 for NumPy) are used when one of their arrays is passed.
+
+    kind, errors                 the base class, and the errors for unsuitable arrays
+    numpy, torch, cupy, dlpack   the adapters; `bfloat16` passes that dtype through DLPack
 """
 
 from __future__ import annotations

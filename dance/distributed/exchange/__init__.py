@@ -7,6 +7,10 @@ encoded, and several calls run at once. Neither needs the other's features, so n
 both count bytes and measure links in the same way (`traffic.py`).
 
 The ``kind`` of a message names its purpose. One process may simulate several nodes.
+
+    message, process_group, simulated   the interface `Exchange`, and its two implementations
+    channels, frames, endpoint          byte messages of any length over gloo
+    traffic, probes                     the counts of bytes, and the timing of some messages
 """
 
 from typing import TYPE_CHECKING

@@ -14,6 +14,7 @@ proposal       whom the next generation waits for, and whom it leaves out
 connection     separate connections to the store
 interface      the network interface on which groups listen
 spares         stores that replace a lost one
+host           runs the store in a process that outlives any member
 machine        the ranks that form one node
 world          the default process group of a run whose nodes are machines
 operations     its collectives, and their results when ranks are absent
@@ -24,6 +25,7 @@ presence       which ranks may still make a call
 pulse          shows that a rank runs, even while it holds the GIL
 siblings       what the ranks of one machine know of each other without the store
 progress       how far a rank has come in its script
+outliers       finds nodes whose updates are not finite, or far larger than the others'
 
 Terms:
 

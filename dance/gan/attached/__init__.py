@@ -12,8 +12,14 @@ Terms:
 - The *modes* of a request are the script's settings of the generator and its optimizer, such as ``eval()``.
 - A site's *pace* is the number of batches that it trains on per counted step.
 
-**Begin with `methods/ac_gan.py`**, which tells one round. The files at this level are what a script calls:
-`attach`, then `builder`, `gan` and `loop`. Each folder imports only those below it:
+**Begin with `methods/pipelined_ac_gan/`**, the method that the README uses. The files at this level are what
+a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
+
+    batches, loader_sizes, continued_loader   an epoch's iterator, its length, and the data of skipped steps
+    launchers, stages, state                  connecting the ranks, attaching again, and a script's own saves
+    generator_losses, step_watch              the generator's own losses, and what precedes any optimizer step
+
+Each folder imports only those below it:
 
     evaluation            the scores of `AttachedGan.evaluate`
     methods               one file or folder for each value of ``method``, and their registry

@@ -6,4 +6,5 @@ scores, copies, judge     KID and coverage; the test for copies; both for images
 pictures, page            grids of images and curves; the template of reports
 trained                   a trained generator, and its export
 devices, torch_defaults   the flag --device; torch's global settings and seeds for a block of code
+rows                      joins the results of a loop with large temporary tensors
 """

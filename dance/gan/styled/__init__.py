@@ -1,4 +1,12 @@
-"""The networks of `dance fit`, for your own loop: one generator with a style for each site and class."""
+"""The networks of `dance fit`, for your own loop: one generator with a style for each site and class.
+
+generator, crossing              the generator, and a class in the style of a site that lacks it
+discriminator, features, trunk   heads on the maps of a frozen ResNet
+critic, heads, core_layers       the discriminator's step, its losses, and the layers of the core
+teacher, floor, variety          losses for class and variety, and the detection of a collapse
+runs, pairs, legend              a run's folder, its samples with masks, and the masks' classes
+site_images, students            the images that `evaluate` scores, and small networks that train on them
+"""
 
 from typing import TYPE_CHECKING
 

@@ -9,10 +9,11 @@ program then passes these modules:
     agreement     finds ranks that have other rules, or none
     collectives   submits a collective to the executor; `padding` protects DeepSpeed's lossy sums
     messages      send and receive over gloo, which the executor does not have; `nccl_messages` over NCCL
-    work          the handle that torch gets
+    work          the handle that torch gets; `collective_work` has those of collectives over gloo
     traffic       counts the call
 
-`background` keeps track of the calls and threads that must end before the process does.
+`background` keeps track of the calls and threads that must end before the process does. `scopes` has the
+calls of `compress_all` that are in force, and `tags` their gloo tags.
 
 Terms:
 

@@ -2,17 +2,17 @@
 
 Each node's trainer is a single process, which evaluates and saves by itself.
 
-    attachment     `SynchronousAttachment`, which the user gets
-    transformers   the adapter for a Trainer
-    accelerate     the adapter for an Accelerator
-    ranks          which calls of an Accelerator reach the other ranks
-    agreements     the steps and the best model of a Trainer
-    node           the run, its data and its file in checkpoints, for both adapters
-    elastic_node   the node of `dance.attach`
-    scheduled_node the node of `dance.integrations.attach`, with the next two modules
-    schedule       which node trains on which batches
-    readers        read the batches at given positions from a loader
-    checkpoints    a node's folder, and its file in a checkpoint
+    attachment      `SynchronousAttachment`, which the user gets
+    transformers    the adapter for a Trainer
+    accelerate      the adapter for an Accelerator
+    ranks           which calls of an Accelerator reach the other ranks
+    agreements      the steps and the best model of a Trainer
+    node            the run, its data and its file in checkpoints, for both adapters
+    elastic_node    the node of `dance.attach`
+    scheduled_node  the node of `dance.integrations.attach`, with the next two modules
+    schedule        which node trains on which batches
+    readers         read the batches at given positions from a loader
+    checkpoints     a node's folder, and its file in a checkpoint
 
 Terms:
 

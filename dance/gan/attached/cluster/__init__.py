@@ -1,5 +1,6 @@
 """Which ranks take part in a run.
 
 They first agree where the run resumes (`start`). If a site is lost or returns, `recovery` forms a new group,
-and `groups.Cluster` repeats the interrupted work.
+and `groups.Cluster` repeats the interrupted work. `attendance` records who took part in which steps, and
+`notes` is the store in which ranks leave notes for each other.
 """

@@ -6,6 +6,12 @@ name           layout           the sites share
 "auto"         model parallel   discriminators: by late gossip, or with `gan.randn` by a mean
                data parallel    both networks, by local SGD
 "synchronous"  data parallel    the gradients of every step
+
+Their modules:
+
+    pipelined_ac_gan, ac_gan       "ac-gan" with and without ``pipeline``
+    auto, local_sgd, synchronous   "auto", its data parallel layout, and "synchronous"
+    spec, model_parallel           `MethodSpec`, and the nodes of the methods whose sites wait
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Each node calls `summary`, the hub `plan`, each node `train`, and the hub `join`. `gaussians`, or with
 differential privacy `private`, at each node replaces the first three steps.
+
+    node, planning, hub            the steps of a node, and the hub's first and last
+    container, fields, node_plan   the format of the files, their shared metadata, and a node's plan
+    show                           describes a file, so that a site can inspect what it sends
 """
 
 from dance.gan.builtin.by_hand.gaussians import gaussians

@@ -1,6 +1,12 @@
 """RunConfig: the settings of a training run as one frozen value. Its fields are the flags of `dance train`.
 
 The docstring of each field is the help text of its flag. Nested configs such as `acgan` form groups of flags.
+
+    settings, named_settings           the nested configs, and settings by dotted name
+    specs, model_specs                 one record for each algorithm and for each model
+    defaults, image_blocks             values that depend on the algorithm, the model or the images
+    validation, acgan_validation       the checks before a run starts
+    flag_groups, simulation, process   the order of the help, simulated nodes, and device and terminal
 """
 
 from __future__ import annotations

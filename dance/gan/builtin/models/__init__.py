@@ -1,4 +1,12 @@
-"""The networks of a GAN: multilayer perceptrons, DCGAN, a residual SNGAN, the painter, and the user's own."""
+"""The networks of a GAN: multilayer perceptrons, DCGAN, a residual SNGAN, the painter, and the user's own.
+
+build, checks                  the networks of a RunConfig, and whether they fit the images
+mlp, dcgan, sngan, growing     the architectures; `layers` has their building blocks
+gaussians, painter             a mixture of Gaussians, and the network that paints its sketches
+custom, adapting, from_noise   the user's own networks, and one interface for all generators
+flat, copies                   parameters as flat vectors, and copies of networks
+losses, manual_backward        losses and penalties, and the backward pass of an mlp
+"""
 
 from dance.errors import needed_by
 

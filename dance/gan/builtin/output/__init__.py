@@ -1,1 +1,7 @@
-"""The output of a run: checkpoints, metrics, pictures, progress."""
+"""The output of a run: checkpoints, metrics, pictures, progress.
+
+folder, report, rows            the evaluation of a run, its files, and the lines of metrics.jsonl
+checkpoint, trained, collapse   checkpoints, the saved generator, and the best one
+progress, following, commands   the line of progress, live evaluations, and recommended commands
+judging                         `evaluate`, which scores by DINOv2
+"""

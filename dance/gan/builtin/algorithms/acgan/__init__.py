@@ -3,6 +3,11 @@
 Reconstructed from what the DANCE paper publishes openly (its phases: local update, discriminators
 aggregation, iterative training; model and data parallel), with a recipe of our own.
 
+    model_parallel, data_parallel, adaptive   the layouts
+    discriminators                            the D-Nodes' local steps, and their synchronization
+    gossip, average, low_rank                 gossip, and means through the hub: plain or as thin factors
+    recipes, forecast, controller             the recipes, their times to the target, and the choice of one
+
 Terms:
 
 - A *recipe* is a codec for each kind of message, and a *gossip period*: the number of rounds between two

@@ -5,7 +5,8 @@
     hub:   after the last stage a Gaussian mixture for each class (generator.py)
 
 stages.py has the order of the messages and budget.py their privacy cost; node.py and hub.py are the
-two sides, and moments.py sends their messages. account.py adds up runs, which ledger.py records. Related:
+two sides, and moments.py sends their messages. masks.py has the secure sums, and terms.py the settings and
+the stated guarantee. account.py adds up runs, which ledger.py records. Related:
 noisy means of random features (DP-MERF, Harder et al. 2021) and noisy covariances (Dwork et al. 2014).
 
 Terms:
