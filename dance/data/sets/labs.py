@@ -75,13 +75,13 @@ def _download(source: Repository, folder: Path, show_progress: bool) -> Path:
 
 
 def _write_site(crops: Sequence[tuple[Image, int]], trained_classes: Collection[str], folder: Path) -> None:
-    """The last third of a trained class is for the test, and so is all of another one."""
+    """Every third image of a trained class is for the test, since Tecom's stain changes along its files."""
     for label, name in enumerate(CLASSES):
         images = [image for image, own_label in crops if own_label == label]
         if len(images) < _MIN_TEST_IMAGES:
             continue
-        num_trained = len(images) - len(images) // 3 if name in trained_classes else 0
         for number, image in enumerate(images):
-            path = folder / ("train" if number < num_trained else "test") / name / f"{number:03d}.png"
+            is_trained = name in trained_classes and number % 3 != 2
+            path = folder / ("train" if is_trained else "test") / name / f"{number:03d}.png"
             path.parent.mkdir(parents=True, exist_ok=True)
             image.save(path)
