@@ -42,7 +42,7 @@ def _read_group_quota(folder: Path) -> int | None:
 def limit_torch_threads() -> None:
     """Lowers torch's threads to a container's CPU quota, unless the user has set their number."""
     quota = read_cpu_quota()
-    if quota is not None and "OMP_NUM_THREADS" not in os.environ:
+    if quota is not None and os.environ.keys().isdisjoint(["OMP_NUM_THREADS", "MKL_NUM_THREADS"]):
         torch = import_module("torch")
         torch.set_num_threads(min(torch.get_num_threads(), quota))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -90,12 +91,8 @@ examples:
     info = read_info(run)
     if config.all_classes:
         check_all_classes(run, info)
-    if (
-        info is not None
-        and config.all_classes
-        and out.suffix == ".png"
-        and not (config.site or config.classes)
-    ):
+    is_class_grid = config.all_classes and out.suffix == ".png" and not (config.site or config.classes)
+    if info is not None and is_class_grid:
         _draw_class_grid(run, info, out)
         return 0
     if info is not None and config.masks and (run / PAIRS).exists() and out.suffix not in (".png", ".pt2"):
@@ -221,6 +218,8 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
         # Version 0.11 wrote only images into the folder, and no masks.
         if not config.card_inside or (info.is_of_0_11 and not (out / "dataset.json").exists()):
             path = out.resolve().with_name(f"{out.resolve().name}.{CARD}")
+            if config.card_inside and not os.access(path.parent, os.W_OK):
+                return
         write_card(path, run, info, drawn.generator, drawn.site_names, notes)
         remedy = "; --no-card-inside leaves only images there" if path.parent == out else ""
         print(escape_invisible(f"{path} describes the images{remedy}"))

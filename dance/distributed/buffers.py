@@ -47,6 +47,7 @@ class EncodeBuffer:
     nonfinite_at: int = -1
     encode_s: float = 0.0
     dtype: int = field(init=False)
+    is_summed = True  # otherwise, values that are too large for float16 codes are clipped in silence
     is_one_chunk = False  # whether each shard is sent as one packet, however large
     gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_gathered`, not added up
 
@@ -224,7 +225,7 @@ class EncodeBuffer:
         self, span: Span, packet: Packet, read: Callable[[], torch.Tensor], residual: torch.Tensor | None
     ) -> None:
         """Records a value that is too large for the float16 codes of ``packet`` like a non-finite one."""
-        if has_float16_codes(packet.codec, self.dtype):
+        if self.is_summed and has_float16_codes(packet.codec, self.dtype):
             index = report_overflow(packet, read, residual)
             if index >= 0:
                 self._note_nonfinite(span[0] + index)
@@ -242,7 +243,7 @@ class EncodeBuffer:
             return
         values = self.read(span)
         extremes = torch.stack(torch.aminmax(values))
-        if has_float16_codes(self.codec, self.dtype):
+        if self.is_summed and has_float16_codes(self.codec, self.dtype):
             extremes = extremes.half()
         if not extremes.isfinite().all():
             first_nonfinite = int(values.to(extremes.dtype).isfinite().byte().argmin())

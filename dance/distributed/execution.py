@@ -250,6 +250,7 @@ class Execution:
                 buffer = ScatteredBuffer(bundle.codec, bundle.tensors)
             if self._feedback is not None:
                 buffer.residual = self._feedback.residual(bundle)
+            buffer.is_summed = self.request.op is not None
             buffer.key = bundle.keys[0] or ""  # these four determine the noise of stochastic codecs
             buffer.seed = self.request.seed or 0
             buffer.step = steps[index]

@@ -208,10 +208,7 @@ def _class_folders(out: Path, generator: TrainedGenerator) -> list[Path]:
     keeps_order = all(first < second for (_, first), (_, second) in pairwise(pairs))
     is_exact = isinstance(generator.module, SiteMixture) and not generator.module.has_plain_folders
     if is_exact or not keeps_order:
-        names = [
-            name if _is_folder_name(name) else plain_name
-            for name, plain_name in zip(class_names, names, strict=True)
-        ]
+        names = list(map(_name_folder, class_names))
     if len(set(names)) < len(names):
         names = [f"{number}-{name}" for number, name in enumerate(names)]
     return [
@@ -219,8 +216,12 @@ def _class_folders(out: Path, generator: TrainedGenerator) -> list[Path]:
     ]  # also in an ASCII locale
 
 
-def _is_folder_name(name: str) -> bool:
-    return bool(_FOLDER_NAME.fullmatch(name.encode(errors="replace"))) and not _RESERVED_NAME.fullmatch(name)
+def _name_folder(name: str) -> str:
+    if not _FOLDER_NAME.fullmatch(name.encode(errors="replace")):
+        return make_file_name(name, fallback="class")
+    if _RESERVED_NAME.fullmatch(name):
+        return make_file_name(name.replace("<", " under ").replace(">", " over "), fallback="class")
+    return name
 
 
 def check_fits_memory(generator: TrainedGenerator, out: Path, num_images: int) -> None:

@@ -1,4 +1,4 @@
-"""Every way in which the CPU sums packets gives the oracle's bits: in registers, from lists, and in slices."""
+"""Each way of summing packets on the CPU gives the oracle's bits: in registers, from lists, and in slices."""
 
 from __future__ import annotations
 

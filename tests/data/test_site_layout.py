@@ -272,3 +272,26 @@ def test_the_spelling_of_a_number_changes_neither_class_nor_patient(tmp_path):
     write_table(tmp_path / "a.csv", ("file", "record", "dx"), *rows)
     index = index_folder(tmp_path, labels=True, layout=Layout(label_column="dx", patient_column="record"))
     assert (index.class_names, set(index.patients.values())) == (["10", "2"], {"47"})
+
+
+@pytest.mark.parametrize(
+    ("folders", "num_train", "num_warnings"),
+    [(["train", "test", "control"], 20, 0), (["test", "control"], 20, 1), (["test", "reference"], 10, 1)],
+)
+def test_a_test_folder_is_never_trained_on_in_silence(tmp_path, folders, num_train, num_warnings):
+    fill(tmp_path, [f"{name}/{folder}" for name in FINDINGS for folder in folders])
+    index = index_folder(tmp_path, labels=True)
+    assert (len(index.train), len(index.warnings)) == (num_train, num_warnings)
+
+
+@pytest.mark.parametrize("is_blend", [True, False])
+def test_a_folder_named_overlay_is_left_out_if_it_shows_its_namesakes(tmp_path, is_blend):
+    for number in range(6):
+        image = make_texture(number)
+        blend = (0.7 * image + 0.3 * 255 * (make_texture(number + 50) > 160)).astype(np.uint8)
+        write_picture(tmp_path / "cells" / f"{number}.png", image)
+        write_picture(
+            tmp_path / "cells_overlay" / f"{number}.png", blend if is_blend else make_texture(number + 9)
+        )
+    index = index_folder(tmp_path)
+    assert (len(index.train), len(index.warnings)) == ((6, 0) if is_blend else (12, 1))

@@ -106,6 +106,18 @@ def test_repeated_calls_overflow_from_where_float16_does():
     assert run_ranks(repeat_and_raise, 2) == [[torch.inf, 65_504.0] * 4] * 2
 
 
+def move_masked_logits(rank):
+    logits = torch.full((4096,), -1e9)
+    gathered = torch.empty(2 * 4096)
+    dd.all_gather_into_tensor(gathered, logits, codec="fp16", min_bytes=0)
+    dd.broadcast(logits, 0, codec="fp16", min_bytes=0)
+    return float(gathered.max()), float(logits.max())
+
+
+def test_collectives_that_add_nothing_only_clip():
+    assert run_ranks(move_masked_logits, 2) == [(-65_504, -65_504)] * 2
+
+
 def train_with_a_scaler(rank, wrapper):
     """Each step has a gradient of 4, which the first scales push beyond float16."""
     model = torch.nn.Linear(4096, 2, bias=False)

@@ -1,4 +1,4 @@
-"""The README's three uses load few lines, and no region that gets only repairs (ARCHITECTURE.md)."""
+"""The README's three uses load few lines, and no package that gets only repairs (ARCHITECTURE.md)."""
 
 import os
 import re
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
 MAX_LINES = 68_000
-OUTER_REGIONS = re.compile(
+REPAIRS_ONLY = re.compile(
     r"dance\.(gan\.builtin|attaching|ddp|elastic|fsdp|integrations|local_sgd|lowrank|pace|patches|race"
     r"|synchronous)\b"
 )
@@ -44,8 +44,8 @@ def list_loaded_modules(folder, *arguments):
     return {".".join(path.parts).removesuffix(".__init__") for path in paths}
 
 
-def find_outer(modules):
-    return set(filter(OUTER_REGIONS.match, modules))
+def find_repairs_only(modules):
+    return set(filter(REPAIRS_ONLY.match, modules))
 
 
 def count_lines(module):
@@ -94,18 +94,18 @@ def bench_modules(tmp_path_factory):
 def test_fit_and_sample(fit_modules, fit_folder):
     modules = fit_modules | list_loaded_modules(fit_folder, "dance", "sample", "run", "-n", "2")
     assert {"dance.gan.fitting.training", "dance.gan.sampling"} <= modules
-    assert not find_outer(modules)
+    assert not find_repairs_only(modules)
 
 
 @pytest.mark.parametrize("fixture", ["gan_modules", "all_reduce_modules"])
 def test_a_script_of_the_readme(fixture, request):
     modules = request.getfixturevalue(fixture)
     assert "dance.distributed" in modules
-    assert not find_outer(modules)
+    assert not find_repairs_only(modules)
 
 
 def test_bench_loads_only_the_settings_of_lowrank(bench_modules):
-    assert find_outer(bench_modules) == {"dance.lowrank", "dance.lowrank.settings"}
+    assert find_repairs_only(bench_modules) == {"dance.lowrank", "dance.lowrank.settings"}
 
 
 def test_the_three_uses_load_few_lines(fit_modules, gan_modules, all_reduce_modules, bench_modules):

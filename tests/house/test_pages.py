@@ -17,7 +17,6 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-import tiny_dino
 import torch
 from processes import HANGS_S, run_ranks
 
@@ -132,9 +131,6 @@ def test_the_script_of_the_ac_gan_guide_trains_and_resumes(tmp_path):
 BRIEFLY = {
     "bench": ["--numel", "4Ki", "--repetitions", "1"],
     "codecs": ["--no-speed"],
-    "evaluate": ["--count", "16"],
-    "race": ["--steps", "2"],
-    "train": ["--evaluate-images", "20"],
 }
 LAUNCHERS = {"torchrun": "torch.distributed.run", "dance": "dance"}
 
@@ -163,8 +159,10 @@ def kind_of(words):
         return "make"
     if words == ["export", "OMP_NUM_THREADS=1"]:  # as `make test` does
         return "export"
-    if words[:2] == ["dance", "fit"] or words[-3:] == ["data", "fetch", "cells"]:  # need downloads
-        return "fit"  # the tests of `dance fit` and of the cells run them on local files
+    if words[-3:] == ["data", "fetch", "labs"]:  # tests/data/test_cells.py runs it on local files
+        return "fetch"
+    if words[0] == "dance" and words[1] in ("fit", "sample", "check", "clear", "learn"):
+        return "journey"  # tests/gan/test_journey.py
     if words[:2] == ["pip", "install"]:  # as `make test` does in CI
         extras = ",".join(re.findall(r"\[(.*)\]", words[-1])).split(",")
         return "pip" if {*extras} <= {*metadata("dance-gan").get_all("Provides-Extra")} else None
@@ -193,10 +191,7 @@ def test_no_block_of_the_first_steps_is_left_out(page):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_commands_of_the_first_steps_run(tmp_path, monkeypatch, capsys):
-    pytest.importorskip("transformers")
     monkeypatch.chdir(tmp_path)
-    tiny_dino.write(tmp_path)
-    monkeypatch.setenv("DANCE_PRETRAINED", str(tmp_path))
     monkeypatch.setenv("DANCE_CACHE", str(tmp_path))
     lines = {
         tuple(words): page for page in FIRST_STEPS for text in blocks(page, "sh") for words in commands(text)
@@ -213,7 +208,6 @@ def test_the_commands_of_the_first_steps_run(tmp_path, monkeypatch, capsys):
             else:
                 assert code == 0, (words, printed.err)
                 assert printed.out
-    assert (tmp_path / "digits.png").is_file()
 
 
 def test_the_pages_before_the_reference_are_short():

@@ -1,7 +1,8 @@
 """Today's dance reads ordinary folders and runs its main commands as the releases did.
 
-An entry may differ only if `tests/released/corrections.json` has it, under the wrong result that was corrected.
-A command may load fewer heavy modules than before. `python tests/released/behaviour.py FILE` writes all entries.
+An entry may differ only if `tests/released/corrections.json` has it, under the wrong result that was
+corrected. A command may load fewer heavy modules than before. `python tests/released/behaviour.py FILE`
+writes all of today's entries.
 """
 
 import json

@@ -85,7 +85,7 @@ def read_folders():
 
 
 def _describe(index, root):
-    """Returns the files of each split and class, with the number of their slices or pages if that is not 1."""
+    """Returns the files of each split and class, with their number of slices or pages, unless it is 1."""
     groups = {}
     for split in ("train", "test"):
         counts = Counter((name, Path(page.path).relative_to(root)) for page, name in getattr(index, split))

@@ -27,7 +27,7 @@ _SERIAL_NAME = re.compile(r"[a-z]{0,3}[-_ ]?\d{3,}|(p|id)[-_ ]?\d+", re.IGNORECA
 _FINDING = re.compile(
     r"benign|malignant|(ab)?normal|healthy|tumou?r|cancer|pos(itive)?|neg(ative)?", re.IGNORECASE
 )
-_CLINICAL_FINDING = re.compile(r"benign|malignant|tumou?r|cancer", re.IGNORECASE)
+_CLINICAL_FINDING = re.compile(r"benign|malignant|tumou?r|cancer|pos(itive)?|neg(ative)?", re.IGNORECASE)
 _PATIENT_HEADING = re.compile(rf"({_WORDS}) ?(id|no|nr|number|name|code)?")
 
 

@@ -18,7 +18,7 @@ _PREVIEW_WORDS = {"viz", "visualization", "visualizations", "visualisation", "pr
 _IMAGE_WORDS = {"image", "images", "img", "imgs"}
 _VIEWER_WORDS = {"ico", "icon", "icons", "logo", "logos", "pdi", "viewer"}  # IHE_PDI has a disc's web pages
 _COMPARED_PAIRS = 3
-_MAX_DIFFERENCE = 8  # grey levels, in most of the pixels
+_MIN_AGREEMENT = 0.5  # of the slopes' signs, which a blend with a mask keeps; 0 for unrelated pictures
 _MAX_ICON_SIDE = 64
 _MAX_ICONS = 100  # more are rather small conversions of the scans
 
@@ -38,6 +38,10 @@ def find_overlays(paths: Sequence[str], notes: Notes, *, has_masks: bool) -> lis
     # A folder such as asphalt_overlay beside asphalt is a class, unless its pictures show the same.
     doubtful = [path for path in twins if _is_in_named_folder(path)]
     if doubtful and not any(_show_the_same(path, twins[path]) for path in doubtful[:_COMPARED_PAIRS]):
+        notes.warnings.append(
+            f"{notes.name_files(doubtful)}: named like overlays, but trained on, since they show other "
+            f"things than their namesakes; leave them out with --skip-files, or in {TABLE}"
+        )
         return [path for path in twins if not _is_in_named_folder(path)]
     return list(twins)
 
@@ -48,11 +52,16 @@ def _is_in_named_folder(path: str) -> bool:
 
 
 def _show_the_same(*paths: str) -> bool:
-    thumbnails = []
+    """Compares the edges of two pictures. If one is unreadable, the names decide."""
+    slopes = []
     for path in paths:
         with suppress(Exception), import_pillow().open(path) as file:  # the survey names a damaged file
-            thumbnails.append(np.asarray(file.convert("L").resize((16, 16)), np.float32))
-    return len(thumbnails) == 2 and float(np.median(np.abs(thumbnails[0] - thumbnails[1]))) < _MAX_DIFFERENCE
+            thumbnail = np.asarray(file.convert("L").resize((32, 32)), np.float32)
+            slopes.append(np.sign(np.diff(thumbnail)))
+    if len(slopes) < 2:
+        return True
+    agreements = slopes[0] * slopes[1]
+    return bool(agreements.sum() >= _MIN_AGREEMENT * np.count_nonzero(agreements))
 
 
 def warn_of_previews(paths: Sequence[str], notes: Notes) -> None:

@@ -29,10 +29,8 @@ from dance.data.sites.notes import TABLE, Notes
 from dance.errors import DanceError
 
 # Beside one of these, a folder is a group of the data, and no split.
-_OPPOSITES = {
-    "valid": ("invalid", "Invalid"),
-    "test": ("control", "Control", "CONTROL", "controls", "ctrl", "placebo", "reference"),
-}
+_OPPOSITES = {"valid": ("invalid", "Invalid")}
+_CONTROLS = ("control", "Control", "CONTROL")  # likewise for `test`, unless `train` lies there too
 _TABLE_COUNT = re.compile(r"\d \.(csv|tsv|txt|jsonl?)")
 
 
@@ -104,7 +102,11 @@ def _split_files(tree: Folder, has_labels: bool) -> SiteFiles:
         files = apply_label_tables(Path(tree.path), files, None)
     train = _name_classes(files, 0)
     test = _name_classes(files, 1) if len(files.splits) > 1 else {}
-    inner_tests = {path: name for path, name in train.items() if _is_for_tests(tree, path, name)}
+    inner_tests = {
+        path: name
+        for path, name in train.items()
+        if _is_for_tests(tree, path, name) and not _is_test_group(tree, path)
+    }
     if len(inner_tests) < len(train):
         train = {path: name for path, name in train.items() if path not in inner_tests}
         test |= inner_tests
@@ -151,8 +153,28 @@ def _is_for_tests(tree: Folder, path: str, class_name: str) -> bool:
     )
 
 
+def _is_test_group(tree: Folder, path: str) -> bool:
+    folders = _list_folders(tree, path)
+    for depth, folder in enumerate(folders):
+        if folder.lower() == "test":
+            parent = Path(tree.path, *folders[:depth])
+            if any((parent / name).is_dir() for name in _CONTROLS):
+                return not any(name.lower() in TRAIN_NAMES for name in os.listdir(parent))
+    return False
+
+
 def _warn_of_inner_tests(tree: Folder, files: SiteFiles, notes: Notes) -> None:
     """Without a folder `train`, one such as DRUG/test may also be a group of an experiment."""
+    groups = [
+        path
+        for path in files.train
+        if _is_inner_test(_list_folders(tree, path)) and _is_test_group(tree, path)
+    ]
+    if groups:
+        notes.warnings.append(
+            f"{notes.name_files(groups)}: trained on, since their folder `test` lies beside `control`; "
+            f"if they are test images, set their split in {TABLE}"
+        )
     inner_tests = [path for path in files.test if _is_inner_test(_list_folders(tree, path))]
     has_train = any(x.lower() in TRAIN_NAMES for path in files.train for x in _list_folders(tree, path))
     if inner_tests and not has_train:

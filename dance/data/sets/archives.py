@@ -49,6 +49,6 @@ def download_archive(
         download(url, sha256, path, show_progress, compute_digest=compute_digest)
     except DownloadError as error:
         raise DanceError(
-            f"data {data_name!r}: could not download {url} ({error}). Check the network, or save that file as "
-            f"{path} by hand; then call it again"
+            f"data {data_name!r}: could not download {url} ({error}). Check the network, or save that file "
+            f"as {path} by hand; then call it again"
         ) from error

@@ -1,4 +1,4 @@
-"""Reads white blood cells with their classes from public repositories, and crops each with its lab's window."""
+"""Reads white blood cells with their classes from public repositories, and crops them."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ import math
 import zlib
 from collections.abc import Mapping, Sequence
 from functools import cache
-from itertools import cycle
+from itertools import cycle, groupby, islice
 from typing import TYPE_CHECKING, Any
 
 from dance.base.write_text import escape_invisible
@@ -130,11 +130,14 @@ def _draw_sheet(images: torch.Tensor, columns: int | None, names: Sequence[str])
         sheet.paste(picture, (_GAP + column * (width + _GAP), top + _GAP + row * (height + _GAP)))
     if names:
         font = _load_font(_NAME_FONT_SIZE)
-        for column in range(columns):
-            text = shorten_name(names[column % len(names)])
-            while font.getlength(text) > width:
+        left = _GAP
+        for name, neighbours in groupby(islice(cycle(names), columns)):
+            span = len(list(neighbours)) * (width + _GAP)
+            text = shorten_name(name)
+            while font.getlength(text) > span - _GAP:
                 text = text[:-1]
-            ImageDraw.Draw(sheet).text((_GAP + column * (width + _GAP), 3), text, fill="white", font=font)
+            ImageDraw.Draw(sheet).text((left, 3), text, fill="white", font=font)
+            left += span
     return sheet
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,12 +16,14 @@ from dance.gan.fitting.config import FitConfig
 @contextmanager
 def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
     """Gives the settings with the sites' paths. Datasets lie in a temporary folder until the block ends."""
-    if isinstance(sources, Mapping):
+    if isinstance(sources, Mapping) and all(isinstance(x, int | float | None) for x in sources.values()):
+        sources = list(sources)  # the keys are folders
+    elif isinstance(sources, Mapping):
         if config.site_names:
             raise ValueError("site_names: the keys of the dict name the sites; drop it")
         config = replace(config, site_names=tuple(sources))
         sources = list(sources.values())
-    elif isinstance(sources, Iterator | set | frozenset):  # such as that of Path.glob
+    elif isinstance(sources, Iterator) or _holds_paths(sources):  # such as the results of Path.glob
         sources = list(sources)
     sites: list[Any] = list(sources) if isinstance(sources, list | tuple) else [sources]
     names = config.site_names or tuple(f"site{number}" for number in range(1, len(sites) + 1))
@@ -44,3 +46,12 @@ def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
                 paths.append(str(folder / "table.csv"))
         image_range = config.image_range if needs_range else None
         yield replace(config, folders=tuple(paths), site_names=names, image_range=image_range)
+
+
+def _holds_paths(sources: object) -> bool:
+    """Reads only the first item of a Dataset or an array of images."""
+    if isinstance(sources, str) or not isinstance(sources, Iterable):
+        return False
+    with suppress(TypeError):  # an array without dimensions
+        return all(isinstance(item, str | os.PathLike) for item in sources)
+    return False

@@ -106,3 +106,9 @@ def test_a_picture_of_all_classes_is_that_grid(tmp_path):
     info, net = write_tinted(tmp_path, LINKED)
     assert main(["sample", str(tmp_path), "--all-classes", "--out", str(tmp_path / "classes.png")]) == 0
     assert (tmp_path / "classes.png").read_bytes() == draw_class_grid(net, info)
+
+
+def test_a_class_that_windows_refuses_changes_no_other_folder(tmp_path):
+    write_tinted(tmp_path, {"a": ["<50%", ">50%", "None"]})
+    assert main(["sample", str(tmp_path), "-n", "6", "--no-card-inside"]) == 0
+    assert {path.name for path in (tmp_path / "generated").iterdir()} == {"under-50", "over-50", "None"}

@@ -74,6 +74,14 @@ def test_a_wrong_argument_is_named(sources, settings, words):
         fit(sources, dry_run=True, **settings)
 
 
+@pytest.mark.parametrize(
+    "folders", [{1: "a", 2: "b"}.values(), {"a": 1, "b": 2}.keys(), {"a": 1, "b": 2}, np.array(["a", "b"])]
+)
+def test_any_iterable_of_folders_is_taken(folders):
+    with open_sources(folders, FitConfig()) as config:
+        assert config.folders == ("a", "b")
+
+
 def test_ignored_pixels_teach_nothing_and_are_not_scored():
     """Three quarters of the masks are ignored; as background they would outvote the objects."""
     masks = torch.tensor(IMAGES > 127).byte()
