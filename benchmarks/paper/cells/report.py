@@ -22,7 +22,7 @@ from benchmarks.paper.runs import ROUND_TRIP_S
 
 _LEGEND = f"""\
 The networks of `dance fit` train on batches of {BATCH} cells per site, at {SIDE} pixels. The cells come from
-TXL-PBC (Gan and Li 2024), and those of the last two laboratories from Zheng et al. 2018.
+TXL-PBC (Gan and Li 2024), and any of Tecom and CellaVision from Zheng et al. 2018.
 
 - **Pauses set each site's speed.** A site that also runs the generator takes {WHOLE_STEP_FACTOR} times as
   long, as measured on one core. A hub has no pauses, and a link of 1 Gbit/s. Central training takes the

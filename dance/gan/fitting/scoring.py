@@ -1,6 +1,7 @@
 """All that the hub asks of the sites between epochs: scores, and at the end masks and tests of its students.
 
 Hub and sites must make the same calls of `gan.evaluate` and `gan.ask`, so the two classes mirror each other.
+Lessons and the sharing of the generator are imported only by the runs that have them.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import cycle, islice
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -22,15 +24,15 @@ from dance.gan.fitting.class_copies import CopyTest, add_copies, draw_thumbnails
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.failures import Failures
 from dance.gan.fitting.findings import Findings
-from dance.gan.fitting.lessons import Answer, School, read_lessons, take_exam
 from dance.gan.fitting.questions import Respondent
 from dance.gan.fitting.report import PAGE, Report, Traffic, format_scores, list_copy_warnings
-from dance.gan.fitting.sharing import Receiver, Sender
 from dance.gan.fitting.site import Site
 from dance.gan.styled import Generator
-from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.runs import RunInfo
 from dance.gan.styled.students import Symmetry
+
+if TYPE_CHECKING:
+    from dance.gan.fitting.lessons import Answer
 
 _SAMPLES = 150
 
@@ -64,7 +66,11 @@ class HubScoring:
         history = self._report.history
         self._earlier_findings = history.findings if gan.step in history.scores else Findings()
         self._earlier_step = gan.step
-        self._sender = Sender(gan, Path(config.out), info) if _shares_generator(config) else None
+        self._sender = None
+        if _shares_generator(config):
+            from dance.gan.fitting.sharing import Sender
+
+            self._sender = Sender(gan, Path(config.out), info)
 
     @property
     def failures(self) -> Failures:
@@ -108,6 +114,21 @@ class HubScoring:
         annotations = (
             annotate_at_hub(self._gan, config, info, self._average) if config.masks else Annotations()
         )
+        if config.masks or _has_lessons(config, info):
+            self._teach(annotations)
+        self._findings.areas = annotations.list_areas(info)
+        if self._gan.step == self._earlier_step:
+            present_sites = [info.sites[rank - 1].name for rank in self._gan.stats()["nodes"] if rank]
+            self._findings = self._findings.complete(self._earlier_findings, present_sites)
+        self._report_findings()
+        if self._sender is not None:
+            self._sender.deliver(self._report.history)
+
+    def _teach(self, annotations: Annotations) -> None:
+        from dance.gan.fitting.lessons import School, read_lessons
+        from dance.gan.styled.pairs import Pairs
+
+        config, info = self._config, self._info
         school = School(config, info, self._average, annotations)
         if _has_lessons(config, info):
             say("testing whether the samples teach")
@@ -121,13 +142,6 @@ class HubScoring:
             pairs.keep_earlier_masks(Path(config.out)).save(Path(config.out))
         elif config.masks:
             say("warning: no site has annotated samples; a site that has masks must pass --masks too")
-        self._findings.areas = annotations.list_areas(info)
-        if self._gan.step == self._earlier_step:
-            present_sites = [info.sites[rank - 1].name for rank in self._gan.stats()["nodes"] if rank]
-            self._findings = self._findings.complete(self._earlier_findings, present_sites)
-        self._report_findings()
-        if self._sender is not None:
-            self._sender.deliver(self._report.history)
 
     def _report_findings(self) -> None:
         for area in self._findings.areas:
@@ -163,6 +177,8 @@ class SiteScoring:
         self._prints = config.invitation is not None or not config.share_scores
         self._receiver = None
         if _shares_generator(config):
+            from dance.gan.fitting.sharing import Receiver
+
             self._receiver = Receiver(gan, self._respondent, Path(config.out), info, site, traffic)
 
     def score(self) -> None:
@@ -213,6 +229,8 @@ class SiteScoring:
         return self._copies if self._config.share_scores else None
 
     def _take_exam(self, question: object) -> Answer | None:
+        from dance.gan.fitting.lessons import read_lessons, take_exam
+
         answer, legend = take_exam(question, self._site, self._annotator, self._config, self._info)
         for lesson in read_lessons(self._info, {self._gan.rank: answer}, legend) if self._prints else ():
             say(f"  {lesson.conclude()}")

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 from dance.gan.fitting.config import FitConfig
 
@@ -48,7 +48,7 @@ def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
         yield replace(config, folders=tuple(paths), site_names=names, image_range=image_range)
 
 
-def _holds_paths(sources: object) -> bool:
+def _holds_paths(sources: object) -> TypeGuard[Iterable[object]]:
     """Reads only the first item of a Dataset or an array of images."""
     if isinstance(sources, str) or not isinstance(sources, Iterable):
         return False

@@ -78,7 +78,7 @@ def test_a_wrong_argument_is_named(sources, settings, words):
     "folders", [{1: "a", 2: "b"}.values(), {"a": 1, "b": 2}.keys(), {"a": 1, "b": 2}, np.array(["a", "b"])]
 )
 def test_any_iterable_of_folders_is_taken(folders):
-    with open_sources(folders, FitConfig()) as config:
+    with open_sources(folders, FitConfig(folders=())) as config:
         assert config.folders == ("a", "b")
 
 
