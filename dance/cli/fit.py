@@ -10,7 +10,8 @@ def fit(arguments: list[str]) -> int:
     description = """Train one generator on the images of several sites, which keep them. It learns a style
 for each site, and each site scores it. The --out folder receives samples.png, report.html and the generator.
 Ctrl-C saves the run, and the same command resumes it. With invitations the hub decides the settings.
-`dance train` is the better choice for the least traffic, for private or offline runs, and for baselines.
+`dance train` is the better choice for the least traffic, for differential privacy (--epsilon), for sites that
+exchange files instead of connecting, and for baselines.
 
 examples:
   dance fit scans --labels --dry-run                    # see how a folder is read

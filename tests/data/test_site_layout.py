@@ -295,3 +295,9 @@ def test_a_folder_named_overlay_is_left_out_if_it_shows_its_namesakes(tmp_path, 
         )
     index = index_folder(tmp_path)
     assert (len(index.train), len(index.warnings)) == ((6, 0) if is_blend else (12, 1))
+
+
+def test_the_description_of_a_split_accounts_for_test_images_of_other_classes(tmp_path):
+    fill(tmp_path, ["train/a", "train/b", "test/a", "test/b", "test/c"], count=12)
+    split = hold_out(index_folder(tmp_path, labels=True))
+    assert split.description == "24 in the test folder, and 12 more of classes that it does not train on"

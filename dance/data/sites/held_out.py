@@ -39,7 +39,10 @@ def hold_out(index: FolderIndex) -> Split:
     if index.held_out is not None:
         return _follow_table(index.train, index.held_out, test)
     if len(test) >= _MIN_IMAGES:
-        return Split(index.train, thin_out(test, _MAX_IMAGES), f"{len(test):,} in the test folder")
+        description = f"{len(test):,} in the test folder"
+        if num_others := len(index.test) - len(test):
+            description += f", and {num_others:,} more of classes that it does not train on"
+        return Split(index.train, thin_out(test, _MAX_IMAGES), description)
     wanted = min(max(_MIN_IMAGES, round(_SHARE * len(index.train))), _MAX_IMAGES)
     groups, unit = group_by_patient(index.train, index)
     counts = Counter(image.class_name for image in index.train)

@@ -103,8 +103,9 @@ def _describe(state: _State, rest: DrawnSet, site_names: Sequence[str] | None) -
         lines += [f"  {verdict.site}, {line}." for line in verdict.describe()]
     return [
         *lines,
-        f"Those copies are removed. The other {len(rest.samples):,} samples have the digest {rest.digest}.",
-        "An AUC of 0.5 is a guess, and its interval has a confidence of 99 %.",
+        f"Without the copies that were found, the set has {len(rest.samples):,} samples.",
+        f"Its digest is {rest.digest}.",
+        "An AUC of 0.5 means that the samples do not reveal who was trained on. Its interval covers 99 %.",
     ]
 
 

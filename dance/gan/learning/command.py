@@ -41,6 +41,7 @@ from dance.gan.styled.students import (
 )
 
 _MIN_RELIABLE_IMAGES = 10  # of a class
+_MIN_USEFUL_SCORE = 0.25
 
 
 @dataclass(frozen=True)
@@ -132,7 +133,7 @@ def _reuse_model(config: LearnConfig, info: RunInfo, site: SiteInfo) -> tuple[nn
     network, about = load_model(Path(config.out))
     if (about.run, about.site, about.segments) != (info.number, site.name, has_masks(config)):
         raise ValueError(f"--out: {config.out} is of another run, site or task; choose another")
-    say(f"{config.out} exists, and predicts as it is; for a new network, choose another --out")
+    say(f"using the network in {config.out}; to train a new one, choose another --out")
     return network, about
 
 
@@ -222,6 +223,8 @@ def _print_scores(scores: Sequence[ClassResult], recipe: Recipe) -> None:
                 for x in rows
             ],
         )
+    if weak_names := [x.class_name for x in scores if x.with_samples < _MIN_USEFUL_SCORE]:
+        say(f"warning: the network misses most of {join_names(weak_names)}; do not rely on it for those")
     if rough_names := [x.class_name for x in scores if x.count < _MIN_RELIABLE_IMAGES]:
         say(f"rough, from under {_MIN_RELIABLE_IMAGES} images: {join_names(rough_names)}")
     tested_names = {x.class_name for x in scores}

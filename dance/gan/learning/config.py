@@ -27,15 +27,15 @@ class LearnConfig(Layout):
     steps: int = 1000
     """Training steps."""
     masks: bool = True
-    """Train a segmenter if the run has masks. Otherwise a run with labels gives a classifier."""
+    """Prefer a segmenter to a classifier if the run has both masks and labels."""
     standardize: bool = True
-    """Standardize each site's colours, and vary them in training. Hounsfield units are always kept."""
+    """Standardize or vary the images' colours. Hounsfield units are always kept."""
     mirror: bool | None = None
     """Also train on mirrored images; None: as the run did."""
     turn: bool | None = None
-    """Also train on mirrored images and their turns by right angles; None: as the run did."""
+    """Also train on mirrored images, turned by any angle; None: as the run did."""
     compare: bool = True
-    """Also train the network without samples, and score it. That doubles the time."""
+    """Train a second network without samples for comparison, which takes as long as the first."""
     seed: int = 0
     """Seed of the weights, the samples and the batches."""
     device: str = "auto"

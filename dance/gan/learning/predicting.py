@@ -50,7 +50,7 @@ def write_predictions(
         for page, logits in results:
             write_image(out / names[page], png_of(_draw_mask(logits, page, pad)))
         return len(pages)
-    rows = [["file", "slice", "class", *map(escape_for_spreadsheet, about.class_names)]]
+    rows = [["file", "slice", "predicted class", *map(escape_for_spreadsheet, about.class_names)]]
     try:
         for page, logits in results:
             texts = [os.path.relpath(page.path, root), about.class_names[int(logits.argmax())]]

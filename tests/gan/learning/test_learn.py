@@ -117,7 +117,15 @@ def test_a_site_learns_the_class_that_it_lacks_and_the_file_needs_only_torch(roo
     assert [row.with_samples for row in learned.scores] == pytest.approx(recalls)
     assert min(recalls) >= 0.9
     assert learned.scores[0].without_samples == 0
-    assert re.search(r"=bar +\d+% +0% +20", capsys.readouterr().out)
+    printed = capsys.readouterr().out
+    assert re.search(r"=bar +\d+% +0% +20", printed)
+    assert "misses most" not in printed
+
+
+def test_it_warns_of_the_classes_that_the_network_misses(root, capsys):
+    learned = learn(root / "run", root / "tested", site="a", steps=1, compare=False)
+    [warning] = re.findall("misses most of (.*);", capsys.readouterr().out)
+    assert all((row.class_name in warning) == (row.with_samples < 0.25) for row in learned.scores)
 
 
 def test_it_names_untested_classes_and_predicts_with_a_file_that_exists(root, capsys):
@@ -132,7 +140,7 @@ def test_it_names_untested_classes_and_predicts_with_a_file_that_exists(root, ca
     assert Path("model.pt2").read_bytes() == stored
     with open("model_new.csv", encoding="utf-8-sig", newline="") as file:
         heading, *rows = csv.reader(file)
-    assert heading == ["file", "slice", "class", "'=bar", "disc", "ring"]
+    assert heading == ["file", "slice", "predicted class", "'=bar", "disc", "ring"]
     assert [row[:3] for row in rows] == [[f"{name}.png", "0", name] for name in heading[3:]]
     assert sum(map(float, rows[0][3:])) == pytest.approx(1, abs=2e-4)
     assert main([*command, "--predict", "new"]) == 2
