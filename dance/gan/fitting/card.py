@@ -75,7 +75,7 @@ def describe_crossing(
     num_classes = len(set(class_names or info.class_names))
     notes = []
     if all_classes and lacking:
-        notes.append("these sites have no training image of these classes, so nobody could check those samples:")
+        notes.append("these sites never trained on these classes, so nobody could check those samples:")
         notes += [f"  {site}: {', '.join(names)}" for site, names in lacking.items()]
     elif not all_classes and sum(len(names) < num_classes for names in class_sets) > 1:
         notes.append(
