@@ -75,10 +75,12 @@ PieceSum::~PieceSum() {
 
 // A kernel takes packets of its own codec and block size, and any without scales.
 void PieceSum::choose_kernel() {
-  const DenseLayout* chosen = &*terms_[0].layout;
+  const DenseLayout* chosen = nullptr;
   addends_.reserve(terms_.size());
   for (const Term& term : terms_) {
+    if (!term.layout) return;
     const DenseLayout& layout = *term.layout;
+    if (chosen == nullptr) chosen = &layout;
     const uint8_t* codes = term.packet->payload;
     addends_.push_back({layout.kernels->id, codes, codes + layout.codes_size});
     if (!layout.has_scales) continue;
@@ -86,6 +88,7 @@ void PieceSum::choose_kernel() {
     const bool has_cut_codes = layout.levels != 0 && layout.bits < 8;
     if (has_cut_codes || layout.kernels != chosen->kernels || layout.block != chosen->block) return;
   }
+  if (chosen == nullptr) return;
   block_ = chosen->block;
   const bool is_power_of_two = (block_ & (block_ - 1)) == 0;
   if (is_power_of_two && block_ >= chosen->kernels->min_sum_block) kernel_ = chosen->kernels->sum;

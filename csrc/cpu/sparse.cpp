@@ -136,7 +136,7 @@ void for_each_index(const CodecSpec& codec, uint64_t seed, const uint8_t* payloa
 class Scatter {
  public:
   Scatter(const DecodeRequest& request, const DenseLayout& layout, const uint8_t* values, uint64_t count)
-      : request_(request), read_(layout, values, request.seed, count, request.weight) {}
+      : read_(layout, values, request.seed, count, request.weight), request_(request) {}
   ~Scatter() { flush(); }
   Scatter(const Scatter&) = delete;
   Scatter& operator=(const Scatter&) = delete;
@@ -163,8 +163,8 @@ class Scatter {
     num_waiting_ = 0;
   }
 
-  const DecodeRequest& request_;
   ValueReader read_;
+  const DecodeRequest& request_;
   uint64_t num_waiting_ = 0, end_ = 0;
   uint32_t indices_[kBatch];
 };
