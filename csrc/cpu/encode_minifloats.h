@@ -1,7 +1,7 @@
 // Encodes blocks of fp8, mxfp8 and mxfp4 with AVX2. It gives the bits of MiniFloat::round in half of the instructions,
 // because exponents are shifted and signs are added after the codes have been narrowed.
 //
-// Oracle: tests/reference/fp8.py and mx.py. Test: tests/codecs/test_bits.py.
+// Oracle: tests/reference/fp8.py, tests/reference/mx.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "cpu/encode_vectors.h"

@@ -74,7 +74,7 @@ ROWS = {
         "SampleOrder(calls sample_shape) SiteScores(kid kid_error coverage coverage_error colour copies "
         "copies_error)"
     ),
-    "With `dance fit`: its": (
+    "`description` | Its name": (
         "SiteInfo(name channels class_names value_range holds_out unit num_scored networks)"
     ),
 }

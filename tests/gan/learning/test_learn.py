@@ -4,6 +4,7 @@ import csv
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -123,9 +124,11 @@ def test_a_site_learns_the_class_that_it_lacks_and_the_file_needs_only_torch(roo
 
 
 def test_it_warns_of_the_classes_that_the_network_misses(root, capsys):
-    learned = learn(root / "run", root / "tested", site="a", steps=1, compare=False)
-    [warning] = re.findall("misses most of (.*);", capsys.readouterr().out)
-    assert all((row.class_name in warning) == (row.with_samples < 0.25) for row in learned.scores)
+    folder = shutil.copytree(root / "tested", "mislabelled")
+    shutil.rmtree("mislabelled/test/=bar")
+    shutil.copytree("mislabelled/test/disc", "mislabelled/test/=bar")
+    learn(root / "run", folder, site="a", steps=120, compare=False)
+    assert "warning: the network misses most of =bar;" in capsys.readouterr().out
 
 
 def test_it_names_untested_classes_and_predicts_with_a_file_that_exists(root, capsys):
