@@ -22,6 +22,8 @@ namespace {
 constexpr uint64_t kDgcSample = 32768;
 // The fewest bytes of output that are worth a thread.
 constexpr uint64_t kFillGrain = 1 << 18;
+// Arrays up to this size are likely to be in a cache, where prefetching their elements only costs time.
+constexpr uint64_t kCachedBytes = 1 << 22;
 
 // Calls body(i, index) with the index that the seed draws from each stratum i in [first, last).
 template <class Body>
@@ -132,14 +134,20 @@ void for_each_index(const CodecSpec& codec, uint64_t seed, const uint8_t* payloa
   }
 }
 
-// Writes or adds values to an array. Each waits until a few more have come, while its element is prefetched.
-class Scatter {
+// Writes or adds one value to the output of a request.
+void scatter(const DecodeRequest& request, uint64_t index, float value) {
+  if (request.add) value = add_finite(load_element(request.out, request.out_dtype, index), value);
+  store_element(request.out, request.out_dtype, index, value);
+}
+
+// Scatters each value only when a few more have come, and prefetches its element meanwhile.
+class DelayedScatter {
  public:
-  Scatter(const DecodeRequest& request, const DenseLayout& layout, const uint8_t* values, uint64_t count)
+  DelayedScatter(const DecodeRequest& request, const DenseLayout& layout, const uint8_t* values, uint64_t count)
       : read_(layout, values, request.seed, count, request.weight), request_(request) {}
-  ~Scatter() { flush(); }
-  Scatter(const Scatter&) = delete;
-  Scatter& operator=(const Scatter&) = delete;
+  ~DelayedScatter() { flush(); }
+  DelayedScatter(const DelayedScatter&) = delete;
+  DelayedScatter& operator=(const DelayedScatter&) = delete;
 
   // Takes value i, which belongs at `index`. The numbers i must be consecutive.
   void operator()(uint64_t i, uint64_t index) {
@@ -153,13 +161,8 @@ class Scatter {
   static constexpr uint64_t kBatch = 256;
 
   void flush() {
-    void* out = request_.out;
-    const Dtype dtype = request_.out_dtype;
-    for (uint64_t j = 0, first = end_ - num_waiting_; j < num_waiting_; ++j) {
-      float value = read_(first + j);
-      if (request_.add) value = add_finite(load_element(out, dtype, indices_[j]), value);
-      store_element(out, dtype, indices_[j], value);
-    }
+    const uint64_t first = end_ - num_waiting_;
+    for (uint64_t j = 0; j < num_waiting_; ++j) scatter(request_, indices_[j], read_(first + j));
     num_waiting_ = 0;
   }
 
@@ -502,8 +505,16 @@ void decode_sparse(const DecodeRequest& request) {
   if (total == 0) return;
   const DenseLayout layout = dense_layout(codec, request.dtype, total);
   const uint8_t* values = request.payload + sent_indices_nbytes(codec, request.numel, total);
-  for_each_index(codec, request.seed, request.payload, request.numel,
-                 [&] { return Scatter(request, layout, values, total); });
+  if (request.add && request.numel * dtype_nbytes(request.out_dtype) > kCachedBytes) {
+    for_each_index(codec, request.seed, request.payload, request.numel,
+                   [&] { return DelayedScatter(request, layout, values, total); });
+    return;
+  }
+  // The outer lambda makes the body of one part, with a ValueReader of its own.
+  for_each_index(codec, request.seed, request.payload, request.numel, [&] {
+    return [&, read = ValueReader(layout, values, request.seed, total, request.weight)](
+               uint64_t i, uint64_t index) mutable { scatter(request, index, read(i)); };
+  });
 }
 
 void read_indices(const CodecSpec& codec, uint64_t seed, const uint8_t* payload, uint64_t numel, int64_t* out) {
