@@ -513,11 +513,11 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
     } else {
       // A codec without scales has no blocks. With a state it goes in short steps, each of which prefetches.
       constexpr uint32_t kStep = op != Operation::encode && kPlainLoopsPrefetch ? 2 * kPrefetchStep : kChunk;
-      uint8_t* codes = job.codes + codes_offset<Codec>(b, job.block, job.bits);
       for (uint32_t i = 0; i < group_numel; i += kStep) {
         if (kStep < kChunk) prefetch_inputs<op>(x, state, i + kPrefetchBytes / sizeof(float), kStep);
-        const int64_t offset = encode_chunk<Codec, op>(x + i, state + i, scratch.v, codes + i * (Codec::bits / 8),
-                                                       group_numel - i < kStep ? group_numel - i : kStep);
+        uint8_t* codes = job.codes + (start + i) * (Codec::bits / 8);
+        const uint32_t step_numel = group_numel - i < kStep ? group_numel - i : kStep;
+        const int64_t offset = encode_chunk<Codec, op>(x + i, state + i, scratch.v, codes, step_numel);
         if (offset >= 0 && nonfinite_offset < 0) nonfinite_offset = i + offset;
       }
     }

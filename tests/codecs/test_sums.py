@@ -82,6 +82,20 @@ def test_sparse_sums(values, others, into):
 
 
 @pytest.mark.parametrize("threads", [1, 2])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("codec", ["topk:ratio=0.02", "randk:ratio=0.02,values=int8"])
+def test_adding_to_an_array_beyond_the_caches(codec, dtype, threads):
+    """Over 4 MiB, sparse values are added in batches. A plain decode writes them one by one."""
+    x, total = (torch.from_numpy(draw(seed, 2**21 + 77)) for seed in range(2))
+    total = total.to(dtype)
+    packet = dance.encode(x, codec, seed=1)
+    expected = (total.float() + dance.decode(packet)).to(dtype)
+    with _native.num_threads(threads):
+        dance.decode(packet, out=total, add=True)
+    assert torch.equal(total, expected)
+
+
+@pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 def test_lossless_sums_are_those_of_torch(dtype, threads):
     arrays = [torch.from_numpy(draw(seed, 17 * 65536 + 5)).to(dtype) for seed in range(3)]
