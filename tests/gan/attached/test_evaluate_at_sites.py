@@ -336,6 +336,24 @@ def test_patience_leaves_a_late_site_out():
         assert nodes.next(2) == [False]
 
 
+def with_unequal_counts(port, node, say, hear):
+    gan, _, train = start(members=join(port, node, 2), method="ac-gan")
+    data = site_data(node) if node else None
+    train(data)
+    held_out = data and DataLoader(TensorDataset(*data), 10)
+    counts = (25 if node else 1000, 30)
+    scores = [gan.evaluate(held_out, labelled_noise, features=FLAT, count=count) for count in counts]
+    gan.close()
+    say([each.sites[1].kid for each in scores])
+
+
+@pytest.mark.processes
+def test_a_site_with_a_smaller_count_than_rank_0_scores_its_whole_batches():
+    with faults.nodes(with_unequal_counts, 0, 1) as nodes:
+        for unequal, equal in nodes.next(0, 1):
+            assert unequal == equal
+
+
 def test_previews_and_scores_undo_what_a_layer_does_in_eval_mode():
     class Merging(Replay):
         def train(self, mode=True):

@@ -113,7 +113,7 @@ class Evaluator:
     def _evaluate_together(self, task: Evaluation, board: Board) -> Scores:
         leader, *followers = sorted(self._role.stats()["nodes"])
         if self._is_served and self._rank != MAIN_RANK:
-            own = self._score(task, lambda order: _fetch_summary(board, order, task.count))
+            own = self._score(task, lambda order: _fetch_summary(board, order))
         else:
             if self._is_served:
                 self._serve(task, board, followers)
@@ -230,7 +230,7 @@ def _generate(generator: nn.Module, order: SampleOrder, count: int) -> Iterable[
             return
 
 
-def _fetch_summary(board: Board, order: SampleOrder, count: int) -> Summary | None:
+def _fetch_summary(board: Board, order: SampleOrder) -> Summary | None:
     """Returns None if the G-Node is away, or if nothing was ordered."""
     structure, tensors = trees.split(tuple(order))
     fields = [structure, list(map(_narrow, tensors)), [tensor.dtype for tensor in tensors]]
@@ -242,8 +242,9 @@ def _fetch_summary(board: Board, order: SampleOrder, count: int) -> Summary | No
         raise ValueError(f"attach: gan.evaluate has failed at rank 0 for this site's inputs, with {reply}")
     with blame_sender(MAIN_RANK):
         unit, features, colours, thumbnails = reply
-        if any(part is not None and len(part) > count for part in (features, thumbnails)):
-            raise ValueError(f"it describes more than the {count} samples that were ordered")
+        # Rank 0 cuts the samples at its own count, which may exceed this site's.
+        if any(part is not None and len(part) > _MAX_COUNT for part in (features, thumbnails)):
+            raise ValueError(f"it describes more than {_MAX_COUNT} samples")
         return Summary(unit * features.float(), colours, thumbnails)
 
 
