@@ -97,7 +97,8 @@ def take_exam(
 ) -> tuple[Answer, Legend]:
     """A site's part. It needs images that neither network has learned from. Raises QuestionError."""
     answer = {}
-    students, legend = _read_question(question, config, info)
+    with torch.random.fork_rng(devices=[]):  # the hub's networks must not change the site's own one
+        students, legend = _read_question(question, config, info)
     for student in students:
         segments = student.segments
         held_out = site.read_examples(masks=segments, held_out=True)
