@@ -215,7 +215,13 @@ def read_mask_frames(path: str) -> list[Plane]:
         raise ValueError("it has colours; save it as PNG")
     dataset = open_dataset(path)
     frames = enumerate(iter_pixels(dataset))
-    return [Plane(stored.astype(np.int32), find_view(dataset, number)) for number, stored in frames]
+    return [Plane(stored.astype(np.int32), _find_mask_view(dataset, number)) for number, stored in frames]
+
+
+def _find_mask_view(dataset: Dataset, frame: int) -> View:
+    """The mask of a projection follows its image, since it may lack the tags that decide the turn."""
+    group = find_group(dataset, frame, "PlaneOrientationSequence")
+    return find_view(dataset, frame) if parse_numbers(group, "ImageOrientationPatient") else View()
 
 
 def read_planes(path: str, numbers: Sequence[int], channel: int) -> Iterator[Plane]:
@@ -246,13 +252,18 @@ def _scale_grey(dataset: Dataset, frame: int, stored: NDArray[Any]) -> tuple[NDA
     values = values.astype(np.float32)
     padding = dataset.get("PixelPaddingValue")
     if isinstance(padding, int):
-        limit = dataset.get("PixelPaddingRangeLimit")
-        ends = np.array([padding, limit if isinstance(limit, int) else padding])
-        low, high = np.sort(ends.astype(stored.dtype))  # the tags' signs are often lost
+        low, high = _find_padding(padding, dataset.get("PixelPaddingRangeLimit"), stored)
         values[(low <= stored) & (stored <= high)] = np.nan
     if dataset.PhotometricInterpretation == "MONOCHROME1" and not is_ct:
         return -values, window and (-window[1], -window[0])
     return values, window
+
+
+def _find_padding(padding: int, limit: object, stored: NDArray[Any]) -> NDArray[Any]:
+    """The tags' signs are often lost. If only one end wraps around, the range would cover the image."""
+    ends = np.array([padding, limit if isinstance(limit, int) else padding])
+    wrapped = ends.astype(stored.dtype)
+    return wrapped[[0, 0]] if (wrapped != ends).sum() == 1 else np.sort(wrapped)
 
 
 def _rescale(stored: NDArray[Any], group: Dataset) -> NDArray[Any]:

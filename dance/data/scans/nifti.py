@@ -140,10 +140,15 @@ def read_mask_planes(path: str, image_path: str) -> Iterator[Plane]:
 
 
 def _shares_voxels(image: nibabel.Nifti1Image, mask: nibabel.Nifti1Image) -> bool:
-    """Scripts often save a mask without its affine, or without its origin."""
-    lacks_origin = not mask.affine[:3, 3].any() and _get_shape(mask) == _get_shape(image)
-    has_equal_axes = np.allclose(mask.affine[:3, :3], image.affine[:3, :3], atol=_AXES_TOLERANCE_MM)
-    return not (_has_place(image) and _has_place(mask)) or (lacks_origin and has_equal_axes)
+    """Scripts often save a mask without its affine, or without its origin and tilt; and an image likewise."""
+    if not (_has_place(image) and _has_place(mask)):
+        return True
+    affines = (image.affine, mask.affine)
+    if all(affine[:3, 3].any() for affine in affines) or _get_shape(mask) != _get_shape(image):
+        return False
+    spacings = [np.linalg.norm(affine[:3, :3], axis=0) for affine in affines]
+    has_equal_spacing = np.allclose(spacings[0], spacings[1], atol=_AXES_TOLERANCE_MM)
+    return has_equal_spacing and nibabel.aff2axcodes(image.affine) == nibabel.aff2axcodes(mask.affine)
 
 
 def _map_mask(image: nibabel.Nifti1Image, mask: nibabel.Nifti1Image) -> NDArray[np.int64]:
@@ -155,6 +160,8 @@ def _map_mask(image: nibabel.Nifti1Image, mask: nibabel.Nifti1Image) -> NDArray[
     if np.allclose(image.affine, mask.affine, atol=_AXES_TOLERANCE_MM, equal_nan=True):
         return np.eye(3, 4, dtype=np.int64)
     mapping = np.linalg.pinv(image.affine) @ mask.affine
+    for axis in np.flatnonzero(np.equal(_get_shape(mask), 1)):  # the thickness of a single slice is free
+        mapping[:3, axis] /= np.linalg.norm(mapping[:3, axis]) or 1.0
     if not (image.affine[:3, 3].any() or mask.affine[:3, 3].any()):  # without origins, only directions tell
         mapping[:3, 3] = (-mapping[:3, :3]).clip(0) @ np.subtract(_get_shape(mask), 1)
     exact_map = find_exact_map(mapping, _get_shape(mask))
