@@ -27,6 +27,7 @@ TWO_HOP = (TopK, Dgc)  # sparse codecs whose sums can be encoded again
 ONE_SHOT_NBYTES = 8192  # up to this packet size a second phase costs more than it saves
 
 COLLECTIVES = ("all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all", "neighbor_exchange")
+COPIES = ("all_gather", "broadcast", "all_to_all", "neighbor_exchange")  # they add nothing up
 _ITEM_NBYTES = {"float32": 4, "float16": 2, "bfloat16": 2}
 Span = tuple[int, int]  # of elements: first, and one past the last
 

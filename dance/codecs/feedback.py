@@ -23,11 +23,24 @@ from dance.codecs import DTYPES, SPARSE, Codec, Like, codec, dtype_number
 from dance.codecs.arrays import KINDS, Array, Kind, kind_of
 from dance.codecs.arrays.errors import describe_type
 from dance.codecs.encoding import encode_feedback_prepared
-from dance.codecs.feedback_snapshot import PLURAL, FeedbackState, check_residuals, refused, reshard, slots_of
+from dance.codecs.feedback_snapshot import (
+    PLURAL,
+    FeedbackState,
+    check_residuals,
+    name_unnamed,
+    refused,
+    reshard,
+    slots_of,
+)
 from dance.codecs.momentum import MomentumCorrection, check_momentum, make_warmup_codecs
 from dance.codecs.packet import Packet, derive_seed
 from dance.codecs.undo_log import Before, restore_arrays
 from dance.errors import NonFiniteError
+
+KEY_REQUIRED = (
+    "error feedback needs a key, or all tensors would share one residual; give each tensor its own, such as "
+    "key='layer1.weight'. A residual that was saved without a key has the key ''"
+)
 
 # Released versions offer all of these names here.
 __all__ = [
@@ -112,6 +125,8 @@ class ErrorFeedback(HasRankState):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"_empty": set(), **state})  # pickles of earlier versions lack _empty
+        for slots in (self._residuals, self._velocities, self._steps):
+            name_unnamed(slots)
 
     def codec_of(self, key: str | None = None) -> Codec:
         """Returns the codec of the next encode of ``key``: `codec`, or one of the warm-up."""
@@ -136,7 +151,7 @@ class ErrorFeedback(HasRankState):
 
         Args:
             x: The input.
-            key: Name of the residual; None is a key too.
+            key: Name of the residual; required. Give each tensor its own.
             seed: None derives one from the key and its number of encodes. Pass `dance.derive_seed` with the
                 rank to make the noise of ranks independent.
             nonfinite, out: As for `dance.encode`.
@@ -145,10 +160,12 @@ class ErrorFeedback(HasRankState):
             The packet.
 
         Raises:
-            ValueError: The key was used with another shape or array library.
+            ValueError: The key is missing, or was used with another shape or array library.
         """
-        if key is not None and not isinstance(key, str):
-            raise ValueError(f"ErrorFeedback: expected a text or None as key, got {type(key).__name__}")
+        if key is None:
+            raise ValueError(f"ErrorFeedback: {KEY_REQUIRED}")
+        if not isinstance(key, str):
+            raise ValueError(f"ErrorFeedback: expected a text as key, got {type(key).__name__}")
         kind = KINDS.get(type(x)) or kind_of(x, "ErrorFeedback")  # KINDS is the cache of `kind_of`
         residual = self._residuals.get(key)
         if residual is None:
@@ -409,9 +426,9 @@ class ErrorFeedback(HasRankState):
         return self._residuals if name == "residual" else self._velocities
 
 
-def _derive_step_seed(key: str | None, step: int) -> int:
+def _derive_step_seed(key: str, step: int) -> int:
     """Returns the default seed of an encode; it is the same at all ranks."""
-    return derive_seed(run_seed=0, step=step, sender=0, key="" if key is None else key, phase="feedback")
+    return derive_seed(run_seed=0, step=step, sender=0, key=key, phase="feedback")
 
 
 def _copy_array(array: Array) -> Array:
@@ -425,24 +442,19 @@ def _copy_arrays(
     return {key: copy(array) for key, array in slots.items()}
 
 
-def _describe_residual(key: str | None) -> str:
-    return "the unnamed residual" if key is None else f"the residual of {key!r}"
-
-
 def _check_library(key: str | None, residual: Array, x: Array, input_kind: Kind) -> None:
     """Raises ValueError unless the adapter of the input ``x`` can also handle ``residual``."""
     residual_kind = kind_of(residual, "ErrorFeedback")
     if not isinstance(input_kind, type(residual_kind)):
         raise ValueError(
-            f"ErrorFeedback: {_describe_residual(key)} is a {describe_type(residual)}, the input a "
+            f"ErrorFeedback: the residual of {key!r} is a {describe_type(residual)}, the input a "
             f"{describe_type(x)}; pass arrays of the library that the key was first seen in"
         )
 
 
 def _check_shape(key: str | None, residual: Array, shape: Sequence[int]) -> None:
     if tuple(residual.shape) != tuple(shape):
-        remedy = "; give each tensor a key" if key is None else ""
         raise ValueError(
-            f"ErrorFeedback: {_describe_residual(key)} has shape {tuple(residual.shape)}, "
-            f"the input {tuple(shape)}{remedy}"
+            f"ErrorFeedback: the residual of {key!r} has shape {tuple(residual.shape)}, "
+            f"the input {tuple(shape)}; give each tensor its own key"
         )

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 from dance.base.snapshot import PER_RANK_REMEDY, unwrap_snapshot
 from dance.codecs import DTYPES
 from dance.codecs import codec as to_codec
 from dance.codecs.arrays import Array, kind_of
 from dance.codecs.arrays.errors import describe_type
-
-T = TypeVar("T")
 
 PLURAL = {"residual": "residuals", "velocity": "velocities"}
 
@@ -28,14 +26,10 @@ class FeedbackSnapshot(TypedDict, total=False):
     """The entries of `ErrorFeedback.state_dict`; only ``codec`` and ``residuals`` are required."""
 
     codec: str
-    residuals: dict[str, Array]
-    velocities: dict[str, Array]
-    steps: dict[str, int]
-    # The key None has entries of its own, so that all keys are strings.
-    unnamed_residual: Array
-    unnamed_velocity: Array
-    unnamed_steps: int
-    owed: tuple[str, ...]  # the keys that ``residuals`` had when it was saved
+    residuals: dict[str | None, Array]
+    velocities: dict[str | None, Array]
+    steps: dict[str | None, int]
+    owed: tuple[str | None, ...]  # the keys that ``residuals`` had when it was saved
 
 
 @dataclass
@@ -48,16 +42,12 @@ class FeedbackState:
 
     def to_snapshot(self, codec: str) -> FeedbackSnapshot:
         """Returns the stored form; arrays are not copied."""
-        snapshot: FeedbackSnapshot = {"codec": codec, "residuals": _drop_unnamed(self.residuals)}
-        if None in self.residuals:
-            snapshot["unnamed_residual"] = self.residuals[None]
-        snapshot["velocities"] = _drop_unnamed(self.velocities)
-        if None in self.velocities:
-            snapshot["unnamed_velocity"] = self.velocities[None]
-        snapshot["steps"] = _drop_unnamed(self.steps)
-        if None in self.steps:
-            snapshot["unnamed_steps"] = self.steps[None]
-        return snapshot
+        return {
+            "codec": codec,
+            "residuals": dict(self.residuals),
+            "velocities": dict(self.velocities),
+            "steps": dict(self.steps),
+        }
 
     @classmethod
     def from_snapshot(cls, snapshot: Mapping[str, Any], dtype: int, *, has_momentum: bool) -> FeedbackState:
@@ -81,10 +71,6 @@ class FeedbackState:
                 raise refused(f"expected the steps of {key!r} to be a count, got {count!r}")
         check_residuals(snapshot, "ErrorFeedback")
         return cls(residuals, velocities, steps)
-
-
-def _drop_unnamed(values: Mapping[str | None, T]) -> dict[str, T]:
-    return {key: value for key, value in values.items() if key is not None}
 
 
 def _load_arrays(snapshot: Mapping[str, object], name: str, expected_dtype: int) -> dict[str | None, Array]:
@@ -221,7 +207,7 @@ def check_residuals(state: Mapping[str, Any], who: str) -> None:
 def slots_of(state: Mapping[str, Any], named: str, unnamed: str) -> dict[str | None, Any]:
     """Returns a snapshot's arrays or counts by key.
 
-    They are those of the entry ``named`` and, under the key None, the entry "unnamed_" + ``unnamed``.
+    They are those of the entry ``named``, and in older snapshots also the entry "unnamed_" + ``unnamed``.
     """
     named_slots = state.get(named, {})
     if not isinstance(named_slots, Mapping):
@@ -229,7 +215,14 @@ def slots_of(state: Mapping[str, Any], named: str, unnamed: str) -> dict[str | N
     slots: dict[str | None, Any] = dict(named_slots)
     if f"unnamed_{unnamed}" in state:
         slots[None] = state[f"unnamed_{unnamed}"]
+    name_unnamed(slots)
     return slots
+
+
+def name_unnamed(slots: dict[str | None, Any]) -> None:
+    """Gives what was stored without a key the key "", with which stochastic codecs draw the same noise."""
+    if None in slots:
+        slots["unnamed" if "" in slots else ""] = slots.pop(None)
 
 
 def refused(what: str) -> ValueError:

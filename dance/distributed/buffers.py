@@ -47,7 +47,7 @@ class EncodeBuffer:
     nonfinite_at: int = -1
     encode_s: float = 0.0
     dtype: int = field(init=False)
-    is_summed = True  # otherwise, values that are too large for float16 codes are clipped in silence
+    is_summed: bool = True  # otherwise, values that are too large for float16 codes are clipped in silence
     is_one_chunk = False  # whether each shard is sent as one packet, however large
     gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_gathered`, not added up
 

@@ -16,14 +16,29 @@ from dance.errors import NonFiniteError, PeerError
 from dance.plan import direct_nbytes, plan
 
 
+class _AwaitedFlag:
+    """The field `CallStats.nonfinite`. Reading it waits for a GPU that has yet to report it."""
+
+    def __get__(self, stats: CallStats | None, owner: type[CallStats]) -> bool | None:
+        if stats is None:  # dataclasses ask for the default
+            return None
+        if stats.enqueued is not None and stats.nonfinite_flag is not None:
+            stats.enqueued.synchronize()
+        flag: bool | None = vars(stats)["nonfinite"]
+        return flag
+
+    def __set__(self, stats: CallStats, flag: bool | None) -> None:
+        vars(stats)["nonfinite"] = flag
+
+
 @dataclass(kw_only=True)
 class CallStats:
     """Statistics of one collective at this rank.
 
     ``algorithm`` is "direct" (torch's own collective), "one-shot" or "two-shot" (`dance.plan`), or "mixed" in
     a coalesced call. ``reason`` says why a call went direct although a codec or policy was given: "policy",
-    "under min_bytes", "one rank", "dtype" or "op". ``bytes_sent`` and ``bytes_received`` include headers;
-    torch does not report them for direct collectives, so there they are computed (`dance.plan`).
+    "under min_bytes", "one rank", "dtype" or "op"; "fast link" if ``lossless`` would not pay. ``bytes_sent``
+    and ``bytes_received`` include headers; for direct collectives they are computed (`dance.plan`).
     ``raw_bytes`` is the traffic of the same collective without compression. ``framing_bytes`` is gloo's
     overhead on the wire.
 
@@ -33,8 +48,8 @@ class CallStats:
     any rank's input held NaN or infinity (None for a direct call, which is not checked). In local SGD,
     ``late_s`` is the wait for the other ranks to begin the call, most of it for ``late_rank``.
 
-    Over NCCL the times and ``nonfinite`` are filled in after the GPU has done the call: see
-    `found_nonfinite`. ``nonfinite_flag`` is a tensor of one element on the GPU, which is not 0 if so.
+    Over NCCL the times are filled in after the GPU has done the call, and reading ``nonfinite`` waits for
+    that. ``nonfinite_flag`` needs no wait: it is a tensor of one element on the GPU, which is not 0 if so.
     """
 
     collective: str
@@ -54,7 +69,7 @@ class CallStats:
     wire_s: float | None = None
     late_s: float = field(default=0.0, repr=False)
     late_rank: int | None = field(default=None, repr=False)
-    nonfinite: bool | None = None
+    nonfinite: _AwaitedFlag = _AwaitedFlag()
     nonfinite_flag: torch.Tensor | None = field(default=None, repr=False, compare=False)
     enqueued: Enqueued | None = field(default=None, repr=False, compare=False)  # until the GPU is done
     mismatch: str = field(default="", repr=False)  # how the ranks' calls differed, as reported by the GPU
@@ -62,7 +77,7 @@ class CallStats:
     def found_nonfinite(self) -> bool:
         """Returns `nonfinite`; waits for a GPU that has yet to report. PeerError if the calls differed."""
         # A call that sends NaN like any other value has set False in advance, and need not be awaited.
-        if self.enqueued is not None and self.nonfinite is not False:
+        if self.nonfinite is not False and self.enqueued is not None:
             self.enqueued.synchronize()
         if self.mismatch:
             raise PeerError(self.mismatch)
@@ -186,8 +201,8 @@ class NonFiniteCalls:
         self._calls: list[CallStats] = []
 
     def add(self, call: CallStats) -> None:
-        is_unknown = call.enqueued is not None and call.nonfinite is None
-        if call.nonfinite or call.mismatch or is_unknown:
+        is_unknown = call.enqueued is not None and (call.nonfinite_flag is not None or call.nonfinite is None)
+        if is_unknown or call.nonfinite or call.mismatch:
             self._calls.append(call)
 
     def __bool__(self) -> bool:

@@ -2,24 +2,26 @@
 
 A bundle's codec may be a policy, which is then asked for each call. A request ``allows_direct`` if torch's
 own collective may send it uncompressed.
+
+A call that adds nothing up is a *copy*. Its default is "auto", which then chooses only among exact codecs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from dance.codecs import Codec, Uncompressed
+from dance.codecs import Codec, Lossless, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.distributed.buffers import EXACT
 from dance.distributed.group import GroupState
-from dance.distributed.request import FLOATS, Bundle, CodecLike, Request, is_policy, join_bundles
+from dance.distributed.request import FLOATS, Bundle, CodecLike, Request, is_policy, join_bundles, make_bundle
 
 if TYPE_CHECKING:
     from dance.distributed.policies import Choice
     from dance.distributed.policies import RepeatedChoice as RepeatedChoice
 
-_DEFAULT_CODEC = to_codec("int8")
+_DEFAULT_SUM_CODEC = to_codec("int8")
 
 
 def choose_codecs(
@@ -55,13 +57,44 @@ def choose_codecs(
         )
     if reason and with_policy:
         by_codec.setdefault(EXACT, []).extend(with_policy)
+    elif request.is_coalesced and not reason:
+        by_codec, with_policy = _exempt_small_tensors(request, by_codec, with_policy)
 
     joined = [join_bundles(bundles, codec) for codec, bundles in by_codec.items()]
-    if reason or not with_policy:
-        return joined, reason, []
-    from dance.distributed import policies  # here, so that calls without a policy do not load them
+    choices: list[Choice] = []
+    if with_policy and not reason:
+        from dance.distributed import policies  # here, so that calls without a policy do not load them
 
-    return policies.ask(request, state, joined, with_policy, num_shares)
+        joined, reason, choices = policies.ask(request, state, joined, with_policy, num_shares)
+    if request.is_coalesced and not reason:
+        joined = [part for bundle in joined for part in _separate_tensors(bundle)]
+    return joined, reason, choices
+
+
+def _exempt_small_tensors(
+    request: Request, by_codec: Mapping[Codec, list[Bundle]], with_policy: Sequence[Bundle]
+) -> tuple[dict[Codec, list[Bundle]], list[Bundle]]:
+    """Returns the inputs by codec and those with a policy, after giving the small ones an exact codec."""
+    kept: dict[Codec, list[Bundle]] = {}
+    for codec, bundles in by_codec.items():
+        for bundle in bundles:
+            is_exempt = _is_small(bundle.numel, request) and not isinstance(codec, Lossless)
+            kept.setdefault(EXACT if is_exempt else codec, []).append(bundle)
+    kept_with_policy = []
+    for bundle in with_policy:
+        if _is_small(bundle.numel, request):
+            kept.setdefault(EXACT, []).append(bundle)
+        else:
+            kept_with_policy.append(bundle)
+    return kept, kept_with_policy
+
+
+def _separate_tensors(bundle: Bundle) -> list[Bundle]:
+    """Returns a bundle for each tensor that has elements, unless the codec is exact."""
+    if isinstance(bundle.codec, (Uncompressed, Lossless)) or not bundle.numel:
+        return [bundle]
+    tensors_and_keys = zip(bundle.tensors, bundle.keys, strict=True)
+    return [make_bundle(tensor, bundle.codec, key) for tensor, key in tensors_and_keys if tensor.numel()]
 
 
 def asks_policy(request: Request, state: GroupState) -> bool:
@@ -87,8 +120,12 @@ def _resolve_codec(bundle: Bundle, request: Request, state: GroupState) -> Codec
     """
     feedback = request.feedback
     codec = bundle.codec
-    if codec is None:
-        codec = _DEFAULT_CODEC if feedback is None else feedback.codec_of(bundle.keys[0])
+    if codec is None and feedback is not None:
+        codec = feedback.codec_of(bundle.keys[0])
+    elif _is_default_copy(request):
+        codec = "auto"
+    elif codec is None:
+        codec = _DEFAULT_SUM_CODEC
     if not is_policy(codec):
         return codec
     from dance.distributed import policies  # here, so that calls without a policy do not load them
@@ -111,5 +148,17 @@ def _explain_uncompressed(
         return "op"
     if request.first_tensor.dtype not in FLOATS:
         return "dtype"
-    num_bytes = sum([bundle.numel for bundle in bundles]) * request.first_tensor.element_size()
-    return "under min_bytes" if num_bytes < request.min_bytes else ""
+    numels = [bundle.numel for bundle in bundles]
+    if _is_small(max(numels) if request.is_coalesced else sum(numels), request):
+        return "under min_bytes"
+    if _is_default_copy(request) and not state.may_be_slow(request.first_tensor.device):
+        return "fast link"
+    return ""
+
+
+def _is_small(numel: int, request: Request) -> bool:
+    return numel * request.first_tensor.element_size() < request.min_bytes
+
+
+def _is_default_copy(request: Request) -> bool:
+    return request.op is None and request.feedback is None and request.inputs[0].codec is None

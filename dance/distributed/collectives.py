@@ -45,7 +45,7 @@ def all_reduce(
         async_op: Return a `Work` instead of waiting.
         codec: A codec, its string, a policy or "auto". None: the codec of ``feedback``, or int8.
         feedback: Keeps the residual, in units of the sum.
-        key: Name of the residual. Give each tensor its own; calls without a key share one.
+        key: Name of the tensor and its residual; required with ``feedback``. Give each tensor its own.
         min_bytes: Smaller tensors are sent uncompressed; `CallStats.reason` says why a call was.
         seed: Seed of the run, from which stochastic codecs derive theirs. None: 0.
         nonfinite: "raise", or "zero" to only set `CallStats.nonfinite`. Either way, blocks with NaN or
@@ -106,15 +106,14 @@ def all_reduce_coalesced(
 ) -> Work | None:
     """Reduces several tensors in the same messages. Options, result and errors are those of `all_reduce`.
 
-    Tensors with the same codec are encoded as one vector, so blocks and selections span them. Tensors that
-    are adjacent in memory, as in a DDP bucket, are not copied.
+    Each tensor is encoded by itself, so it has the precision of a call of its own.
 
     Args:
         tensors: Tensors of one dtype, reduced in place.
         codec: One codec for all tensors, or a list with one for each.
         keys: A distinct residual name for each tensor; required with ``feedback``. Later calls may group the
             tensors differently.
-        min_bytes: Applies to the total size.
+        min_bytes: Each smaller tensor is sent uncompressed.
 
     Example:
         >>> dd.all_reduce_coalesced([weight.grad, bias.grad], codec=["int8", "bf16"])
@@ -136,6 +135,7 @@ def all_reduce_coalesced(
     request = Request(
         collective="all_reduce",
         inputs=bundles,
+        is_coalesced=True,
         op=op,
         async_op=async_op,
         feedback=feedback,

@@ -15,7 +15,14 @@ import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.bypass import bypass
-from dance.distributed.gloo.exact import Combine, ExactReduction, HalfMean, find_combine, view_as_bytes
+from dance.distributed.gloo.exact import (
+    GLOO_DTYPES,
+    Combine,
+    ExactReduction,
+    HalfMean,
+    find_combine,
+    view_as_bytes,
+)
 from dance.distributed.group import get_state
 from dance.distributed.pieces import divide_in_any_mode, find_headroom
 from dance.distributed.request import Request
@@ -84,11 +91,20 @@ class Direct(Transport):
                 return torch_all_gather(_make_sendable(out), _make_sendable(x), group=group, async_op=True)
             case "broadcast":
                 return dist.broadcast(_make_sendable(x), group=group, group_src=request.source, async_op=True)
-        output_split_sizes = _split_sizes(request.recv_spans)
-        input_split_sizes = _split_sizes(request.send_spans)
-        return dist.all_to_all_single(
-            out, x, output_split_sizes, input_split_sizes, group=group, async_op=True
-        )
+        return dist.all_to_all_single(*self._make_pair_arguments(request, x, out), group=group, async_op=True)
+
+    def _make_pair_arguments(
+        self, request: Request, x: torch.Tensor, out: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor, list[int], list[int]]:
+        """Returns the output, the input and their split sizes for an all-to-all that executes ``request``."""
+        sent = _make_sendable(x)
+        if request.collective == "neighbor_exchange":
+            sent = sent.repeat(len(request.send_spans))
+        units_per_element = x.itemsize // sent.itemsize
+        world = self._group.size()
+        recv_sizes = [numel * units_per_element for numel in _split_sizes(request.recv_spans, world)]
+        send_sizes = [numel * units_per_element for numel in _split_sizes(request.send_spans, world)]
+        return _make_sendable(out), sent, recv_sizes, send_sizes
 
     def _make_headroom(self, x: torch.Tensor, *, in_place: bool) -> torch.Tensor:
         """Returns an addend of a mean whose sum cannot overflow, and sets the `divisor` that remains."""
@@ -129,7 +145,7 @@ class Direct(Transport):
                 return start(_make_sendable(out), _make_sendable(x))
             case "broadcast":
                 return start([_make_sendable(x)], rootRank=request.source)
-        return start(out, x, _split_sizes(request.recv_spans), _split_sizes(request.send_spans))
+        return start(*self._make_pair_arguments(request, x, out))
 
     def _is_over_gloo(self, x: torch.Tensor) -> bool:
         return get_state(self._group).has_gloo and (x.is_cpu or not has_nccl(self._group))
@@ -148,9 +164,9 @@ class Direct(Transport):
             sent_nbytes = broadcast_sends(rank_from_source, world) * x.nbytes
             received_nbytes = 0 if rank == request.source else x.nbytes
             return sent_nbytes, received_nbytes
-        if name == "all_to_all":
-            send_sizes = _split_sizes(request.send_spans)
-            recv_sizes = _split_sizes(request.recv_spans)
+        if name in ("all_to_all", "neighbor_exchange"):
+            send_sizes = _split_sizes(request.send_spans, world)
+            recv_sizes = _split_sizes(request.recv_spans, world)
             sent_numel = sum(send_sizes) - send_sizes[rank]
             received_numel = sum(recv_sizes) - recv_sizes[rank]
             return sent_numel * x.itemsize, received_numel * x.itemsize
@@ -170,10 +186,13 @@ def gather_at_once(
     return dist.all_to_all_single(view_as_bytes(out), copies, group=group, async_op=True)
 
 
-def _split_sizes(spans: Mapping[int, Span]) -> list[int]:
-    return [stop - start for start, stop in spans.values()]
+def _split_sizes(spans: Mapping[int, Span], world: int) -> list[int]:
+    sizes = [0] * world
+    for rank, (start, stop) in spans.items():
+        sizes[rank] = stop - start
+    return sizes
 
 
 def _make_sendable(x: torch.Tensor) -> torch.Tensor:
-    """Returns float8 as bytes, which gloo can send, and other tensors as they are."""
-    return x.view(torch.uint8) if x.element_size() == 1 and x.is_floating_point() else x
+    """Returns a vector as bytes, unless all collectives of gloo and NCCL take its dtype."""
+    return x if x.dtype in GLOO_DTYPES else view_as_bytes(x)

@@ -262,6 +262,8 @@ class Execution:
         """Executes torch's own collective, with the residuals added to its input."""
         request = self.request
         bundle = join_bundles(self.bundles, EXACT)  # EXACT is the codec "none"
+        if _may_overwrite_input(request):
+            bundle.tensors = [tensor.detach().clone() for tensor in bundle.tensors]
         if self._feedback is None:
             flat_input = FlatBuffer(bundle.tensors, self.device)
         else:

@@ -35,10 +35,10 @@ def all_gather_into_tensor(
     nonfinite: str = "raise",
     hierarchical: bool = True,
 ) -> Work | None:
-    """Concatenates the inputs of all ranks. Options, result and errors are those of `all_reduce`.
+    """Concatenates the inputs of all ranks. Options, result and errors are those of `all_gather`.
 
     Args:
-        output: Receives the decoded inputs in rank order, including this rank's. Alias: ``output_tensor``.
+        output: Receives the inputs in rank order, including this rank's. Alias: ``output_tensor``.
         input: This rank's tensor. Alias: ``input_tensor``.
 
     Example:
@@ -90,11 +90,13 @@ def all_gather(
     nonfinite: str = "raise",
     hierarchical: bool = True,
 ) -> Work | None:
-    """Gathers a tensor from each rank. Options, result and errors are those of `all_reduce`.
+    """Gathers a tensor from each rank. Other options, the result and errors are those of `all_reduce`.
 
     Args:
         tensor_list: One output per rank, each the size of ``tensor``.
         tensor: This rank's tensor.
+        codec: With None or "auto", every bit arrives, of any dtype and NaN included; ``lossless`` is used
+            where it saves time. A lossy codec, also that of ``feedback``, rounds this rank's own copy too.
 
     Example:
         >>> dd.all_gather([torch.empty_like(x) for _ in range(world)], x, codec="int8")
@@ -136,10 +138,10 @@ def broadcast(
     nonfinite: str = "raise",
     hierarchical: bool = True,
 ) -> Work | None:
-    """Sends a tensor from one rank to all. Options, result and errors are those of `all_reduce`.
+    """Sends a tensor from one rank to all. Options, result and errors are those of `all_gather`.
 
     Args:
-        tensor: Overwritten with the decoded tensor on every rank, including the source.
+        tensor: Overwritten with the source's tensor. A lossy codec rounds it at the source too.
         src: Global rank of the source.
         group_src: Its rank in ``group``, instead of ``src``.
 

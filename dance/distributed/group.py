@@ -22,7 +22,7 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.call_stats import DirectCallTimer
 from dance.distributed.connections import estimate_path, watch_connections
 from dance.distributed.device_packets import find_kernel_problem
-from dance.distributed.gloo.distance import agree_on_distance
+from dance.distributed.gloo.distance import agree_on_distance, agree_on_machines
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId, Request
 from dance.distributed.settings_check import (
@@ -109,6 +109,16 @@ class GroupState:
         """Whether round trips are long, also in a group without gloo; the same at all ranks."""
         group = self._group()
         return group is not None and agree_on_distance(group)
+
+    def may_be_slow(self, device: torch.device) -> bool:
+        """Returns whether gloo carries the tensors of ``device`` between machines; the same at all ranks."""
+        is_over_nccl = device.type == "cuda" and self._has_nccl
+        return self.has_gloo and not is_over_nccl and self._spans_machines
+
+    @cached_property
+    def _spans_machines(self) -> bool:
+        group = self._group()
+        return group is not None and agree_on_machines(group)
 
     @contextmanager
     def check_version(self, group: dist.ProcessGroup) -> Iterator[None]:

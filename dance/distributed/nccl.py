@@ -79,6 +79,7 @@ class Nccl(Transport):
         self._call = call
         self._flags: list[torch.Tensor | None] = []  # the `kernel_flags` of each packet encoded here
         self._maxima: torch.Tensor | None = None  # of `_describe_call`, if they came with the payloads
+        self._first_described: EncodeBuffer | None = None  # the first buffer that those maxima cover
         self._has_compared_calls = False  # in an exchange of sizes within `group`
 
     def with_group(self, group: dist.ProcessGroup) -> Nccl:
@@ -124,7 +125,7 @@ class Nccl(Transport):
             if buffer.residual is not None:
                 buffer.residual.drop_spike(buffer.codec)
         maxima = self._maxima
-        if maxima is None:
+        if maxima is None or self._first_described is not buffers[0]:  # a slice covers only a part
             maxima = self._describe_call(buffers)
             self._communicate(partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=self.group), maxima)
         return torch.stack([maxima[0], maxima[1] + maxima[2]]) != 0
@@ -372,6 +373,7 @@ class Nccl(Transport):
         self._count_per_peer(len(row) - ALIGN)
         *payloads, gathered_numbers, _ = torch.split(rows, [len(part) for part in parts], dim=1)
         self._maxima = gathered_numbers.view(torch.int64).amax(0)
+        self._first_described = buffers[0]
         return [payloads_by_rank.unbind() for payloads_by_rank in payloads]
 
     def _exchange_sizes(self, buffer: EncodeBuffer, messages: Mapping[int, Message]) -> Sizes:

@@ -11,7 +11,7 @@ from dance.distributed.arguments import check_tensors
 from dance.distributed.execution import submit
 from dance.distributed.group import get_group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, is_policy, make_bundle
+from dance.distributed.request import MIN_BYTES, NONE, CodecLike, Request, is_policy, make_bundle
 from dance.distributed.work import Work
 
 
@@ -28,14 +28,14 @@ def all_to_all_single(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Sends part r of ``input`` to rank r. Options, result and errors are those of `all_reduce`.
+    """Sends part r of ``input`` to rank r. Options, result and errors are those of `all_gather`.
 
     Args:
         output: Receives one part from each rank. This rank's own part is not compressed.
         input: Split along dimension 0.
         output_split_sizes: Rows from each rank; None for equal parts.
-        input_split_sizes: Rows for each rank. If one rank passes split sizes, all must, and ``min_bytes`` is
-            ignored.
+        input_split_sizes: Rows for each rank. If one rank passes split sizes, all must. ``min_bytes`` is
+            then ignored, and only a named ``codec`` compresses.
 
     Raises:
         ValueError: A policy is combined with split sizes; ranks could choose different codecs.
@@ -55,6 +55,8 @@ def all_to_all_single(
                 "all_to_all_single: with split sizes ranks would ask a policy about inputs of different "
                 f"sizes; pass a codec such as 'int8' or 'none', got {codec!r}"
             )
+        if codec is None:
+            codec = NONE
     request = Request(
         collective="all_to_all",
         inputs=[make_bundle(input, codec, key=None)],
@@ -109,9 +111,10 @@ def neighbor_exchange(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Sends a tensor to selected ranks. Options, result and errors are those of `all_reduce`.
+    """Sends a tensor to selected ranks. Options, result and errors are those of `all_gather`.
 
-    All ranks of the group call it, even those without neighbors. Small tensors are compressed too.
+    All ranks of the group call it, even those without neighbors. Without ``codec`` and ``feedback`` the
+    tensor is sent uncompressed, in an all-to-all that waits for every rank. A codec compresses any size.
 
     Args:
         tensor_list: One output per source, each the size of ``tensor``.
@@ -138,10 +141,15 @@ def neighbor_exchange(
         raise ValueError(
             f"neighbor_exchange: expected {len(senders)} tensors of {numel} elements for the results"
         )
+    if codec is None and feedback is None:
+        codec = NONE  # ranks that are not neighbors may pass different sizes, so no policy can be asked
+    output_by_sender = dict(zip(senders, tensor_list, strict=True))
+    senders.sort()  # as an all-to-all delivers them
+    outputs = [output_by_sender[sender] for sender in senders]
     request = Request(
         collective="neighbor_exchange",
         inputs=[make_bundle(tensor, codec, key)],
-        outputs=list(tensor_list) or [tensor.new_empty(0)],  # a rank without sources gets an empty output
+        outputs=outputs or [tensor.new_empty(0)],  # a rank without sources gets an empty output
         send_spans=dict.fromkeys(neighbors, (0, numel)),
         recv_spans={rank: (k * numel, (k + 1) * numel) for k, rank in enumerate(senders)},
         num_targets=len(neighbors),
@@ -150,6 +158,5 @@ def neighbor_exchange(
         seed=seed,
         nonfinite=nonfinite,
         hierarchical=False,
-        allows_direct=False,  # torch has no such collective to fall back on
     )
     return submit(request, group)

@@ -129,7 +129,7 @@ def as_vector(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
     """Returns a view of all tensors as one vector; None unless they are adjacent in memory."""
     first = tensors[0]
     if len(tensors) == 1:
-        if not first.is_contiguous() or first.is_neg():
+        if not first.is_contiguous() or first.is_neg() or first.is_conj():
             return None
         return first if first.dim() == 1 else first.view(-1)
     end = first.data_ptr()

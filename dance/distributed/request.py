@@ -12,11 +12,11 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import DTYPES, Codec, Lossless, Uncompressed
-from dance.codecs.feedback import ErrorFeedback
+from dance.codecs.feedback import KEY_REQUIRED, ErrorFeedback
 from dance.plan import Span
 
 # A string, a codec or a policy (`dance.policy`); "auto" is one Auto policy per group. None: the codec of the
-# feedback, with its warm-up, or int8 without feedback.
+# feedback, with its warm-up; without feedback int8 for a sum, and otherwise an exact one.
 CodecLike: TypeAlias = "str | Codec | Any | None"
 NONE = Uncompressed()
 MIN_BYTES = 65536
@@ -70,6 +70,8 @@ class Request:
 
     Attributes:
         collective: One of `dance.plan.COLLECTIVES`.
+        is_coalesced: Each input is one tensor, which shares no block, scale or selection with another.
+            ``min_bytes`` applies to each.
         outputs: None if the result replaces the inputs.
         op: None if nothing is reduced.
         source: The group rank that broadcasts.
@@ -92,6 +94,7 @@ class Request:
 
     collective: str
     inputs: Sequence[Bundle]
+    is_coalesced: bool = False
     outputs: Sequence[torch.Tensor] | None = None
     op: Any = None
     source: int | None = None
@@ -162,6 +165,8 @@ class Request:
             raise ValueError(
                 f"{name}: expected a dance.ErrorFeedback as feedback, got {type(feedback).__name__}"
             )
+        if feedback is not None and any(None in bundle.keys for bundle in self.inputs):
+            raise ValueError(f"{name}: {KEY_REQUIRED}")
         if self.seed is not None and not (_is_count(self.seed) and self.seed < 1 << 64):
             raise ValueError(f"{name}: expected a seed in [0, 2^64), got {self.seed!r}")
         if not _is_count(self.min_bytes):

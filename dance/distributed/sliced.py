@@ -17,6 +17,8 @@ from dance.distributed.transport import Transport, make_output
 from dance.errors import NonFiniteError
 from dance.plan import SHARD_ALIGN, Span
 
+_Slice = tuple[EncodeBuffer, Span]
+
 SLICE_NUMEL = 1 << 21
 _ENQUEUED_SLICE_NUMEL = 7 << 20  # holds a bucket of DDP; a GPU's allocator reuses memory better than malloc
 
@@ -51,8 +53,8 @@ class Sliced(Transport):
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
         output = make_output(request, buffers[0], out)
         if output is None:  # the results replace the inputs
-            for buffer in buffers:
-                self._run_in_place(request, buffer)
+            for batch in self._batch_slices(buffers):
+                self._run_in_place(request, batch)
         elif request.collective == "reduce_scatter":
             self._reduce_scatter(request, buffers[0], output)
         else:
@@ -65,11 +67,24 @@ class Sliced(Transport):
     def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
         return self._inner.collect_error_flags(buffers)
 
-    def _run_in_place(self, request: Request, buffer: EncodeBuffer) -> None:
-        for span in self._slice_shard(buffer.values.numel(), num_shards=1):
-            values = buffer.read(span)
-            self._run_slice(request, buffer, span, values, values)
-            if not self._is_read_only:
+    def _batch_slices(self, buffers: Sequence[EncodeBuffer]) -> list[list[_Slice]]:
+        """Returns the slices of each call of ``inner``; short ones of several buffers share a call."""
+        batches: list[list[_Slice]] = []
+        free_numel = 0
+        for buffer in buffers:
+            for start, stop in self._slice_shard(buffer.values.numel(), num_shards=1):
+                if stop - start > free_numel:
+                    batches.append([])
+                    free_numel = _find_slice_numel(self._inner)
+                batches[-1].append((buffer, (start, stop)))
+                free_numel -= stop - start
+        return batches
+
+    def _run_in_place(self, request: Request, batch: Sequence[_Slice]) -> None:
+        vectors = [buffer.read(span) for buffer, span in batch]
+        self._run_slices(request, batch, vectors, vectors[0])
+        if not self._is_read_only:
+            for (buffer, span), values in zip(batch, vectors, strict=True):
                 buffer.store(span, values)
 
     def _reduce_scatter(self, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
@@ -78,7 +93,7 @@ class Sliced(Transport):
         for span in self._slice_shard(shard_numel, len(offsets)):
             parts = [buffer.read(_shift(span, offset)) for offset in offsets]
             result = output.get_output(span)
-            self._run_slice(request, buffer, span, concatenate(parts), result)
+            self._run_slices(request, [(buffer, span)], [concatenate(parts)], result)
             output.store(span, result)
 
     def _all_gather(self, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
@@ -87,29 +102,41 @@ class Sliced(Transport):
         for span in self._slice_shard(shard_numel, len(offsets)):
             values = buffer.read(span)
             gathered = new_temporary(len(offsets) * len(values), values.dtype, values.device)
-            self._run_slice(request, buffer, span, values, gathered)
+            self._run_slices(request, [(buffer, span)], [values], gathered)
             for offset, part in zip(offsets, gathered.chunk(len(offsets)), strict=True):
                 output.store_copy(_shift(span, offset), part)
 
-    def _run_slice(
-        self, request: Request, buffer: EncodeBuffer, span: Span, values: torch.Tensor, out: torch.Tensor
+    def _run_slices(
+        self, request: Request, batch: Sequence[_Slice], vectors: Sequence[torch.Tensor], out: torch.Tensor
     ) -> None:
-        key = f"{buffer.key} from {span[0]}"  # it seeds stochastic codecs, so each slice needs its own
-        part = EncodeBuffer(
-            buffer.codec, values, key=key, seed=buffer.seed, step=buffer.step, rank=buffer.rank
-        )
+        parts = [
+            _make_part(buffer, span, values) for (buffer, span), values in zip(batch, vectors, strict=True)
+        ]
         try:
-            self._inner.run(request, [part], out)
+            self._inner.run(request, parts, out)
         except NonFiniteError as error:  # all ranks get it; `run` raises it after the last slice
             self._nonfinite_errors = [error]
         self._has_nonfinite |= bool(self.stats.nonfinite)
-        buffer.nonfinite_at = max(buffer.nonfinite_at, part.nonfinite_at)
+        for (buffer, _), part in zip(batch, parts, strict=True):
+            buffer.nonfinite_at = max(buffer.nonfinite_at, part.nonfinite_at)
 
     def _slice_shard(self, shard_numel: int, num_shards: int) -> list[Span]:
         """Returns spans of one shard, such that the same span of all shards makes a slice."""
         max_numel = _find_slice_numel(self._inner) // num_shards
         size = max(1, max_numel // SHARD_ALIGN) * SHARD_ALIGN
         return [(start, min(start + size, shard_numel)) for start in range(0, shard_numel, size)]
+
+
+def _make_part(buffer: EncodeBuffer, span: Span, values: torch.Tensor) -> EncodeBuffer:
+    return EncodeBuffer(
+        buffer.codec,
+        values,
+        key=f"{buffer.key} from {span[0]}",  # it seeds stochastic codecs, so each slice needs its own
+        seed=buffer.seed,
+        step=buffer.step,
+        rank=buffer.rank,
+        is_summed=buffer.is_summed,
+    )
 
 
 def _find_slice_numel(transport: Transport) -> int:

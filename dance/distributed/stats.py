@@ -9,9 +9,10 @@ import torch.distributed as dist
 
 from dance.distributed.bypass import bypass
 from dance.distributed.connections import link_stats
+from dance.distributed.execution import submit
 from dance.distributed.group import NO_GLOO, get_group_and_state, get_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.pairwise import neighbor_exchange
+from dance.distributed.request import NONE, Request, make_bundle
 
 if TYPE_CHECKING:
     from dance.bandwidth import LinkMeter
@@ -32,6 +33,7 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
     and ``packet_loss``. They are None if all ranks are on one machine.
     """
     torch_group, state = get_group_and_state(process_group(group))
+    state.side_stream.collect()  # adds the calls that a GPU has done meanwhile
     return state.totals.read() | link_stats(torch_group)
 
 
@@ -74,15 +76,10 @@ def probe(group: GroupLike = None) -> None:
     torch_group, state = get_group_and_state(process_group(group))
     if state.world == 1:
         return
-    next_rank = (state.rank + 1) % state.world
     previous_rank = (state.rank - 1) % state.world
     for _ in range(_PROBES):
         for numel in _PROBE_NUMELS:
-            sent = torch.zeros(numel, dtype=torch.float32, device="cpu")
-            received = torch.empty_like(sent)
-            neighbor_exchange(
-                [received], sent, [next_rank], sources=[previous_rank], codec="none", group=torch_group
-            )
+            submit(_make_probe(numel, (state.rank + 1) % state.world, previous_rank), torch_group)
     estimate = links(torch_group)[previous_rank].estimate()
     link = (0.0, 0.0)
     if estimate is not None:
@@ -95,3 +92,17 @@ def probe(group: GroupLike = None) -> None:
         auto: Any = policy(torch_group, feedback=feedback)
         if seconds_per_mbit > 0.0 and auto.link_estimate() is None:
             auto.believe(rate_mbps=1.0 / seconds_per_mbit, latency_s=latency_s)
+
+
+def _make_probe(numel: int, target: int, source: int) -> Request:
+    sent = torch.zeros(numel, dtype=torch.float32, device="cpu")
+    return Request(
+        collective="neighbor_exchange",
+        inputs=[make_bundle(sent, NONE, key=None)],
+        outputs=[torch.empty_like(sent)],
+        send_spans={target: (0, numel)},
+        recv_spans={source: (0, numel)},
+        num_targets=1,
+        hierarchical=False,
+        allows_direct=False,  # only packets are timed
+    )

@@ -24,7 +24,7 @@ from itertools import zip_longest
 import torch
 import torch.distributed as dist
 
-from dance.codecs import Fp16
+from dance.codecs import Fp16, Uncompressed
 from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.gloo.broadcasts import broadcast_parts
 from dance.distributed.headroom import divide_codec
@@ -133,8 +133,9 @@ class TwoLevelCall:
     def _averages_on_lanes(self) -> bool:
         """Whether the lanes take means, and not sums: tiny float16 would not survive more headroom."""
         if self.buffers:
-            are_halves = (isinstance(buffer.codec, Fp16) and not buffer.is_wrapped for buffer in self.buffers)
-            return self.request.mean and all(are_halves)
+            codecs = {type(buffer.codec) for buffer in self.buffers} - {Uncompressed}
+            is_wrapped = any(buffer.is_wrapped for buffer in self.buffers)
+            return self.request.mean and codecs == {Fp16} and not is_wrapped
         return self.request.mean and self.vectors[0].dtype == torch.float16
 
     def _find_headroom(self, buffer: EncodeBuffer | None) -> int:

@@ -24,7 +24,6 @@ from dance.policy.base import (
     Send,
     decision_key,
     link_cost,
-    packet_nbytes,
     sent_nbytes,
     shape_of,
 )
@@ -82,6 +81,7 @@ class Auto(ConsensusPolicy):
         budget_s: Seconds that a send may take, unless it has its own budget.
         max_error: Bound on the relative error for Gaussian data. None: 0.02 for collectives, 0.2 with error
             feedback, no bound for packets. 0.61 admits sign, 0.96 topk; 0 chooses between none and lossless.
+            So does None in a gather, broadcast or exchange, unless there is feedback or ``candidates``.
         headroom: Fraction of the budget into which a more precise codec must fit.
         dwell_rounds: Rounds after a change before a more precise codec is chosen.
 
@@ -268,7 +268,7 @@ def _select_unmeasured(send: Send, codecs: tuple[Codec, ...]) -> Selection:
                 return Selection(
                     codec=codec, reason="nothing is measured yet: int8 is cheap while it measures"
                 )
-    smallest_codec = min(codecs, key=lambda codec: packet_nbytes(codec, send))
+    smallest_codec = min(codecs, key=lambda codec: sent_nbytes(codec, send))
     return Selection(codec=smallest_codec, reason="a link is not measured yet: the smallest packet")
 
 

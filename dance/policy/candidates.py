@@ -15,7 +15,7 @@ from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.speed import Speed
-from dance.plan import Plan
+from dance.plan import COPIES, Plan
 from dance.policy.base import (
     CandidateCost,
     Cost,
@@ -33,7 +33,7 @@ WITHOUT_FEEDBACK = ("none", "bf16", "int8:block=256")
 WITH_FEEDBACK = (*WITHOUT_FEEDBACK, "int4:block=256", "eden:bits=3", "sign:block=256", "topk:ratio=0.01")
 PRECISE = ("none", "int16:block=256")  # for bounds that bf16 exceeds
 _INT16_ERROR = 2e-4  # even where one element dominates each block
-EXACT = ("none", "lossless")  # for max_error=0
+EXACT = ("none", "lossless")  # for max_error=0, and for collectives that add nothing up
 # Largest relative error of one encoding, without and with feedback (int8: 0.7 %, int4: 13 %, eden:bits=3:
 # 19 %, sign: 60 %).
 _MAX_ERROR = 0.02
@@ -53,7 +53,8 @@ class CandidateCodecs:
 
     None: CANDIDATES for packets to peers, WITHOUT_FEEDBACK or WITH_FEEDBACK for collectives. ``max_error``
     bounds the error of one encoding (`relative_error`); None: 0.02 for collectives without feedback, 0.2 with
-    feedback, no bound for packets to peers. With 0 and no lists the candidates are EXACT.
+    feedback, no bound for packets to peers. With 0 and no lists the candidates are EXACT, and so they are
+    with None for a collective that neither adds anything up nor has feedback.
     """
 
     def __init__(self, lists: Lists | None, max_error: float | None) -> None:
@@ -85,7 +86,7 @@ class CandidateCodecs:
             listing = ", ".join(f"{codec} ({relative_error(codec):.2g})" for codec in codecs)
             remedy = "add none to the candidates, or raise max_error"
             raise ValueError(f"auto: none of {listing} has an error of at most {bound:g}; {remedy}")
-        if self._lists is None and len(allowed_codecs) == 1 and bound > 0.0:
+        if self._lists is None and len(allowed_codecs) == 1 and self.max_error:
             _explain_no_compression(bound)
         return tuple(allowed_codecs)
 
@@ -129,7 +130,8 @@ def _parse_lists(lists: Lists) -> dict[str, tuple[Codec, ...]]:
 
 
 def _get_default_candidates(send: Send, max_error: float | None) -> Sequence[str]:
-    if max_error == 0.0:
+    is_copy = send.kind in COPIES and not send.feedback
+    if max_error == 0.0 or (max_error is None and is_copy):
         # The lossless kernels of a GPU make the host wait.
         return EXACT if send.device == "cpu" else ("none",)
     if max_error is not None and _INT16_ERROR <= max_error < relative_error(to_codec("bf16")):

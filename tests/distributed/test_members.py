@@ -139,7 +139,7 @@ def test_the_store_outlives_a_node_that_is_killed_before_its_first_heartbeat(
 
     monkeypatch.setattr(host, "time", SimpleNamespace(sleep=sleep))
     with reserved_port() as port:
-        host.serve(port)
+        host.serve("127.0.0.1", port)
     assert sum(slept) >= host._IDLE_S
 
 

@@ -28,7 +28,7 @@ Combine = Callable[..., torch.Tensor]
 _FIRST_TAG = 0x7100_0000  # above the tags of compressed calls
 _CALLS = 1 << 20  # after so many calls the tags repeat
 _SEGMENT_NBYTES = 1 << 20  # the most that gloo's ring sends at once
-_DTYPES = FLOATS | {torch.float64, torch.uint8, torch.int8, torch.int32, torch.int64}
+GLOO_DTYPES = FLOATS | {torch.float64, torch.uint8, torch.int8, torch.int32, torch.int64}
 _COMBINE: tuple[tuple[object, Combine], ...] = (
     (dist.ReduceOp.SUM, torch.add),
     (dist.ReduceOp.MAX, torch.maximum),
@@ -40,7 +40,7 @@ _COMBINE: tuple[tuple[object, Combine], ...] = (
 def find_combine(op: object, dtype: torch.dtype) -> Combine | None:
     """Returns the function that applies ``op`` to two tensors; None if the reduction is left to gloo."""
     for known_op, combine in _COMBINE:
-        if op == known_op and dtype in _DTYPES:
+        if op == known_op and dtype in GLOO_DTYPES:
             return combine
     return None
 

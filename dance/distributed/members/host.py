@@ -1,6 +1,6 @@
 """Runs the store of a run in a separate process, so that it outlives any member.
 
-    python -m dance.distributed.members.host 29500
+    python -m dance.distributed.members.host SERVER 29500
 
 Rank 0 starts it, unless torchrun provides the store. If a service manager kills the children of a member,
 run it as a service. It ends soon after all nodes have left. If some were lost, it waits ten minutes for them.
@@ -8,6 +8,7 @@ run it as a service. It ends soon after all nodes have left. If some were lost, 
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from dance.base.launch import SHORT_DNS_TIMEOUT_ENV
+from dance.base.rendezvous import listen, serve_store
 from dance.distributed.backends import read_appended
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.presence import BEATS_KEY
@@ -32,23 +34,25 @@ def join(rank: int) -> Store:
     address = os.environ["MASTER_ADDR"]
     port = int(os.environ["MASTER_PORT"])
     if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True):
-        command = [sys.executable, "-m", __name__, str(port)]
+        command = [sys.executable, "-m", __name__, address, str(port)]
         environment = {**os.environ, **SHORT_DNS_TIMEOUT_ENV}
         # It gets a new session, so that Ctrl-C reaches the members only.
         subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, env=environment)
     return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=_CONNECT_TIMEOUT)
 
 
-def serve(port: int, on_listening: Callable[[], None] = lambda: None) -> None:
-    """Runs the store until heartbeats have stopped. Returns at once if the port is in use.
+def serve(address: str, port: int, on_listening: Callable[[], None] = lambda: None) -> None:
+    """Runs the store of ranks that meet at ``address`` until their heartbeats have stopped.
+
+    It returns at once if the port is in use.
 
     The key "starts" counts the member processes that have started. The N-th of them keeps changing its
     heartbeat in the key "sign/N", and sets it to "left" when it leaves.
     """
     try:
-        server = TCPStore("0.0.0.0", port, is_master=True, wait_for_workers=False)
-    except RuntimeError as error:
-        if "EADDRINUSE" in str(error):
+        server = serve_store(listen(address, port))
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
             return
         raise
     store = Meeting(server, timeout_s=_POLL_S).connect()  # a client with the prefix of the members' keys
@@ -83,4 +87,4 @@ def _release_output() -> None:
 
 
 if __name__ == "__main__":
-    serve(int(sys.argv[1]), _release_output)
+    serve(sys.argv[1], int(sys.argv[2]), _release_output)
