@@ -9,6 +9,9 @@ and `compress_all` for any torch.distributed program.
     lightning_checkpoints                each rank's file; `lightning_metrics` has the logged values
     own_data, fingerprints, division     which ranks have the same data, and how they divide it
     extra_batches, stream_evaluation     the batches of extra steps, and evaluation on unequal streams
+    streams, turns                       the shares of a stream, and the order in which nodes read their data
+    members                              a node's trainer and the main process; also `*_members`
+    module_alias                         ``model.module`` of a model without DDP
     averaging, agreement                 syncs, and agreement between ranks at different steps
     checkpoints, sharded, patching       rank files, models under FSDP2, and replaced methods
     report, overheads                    a run's output, and what else the program sends
@@ -91,7 +94,8 @@ def attach(
 
     Raises:
         ValueError: For another kind of trainer, one under DeepSpeed, FSDP1 or tensor parallelism, one that is
-            already attached or lacks a method that the adapter needs, and for invalid options.
+            already attached or lacks a method that the adapter needs, and for invalid options. Also for one
+            that is not distributed although several processes were launched.
     """
     if options.get("members") is None:
         options.pop("members", None)

@@ -25,7 +25,7 @@ from safetensors.torch import load_file
 from dance.base.patching import PatchSet, SharedPatch
 from dance.distributed.torch_internals import all_ddp_modules
 from dance.errors import NonFiniteError
-from dance.integrations import checkpoints, report, sharded
+from dance.integrations import accelerate_members, checkpoints, report, sharded
 from dance.integrations.accelerate_steps import StepTracker
 from dance.integrations.gathers import Gathers
 from dance.integrations.loaders import Loaders
@@ -67,6 +67,8 @@ def install(accelerator: Accelerator, run: Run) -> None:
 
     _add_stats_to_logs(accelerator, run)
     _follow_end_of_training(accelerator, run, step_tracker, preparation)
+    if run.members is not None:
+        accelerate_members.install(accelerator, run, run.members)
 
 
 def _add_stats_to_logs(accelerator: Accelerator, run: Run) -> None:

@@ -14,7 +14,6 @@ from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 
 from dance.integrations.loaders import check_has_extra_batches
-from dance.integrations.patching import warn
 from dance.integrations.run import Run
 from dance.integrations.sharded import list_parameters
 from dance.local_sgd import LocalSGD
@@ -131,7 +130,7 @@ class StepTracker:
             if self._find_optimizers(model):
                 continue
             if any(param.grad is not None for param in model.parameters()):
-                warn(
-                    f"a {type(model).__name__} has gradients but is never averaged; pass its optimizer to "
-                    "accelerator.prepare, or freeze it with requires_grad_(False)"
+                raise ValueError(
+                    f"attach: a {type(model).__name__} has gradients but is never averaged; pass its "
+                    "optimizer to accelerator.prepare, or freeze it with requires_grad_(False)"
                 )

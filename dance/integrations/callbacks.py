@@ -16,7 +16,10 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from dance.distributed.members import Members
 from dance.integrations import checkpoints, sharded
 from dance.integrations.extra_batches import draw_extra_batches
+from dance.integrations.members import MainProcess
 from dance.integrations.run import Run
+from dance.integrations.transformers_members import keep_main_process, save_checkpoints_here
+from dance.integrations.turns import Turns
 
 _STEERING_EVENTS = ("on_step_end", "on_epoch_end", "on_log")
 _ACTIONS = ("should_evaluate", "should_save", "should_training_stop", "should_epoch_stop")
@@ -211,9 +214,20 @@ class MembersCallback(DanceCallback):
         node = members.node
         if node != 0:  # nodes may share a disk
             run.patches.set(args, "output_dir", os.path.join(args.output_dir, f"node-{node:04}"))
-        common_seed = args.seed if args.data_seed is None else args.data_seed
-        run.patches.set(args, "data_seed", common_seed + node)  # each node shuffles its data differently
-        run.patches.set(trainer.accelerator.dataloader_config, "data_seed", args.data_seed)
+        self._last_nodes: tuple[int, ...] = ()
+        main_process = MainProcess(trainer.accelerator, members, run.patches)
+        run.patches.after(trainer, "train", lambda: main_process.elect(self._last_nodes))
+        save_checkpoints_here(trainer, run.patches)
+        keep_main_process(run.patches)
+        turns = Turns(
+            trainer.accelerator, members, run.patches, own_data=run.own_data, is_training=lambda: True
+        )
+
+        @run.patches.around(trainer, "get_train_dataloader")
+        def take_turns(original: Callable[[], object]) -> object:
+            loader = original()
+            turns.add(loader)
+            return loader
 
         @run.patches.around(trainer, "set_initial_training_values")
         def add_epoch(original: Callable[..., tuple[int, ...]], *args: object, **kwargs: object) -> object:
@@ -267,6 +281,7 @@ class MembersCallback(DanceCallback):
     def end_run(self) -> None:
         """Prints the summary, and leaves the other nodes."""
         self._has_ended = True
+        self._last_nodes = self._run.states[0].nodes
         self._run.end()
         state = self._trainer.state
         if state.global_step >= state.max_steps:

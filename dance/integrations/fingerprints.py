@@ -18,6 +18,11 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, IterableDataset
 
+INCOMPARABLE_STREAMS = (
+    "the streams cannot be compared, since reading uses up their examples, fails, or gives others each time. "
+    "Pass own_data=True to dance.integrations.attach if each rank should read all of its stream, or "
+    "own_data=False if all ranks have one stream and should divide it"
+)
 _COMPARED_EXAMPLES = 4
 _DIGEST_NBYTES = 8
 _MAX_DATASET_SCAN_S = 20.0
@@ -108,6 +113,8 @@ def _digest_sample(dataset: Dataset[object], *, seed: int) -> str:
         _seed_generators(seed)
         if isinstance(dataset, IterableDataset):
             examples = list(islice(copy.copy(dataset), _COMPARED_EXAMPLES))
+            if examples and not any(_serialize(examples)):
+                raise TypeError("all streams of such objects would have one hash")
         else:
             last_index = len(dataset) - 1  # type: ignore[arg-type]
             indices = np.linspace(0, last_index, _COMPARED_EXAMPLES, dtype=int).tolist()

@@ -15,8 +15,9 @@ from dance.integrations import report
 from dance.integrations.lightning_checkpoints import Checkpointing, find_scaler
 from dance.integrations.lightning_metrics import StepMetrics
 from dance.integrations.lightning_steps import ExtraSteps
+from dance.integrations.module_alias import make_alias
 from dance.integrations.own_data import compare_datasets
-from dance.integrations.patching import ANY_PROGRAM, check_library, warn_if_launched
+from dance.integrations.patching import ANY_PROGRAM, check_library, check_not_launched
 from dance.integrations.run import Run
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ def install(trainer: Trainer, run: Run) -> None:
     package, _, _ = base_class.__module__.partition(".trainer")
     strategies = import_module(f"{package}.strategies")
     if isinstance(trainer.strategy, strategies.SingleDeviceStrategy):
-        warn_if_launched("pass strategy='ddp', and as `devices` the number of processes on a machine")
+        check_not_launched("pass strategy='ddp', and as `devices` the number of processes on a machine")
         return
     is_deepspeed = isinstance(trainer.strategy, strategies.DeepSpeedStrategy)  # a subclass of DDPStrategy
     if is_deepspeed or not isinstance(trainer.strategy, strategies.DDPStrategy):
@@ -153,7 +154,8 @@ class _Hooks:
             run.add_optimizer(optimizer, run.averaging.sync_after_optimizer_eval)
         # With several optimizers, max_steps adds up the steps of all of them.
         knows_steps = trainer.max_steps > 0 and len(trainer.optimizers) == 1
-        run.add_model(trainer.strategy.model, trainer.max_steps if knows_steps else None)
+        model = trainer.lightning_module if run.is_local else trainer.strategy.model
+        run.add_model(model, trainer.max_steps if knows_steps else None)
         self._global_step = trainer.global_step
         self._checkpointing.resume()
 
@@ -188,7 +190,7 @@ class _LocalHooks(_Hooks):
         super()._change_trainer(trainer)
         loop = trainer.fit_loop.epoch_loop
         self._metrics = StepMetrics(trainer, self._run)
-        self._run.patches.wrap(trainer.strategy, "configure_ddp", lambda original: None)
+        self._run.patches.wrap(trainer.strategy, "configure_ddp", lambda original: _leave_ddp_out(trainer))
         if hasattr(loop, "_broadcast_sigterm_tensor"):
             self._run.patches.wrap(loop, "_broadcast_sigterm_tensor", lambda original: None)
         # Hooks of a batch, of a validation and of an epoch may all ask to stop.
@@ -295,6 +297,13 @@ class _LocalHooks(_Hooks):
         self._run.averaging.sync("the end of training")
         self._extra_steps = None
         super()._end_run()
+
+
+def _leave_ddp_out(trainer: Trainer) -> None:
+    """Stands in for the strategy's ``configure_ddp``, after which scripts expect ``trainer.model.module``."""
+    model = trainer.strategy.model
+    assert model is not None
+    trainer.strategy.model = make_alias(model, model)
 
 
 def _may_save_now(callback: object, trainer: Trainer) -> bool:

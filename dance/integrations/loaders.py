@@ -12,15 +12,16 @@ from typing import Literal
 import torch
 import torch.distributed as dist
 from accelerate import Accelerator
-from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, IterableDatasetShard
+from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
 from accelerate.utils import recursively_apply, send_to_device
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from dance.base.patching import PatchSet
 from dance.integrations.extra_batches import draw_extra_batches
-from dance.integrations.own_data import RANDOM, UNREADABLE, Shares, compare_datasets, compare_streams
+from dance.integrations.own_data import Shares, compare_datasets, compare_streams
 from dance.integrations.run import Run
 from dance.integrations.stream_evaluation import StreamEvaluation
+from dance.integrations.streams import divide_stream
 
 _MAX_UNUSED_BATCHES = 1024  # batches in a row without a step; a loop may accumulate gradients by itself
 
@@ -75,31 +76,37 @@ class Loaders:
         loader: DataLoader[object],
         stream: IterableDataset[object],
     ) -> DataLoaderShard:
-        """Prepares the loader of a stream, which by default rank 0 reads and *dispatches* to the others."""
+        """Prepares the loader of a stream.
+
+        Accelerate lets rank 0 read it, and *dispatch* its examples to the others. A comparison sees only some
+        examples, so that happens only with ``own_data=False``.
+        """
         # A Trainer needs max_steps for a stream without a length.
         has_fixed_steps = self.purpose == "training" and not isinstance(stream, Sized)
         batch_size = None if self.purpose == "evaluation" else loader.batch_size or 1
-        shares = compare_streams(self._run, stream, has_fixed_steps=has_fixed_steps, batch_size=batch_size)
         would_dispatch = self._accelerator.dispatch_batches is None
+        shares = compare_streams(
+            self._run,
+            stream,
+            has_fixed_steps=has_fixed_steps,
+            batch_size=batch_size,
+            is_divided=not would_dispatch,
+        )
         trains_locally = self._run.is_local and self.purpose != "evaluation"
-        is_read_by_all = shares.has_own_data or (trains_locally and would_dispatch)
+        may_dispatch = self._run.own_data is False
+        is_read_by_all = shares.has_own_data or (would_dispatch and (trains_locally or not may_dispatch))
         if not is_read_by_all:
-            if would_dispatch and shares.labels[0] in (RANDOM, UNREADABLE):
-                self._run.notices.warn_once(
-                    "the ranks' streams cannot be compared, so rank 0 sends its examples to the others, as "
-                    "usual; pass own_data=True if each has data of its own, or else own_data=False"
-                )
             return prepare()
         evaluates_together = self.purpose == "evaluation" or (self.purpose is None and would_dispatch)
         dispatcher = None
-        if evaluates_together and not shares.has_own_data:
+        if evaluates_together and may_dispatch:
             dispatcher = prepare()
             self._accelerator._dataloaders.pop()  # checkpoints must list only one loader of the stream
         with self._without_dispatch():
             prepared_loader = prepare()
         self._divide_stream(prepared_loader, stream, shares)
         prepared_loader = self._follow_passes(prepared_loader, shares, dispatcher)
-        if evaluates_together and shares.has_own_data:
+        if evaluates_together and not may_dispatch:
             prepared_loader.stream_evaluation = StreamEvaluation(loader, shares, self._run)
         return prepared_loader
 
@@ -162,28 +169,13 @@ class Loaders:
     def _divide_stream(
         self, loader: DataLoaderShard, stream: IterableDataset[object], shares: Shares
     ) -> None:
-        """Lets the ranks that have the same stream take its batches in turn.
-
-        Accelerate may give each rank whole files instead, which would differ in length.
-        """
-        base_loader = loader.base_dataloader
-        rank = dist.get_rank()
-        index, num_readers = shares.locate(rank)  # among the ranks with the same stream
-        if num_readers > 1:
-            batch_size = 1 if base_loader.batch_size is None else base_loader.batch_size
-            stream = IterableDatasetShard(stream, batch_size, base_loader.drop_last, num_readers, index)
-        vars(base_loader)["dataset"] = stream
+        """Lets the ranks that have the same stream take its batches in turn."""
+        index, num_readers = shares.locate(dist.get_rank())
+        divide_stream(loader, stream, index, num_readers, by_all=not shares.has_own_data)
         if shares.has_own_data:
             if self.purpose == "training":
                 self.has_own_stream = not shares.is_balanced
             loader.rng_types = None  # no broadcast when a pass begins, which may be at different steps
-        if shares.labels[rank] == RANDOM:
-            self._run.notices.warn_once(
-                "the stream gives other examples whenever it is read. Each rank reads it and keeps one batch "
-                f"in {num_readers}, so if it shuffles, an epoch misses some examples and repeats others; "
-                "seed it alike at all ranks, pass own_data=True to read all of it at each rank, or set "
-                "dispatch_batches=True"
-            )
 
     def _warn_of_unequal_streams(self, shares: Shares) -> None:
         """Warns once if a training pass is known to end at different steps."""

@@ -10,12 +10,16 @@ import torch.distributed as dist
 from torch.utils.data import Dataset
 
 from dance.integrations.division import find_first_answer
-from dance.integrations.fingerprints import Fingerprint, Scan, scan_examples, take_fingerprint
+from dance.integrations.fingerprints import (
+    INCOMPARABLE_STREAMS,
+    Fingerprint,
+    Scan,
+    scan_examples,
+    take_fingerprint,
+)
 from dance.integrations.run import Run
 
-# The labels of a stream that changes whenever it is read, and of other data that cannot be compared.
-RANDOM = "random"
-UNREADABLE = "unreadable"
+_UNREADABLE = "unreadable"  # the label of data that cannot be compared
 
 
 @dataclass(frozen=True)
@@ -88,18 +92,23 @@ def compare_datasets(run: Run, dataset: Dataset[object], size: int, *, batch_siz
 
 
 def compare_streams(
-    run: Run, stream: Dataset[object], *, has_fixed_steps: bool, batch_size: int | None
+    run: Run, stream: Dataset[object], *, has_fixed_steps: bool, batch_size: int | None, is_divided: bool
 ) -> Shares:
     """Compares the ranks' streams; all ranks call it.
 
     If the run ``has_fixed_steps``, dividing would not shorten it, so another order counts as another stream.
-    ``batch_size`` is None for the stream of an evaluation.
+    ``batch_size`` is None for the stream of an evaluation. Raises ValueError for streams that cannot be
+    compared, unless the script has said that they are one, or that a stream ``is_divided``.
     """
     sizes = run.gather(len(stream) if isinstance(stream, Sized) else None)
     if run.own_data is not None:
         labels = _label_by_option(run.own_data)
     else:
-        labels = _label_by_fingerprint(run.gather(take_fingerprint(stream)))
+        fingerprints = run.gather(take_fingerprint(stream))
+        labels = _label_by_fingerprint(fingerprints)
+        is_doubtful = any(each["digest"] is None or each["is_random"] for each in fingerprints)
+        if is_doubtful and not is_divided and len(set(_add_sizes(labels, sizes))) == 1:
+            raise ValueError(f"attach: {INCOMPARABLE_STREAMS}")
         if len(set(sizes)) > 1:
             labels = _add_sizes(labels, sizes)
         elif len(set(labels)) > 1 and not has_fixed_steps:
@@ -148,14 +157,15 @@ def _compare_all_examples(
 ) -> tuple[list[str], list[Scan | None]]:
     """Returns labels that ignore the order of examples, or ``labels`` if a scan has failed, and the scans."""
     label = labels[dist.get_rank()]
-    scans = run.gather(None if label.startswith(UNREADABLE) else scan_examples(dataset, label))
+    scans = run.gather(None if label.startswith(_UNREADABLE) else scan_examples(dataset, label))
     if None in scans:
         return labels, scans
     digests = [scan["digest"] for scan in scans if scan is not None]
     if len(set(digests)) < len(set(labels)):
-        run.notices.warn_once(
-            "the ranks have the same examples in different orders. They are divided by position, so an epoch "
-            "may miss some and repeat others; sort them alike, or pass own_data=True to read all at each rank"
+        raise ValueError(
+            "attach: the ranks have the same examples in different orders, so dividing them by position "
+            "would miss some and repeat others; sort them alike, or pass own_data=True to "
+            "dance.integrations.attach to read all at each rank"
         )
     return digests, scans
 
@@ -164,11 +174,9 @@ def _label_by_fingerprint(fingerprints: Sequence[Fingerprint]) -> list[str]:
     """Returns one label for all ranks, unless the examples of some are known to differ."""
     digests = [fingerprint["digest"] for fingerprint in fingerprints]
     if len(set(digests) - {None}) > 1:
-        return [digest or f"{UNREADABLE} at rank {rank}" for rank, digest in enumerate(digests)]
-    if any(fingerprint["is_random"] for fingerprint in fingerprints):
-        return [RANDOM] * len(digests)
+        return [digest or f"{_UNREADABLE} at rank {rank}" for rank, digest in enumerate(digests)]
     if None in digests:
-        return [UNREADABLE] * len(digests)
+        return [_UNREADABLE] * len(digests)
     return _label_by_option(own_data=False)
 
 

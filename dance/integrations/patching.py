@@ -77,8 +77,8 @@ def warn(text: str) -> None:
     warnings.warn(f"attach: {text}", stacklevel=stacklevel)
 
 
-def warn_if_launched(remedy: str, *, remedy_under_srun: str = "") -> None:
-    """Warns if a launcher has started several processes; call it for a trainer that knows only its own."""
+def check_not_launched(remedy: str, *, remedy_under_srun: str = "") -> None:
+    """Raises ValueError if a launcher has started several processes, while a trainer knows only its own."""
     world = os.environ.get("WORLD_SIZE", "")
     task = slurm.read_task()
     if task is not None and world != "1" and "RANK" not in os.environ:
@@ -88,9 +88,9 @@ def warn_if_launched(remedy: str, *, remedy_under_srun: str = "") -> None:
         warn(slurm.TRAINS_ALONE)
         return
     if world.isdecimal() and int(world) > 1:
-        warn(
-            f"{world} processes were launched, but the trainer is not distributed, so each trains alone and "
-            f"nothing is sent; {remedy}"
+        raise ValueError(
+            f"attach: {world} processes were launched, but the trainer is not distributed, so each would "
+            f"train alone; {remedy}. If each should train a model of its own, set WORLD_SIZE=1"
         )
 
 

@@ -14,7 +14,8 @@ from dance.base import slurm
 from dance.base.patching import PatchSet
 from dance.integrations import sharded
 from dance.integrations.members import leave_default_group
-from dance.integrations.patching import ANY_PROGRAM, check_library, warn_if_launched
+from dance.integrations.module_alias import make_alias, resolve_alias
+from dance.integrations.patching import ANY_PROGRAM, check_library, check_not_launched
 from dance.integrations.run import Run
 
 _REQUIRED_ATTRIBUTES = (
@@ -33,7 +34,7 @@ def set_up_accelerator(accelerator: Accelerator, run: Run) -> bool:
     Raises ValueError for a setup that is not supported.
     """
     if accelerator.num_processes == 1 and run.members is None:
-        warn_if_launched(
+        check_not_launched(
             "without a GPU, pass use_cpu=True to TrainingArguments, or cpu=True to Accelerator",
             remedy_under_srun="Accelerate does not read Slurm's variables, so let srun start one torchrun or "
             "`accelerate launch` on each machine",
@@ -43,9 +44,14 @@ def set_up_accelerator(accelerator: Accelerator, run: Run) -> bool:
     run.device = accelerator.device  # for the run's own collectives
     if run.members is not None:
         # Accelerate then acts as a single process, so that none of its collectives waits for a lost node.
-        leave_default_group(accelerator)
+        leave_default_group(accelerator, run.members)
         run.device = torch.device("cpu")
         return True
+    if run.own_data and accelerator.dispatch_batches:
+        raise ValueError(
+            "attach: dispatch_batches=True would send the examples of rank 0 to all ranks despite "
+            "own_data=True; leave dispatch_batches unset"
+        )
     kind = accelerator.distributed_type.value
     parallelism = getattr(accelerator, "parallelism_config", None)
     if kind == "FSDP" and not accelerator.is_fsdp2:
@@ -106,12 +112,14 @@ class Preparation:
         Other models are left to Accelerate.
         """
         accelerator = self._accelerator
+        model = resolve_alias(model)
         needs_ddp = not self._is_local and not sharded.is_sharded(model)
+        needs_alias = self._is_local and not sharded.is_sharded(model) and not evaluation_mode
         is_known = model in self.trained_models
         if is_known and not needs_ddp:
             if model not in accelerator._models:
                 accelerator._models.append(model)
-            return model
+            return make_alias(model, model) if needs_alias else model
         has_ddp = any(isinstance(module, DistributedDataParallel) for module in model.modules())
         # With FSDP2 Accelerate tells the user to call prepare instead.
         if evaluation_mode or is_known or has_ddp or not _is_trained(model) or accelerator.is_fsdp2:
@@ -120,9 +128,9 @@ class Preparation:
         with PatchSet() as patches:
             patches.set(accelerator, "ddp_handler", _WithoutBroadcast(accelerator.ddp_handler))
             # For evaluation a model is placed, cast and compiled as for training, but not wrapped in DDP.
-            model = original(model, device_placement=device_placement, evaluation_mode=not needs_ddp)
-        self._add(model)
-        return model
+            prepared = original(model, device_placement=device_placement, evaluation_mode=not needs_ddp)
+        self._add(prepared)
+        return make_alias(prepared, model) if needs_alias else prepared
 
     def _after_prepare(self) -> None:
         """Adds the models that FSDP2 has sharded, and under local SGD unmarks all trained ones."""

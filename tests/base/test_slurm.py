@@ -21,7 +21,7 @@ from dance.gan.attached.launchers import connect_from_environment
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.noise.sectors import Sectors
 from dance.integrations.any_program.machines import find_local_peers
-from dance.integrations.patching import warn_if_launched
+from dance.integrations.patching import check_not_launched
 
 TORCHRUN = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE")
 JOB = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "4", "SLURM_NNODES": "2"}
@@ -120,7 +120,7 @@ def test_a_process_that_srun_has_not_started_says_that_it_trains_alone(environme
     with pytest.warns(UserWarning, match="trains alone; put srun before"):
         assert connect_from_environment() is None
     with pytest.warns(UserWarning, match="trains alone; put srun before"):
-        warn_if_launched("a remedy")
+        check_not_launched("a remedy")
     with pytest.raises(ValueError, match=r"lacks RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT; .* srun"):
         Members.from_env()
     with pytest.raises(KeyError, match=r"^the environment lacks RANK"):  # as in earlier versions
@@ -162,10 +162,10 @@ def test_world_size_joins_the_tasks(environment):
     assert (environment["RANK"], environment["WORLD_SIZE"]) == ("1", "4")
 
 
-def test_a_trainer_that_ignores_srun_is_warned(environment):
+def test_a_trainer_that_ignores_srun_is_refused(environment):
     environment.update(make_step(1, BLOCK))
-    with pytest.warns(UserWarning, match="4 processes were launched.* use torchrun"):
-        warn_if_launched("a remedy", remedy_under_srun="use torchrun")
+    with pytest.raises(ValueError, match="4 processes were launched.* use torchrun"):
+        check_not_launched("a remedy", remedy_under_srun="use torchrun")
 
 
 def test_contradictions_are_named(environment):

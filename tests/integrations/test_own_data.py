@@ -1,4 +1,4 @@
-"""Data that differs between ranks is neither sent nor divided; one dataset in two orders is divided."""
+"""Data that differs between ranks is neither sent nor divided; one dataset in two orders is refused."""
 
 from __future__ import annotations
 
@@ -72,7 +72,8 @@ def read_in_a_loop(rank: int, line: Row) -> None:
     fingerprints._MAX_STREAM_SCAN_S = fingerprints._WARMUP_S = 100.0
     reordered = rows(8, 500)[:: 1 - 2 * rank]
     for kind in (list, Augmented, Stream):
-        assert len(read(kind(reordered))) == 4, kind
+        with pytest.raises(ValueError, match="in different orders"):
+            read(kind(reordered))
     fingerprints._WARMUP_S = -1.0
     with pytest.warns(Warning, match="in time"):
         assert len(read(rows(8, 600 + rank))) == 8

@@ -354,14 +354,8 @@ def count_batches(rank: int, difference: str, own_data: bool | None) -> int:
 
 
 @pytest.mark.parametrize(
-    ("difference", "own_data", "batches", "warns"),
-    [
-        ("paths", None, 4, False),
-        ("order", None, 4, True),
-        ("order", False, 4, False),
-        ("order", True, 8, False),
-    ],
+    ("difference", "own_data", "batches"), [("paths", None, 4), ("order", False, 4), ("order", True, 8)]
 )
-def test_one_dataset_is_divided_whatever_its_paths_and_order(difference, own_data, batches, warns) -> None:
+def test_one_dataset_is_divided_whatever_its_paths(difference, own_data, batches) -> None:
     for rank in at_ranks(count_batches, difference, own_data):
-        assert (rank.found, "pass own_data=True" in rank.warned) == (batches, warns)
+        assert (rank.found, rank.warned) == (batches, "")

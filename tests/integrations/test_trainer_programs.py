@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from contextlib import nullcontext
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -201,17 +202,17 @@ def on_streams(rank: int, kind: str) -> Any:
     data = {"own": Stream(rows(8, 100 * rank)), "used up": Stream(iter(rows(16)))}.get(
         kind, Stream(rows(8), True)
     )
-    trainer = trainer_of(
-        data, LINE | ({"own_data": True} if kind == "shuffled and whole" else {}), max_steps=4
-    )
-    trainer.train()
+    own_data = {"shuffled and whole": True, "used up": False}.get(kind)
+    trainer = trainer_of(data, LINE | {"own_data": own_data}, max_steps=4)
+    with pytest.raises(ValueError, match="own_data=True") if kind == "shuffled" else nullcontext():
+        trainer.train()
     if kind == "own":
         with pytest.raises(ValueError, match="set save_strategy='steps'"):
             trainer_of(data, max_steps=4, save_strategy="epoch").train()
     return trainer.model.seen[True]
 
 
-def test_no_example_of_a_stream_is_dropped_without_a_warning() -> None:
+def test_no_example_of_a_stream_is_dropped() -> None:
     def seen(kind: str) -> list[int]:
         ranks = at_ranks(on_streams, kind)
         assert [each.warned for each in ranks] == ["", ""]
@@ -220,7 +221,7 @@ def test_no_example_of_a_stream_is_dropped_without_a_warning() -> None:
     assert seen("own") == [*range(8), *range(100, 108)]
     assert seen("used up") == [*range(16)]
     assert seen("shuffled and whole") == sorted([*range(8)] * 2)
-    assert "pass own_data=True" in at_ranks(on_streams, "shuffled")[0].warned
+    assert seen("shuffled") == []
 
 
 def on_own_data(rank: int, library: str, line: Any, sizes: list[int]) -> Any:
@@ -429,15 +430,16 @@ def test_scale_lr_gives_the_bits_of_a_rate_that_was_raised_by_hand(library: str)
     assert "scale_lr raises the learning rate" in scaled[0].lines[0]
 
 
-def _not_distributed(rank, library):
-    if library == "transformers":
-        trainer_of(rows(4), use_cpu=False, ddp_backend=None)
-    elif library == "lightning":
-        lit(devices=1, strategy="auto")
-    else:
-        from accelerate import Accelerator
+def _not_distributed(rank, library, remedy):
+    from accelerate import Accelerator
 
-        attach(Accelerator(), **LINE)
+    attach_trainer = {
+        "transformers": lambda: trainer_of(rows(4), use_cpu=False, ddp_backend=None),
+        "lightning": lambda: lit(devices=1, strategy="auto"),
+        "accelerate": lambda: attach(Accelerator(), **LINE),
+    }[library]
+    with pytest.raises(ValueError, match=f"each would train alone.*{remedy}"):
+        attach_trainer()
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="with a GPU these trainers are distributed")
@@ -445,7 +447,5 @@ def _not_distributed(rank, library):
     ("library", "remedy"),
     [("transformers", "use_cpu=True"), ("accelerate", " cpu=True"), ("lightning", "strategy='ddp'")],
 )
-def test_a_trainer_that_ignores_the_launcher_gets_a_warning(library, remedy):
-    for each in at_ranks(_not_distributed, library):
-        assert "each trains alone" in each.warned
-        assert remedy in each.warned
+def test_a_trainer_that_ignores_the_launcher_is_refused(library, remedy):
+    at_ranks(_not_distributed, library, remedy)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from pathlib import Path
 
 import pytest
@@ -38,14 +37,12 @@ def make_calls(accelerator, rank):
     return [*results, total.item(), accelerator.check_trigger(), dist.get_rank()]
 
 
-def prepare(under_ddp=False, shards=False):
+def prepare(under_ddp=False):
     from accelerate import Accelerator
 
     members = None if under_ddp else dance.Members.per_machine(timeout_s=20.0)
     accelerator = Accelerator(cpu=True)
     attached = None if under_ddp else dance.attach(accelerator, members=members)
-    if shards and not under_ddp:
-        attached.shard_loaders()
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     loader = DataLoader(torch.arange(11.0)[:, None], 2, shuffle=True)
@@ -67,7 +64,7 @@ def evaluate(accelerator, loader):
 
 
 def with_sharded_loaders(rank, under_ddp):
-    accelerator, attached, loader, learn = prepare(under_ddp, shards=True)
+    accelerator, attached, loader, learn = prepare(under_ddp)
     results = [make_calls(accelerator, rank)]
     for batch in [*loader, *loader] if under_ddp else attached.batches(loader, 2 * len(loader)):
         results += [learn(batch), make_calls(accelerator, rank)]
@@ -83,8 +80,6 @@ def with_habits_of_single_processes(rank):
     from accelerate.utils import broadcast_object_list, gather_object
 
     accelerator, attached, loader, learn = prepare()
-    assert len(loader) == 6
-    assert accelerator.on_main_process(lambda: True)() == (None if rank == 1 else True)
     for batch in attached.batches(loader, 2):
         learn(batch)
         if accelerator.is_main_process:
@@ -97,8 +92,7 @@ def with_habits_of_single_processes(rank):
             assert broadcast_object_list(["saved"]) == ["saved"]
         accelerator.wait_for_everyone()
         assert evaluate(accelerator, loader) == list(range(11))
-        assert accelerator.reduce(torch.tensor(11), "sum") == 11
-        assert gather_object([5]) == [5]
+        assert gather_object([5]) == [5] * 3
     if accelerator.is_local_main_process:
         state = {name: torch.ones(1) for name in "abc"}
         dcp.save(state, checkpoint_id=f"now{rank}")
@@ -111,18 +105,16 @@ def with_habits_of_single_processes(rank):
 
 
 @pytest.mark.released
-def test_whole_loaders_and_calls_at_some_ranks_keep_their_results():
+def test_calls_at_some_ranks_keep_their_results():
     direct(run_machines, with_habits_of_single_processes, (2, 1), {})
 
 
-def count_and_save(rank, shards):
-    logging.basicConfig(filename=f"said{rank}", level=logging.INFO, force=True)
-    accelerator, attached, loader, learn = prepare(shards=shards)
+def count_and_save(rank):
+    accelerator, attached, loader, learn = prepare()
     for batch in attached.batches(loader, 1):
         learn(batch)
     num_batches = torch.tensor(float(len(list(loader))))
     accelerator.check_trigger()
-    assert "2 times. To count" not in Path(f"said{rank}").read_text()
     dd.all_reduce(num_batches, codec="int8")
     assert dd.stats()["calls"] == 1
     for codec in ("int8", "auto"):
@@ -134,15 +126,14 @@ def count_and_save(rank, shards):
         saved = dance.elastic.Checkpoints("saved", model=nn.Linear(1, 1))
         saved.save(3)
         assert saved.resume() == 3
-    return num_batches.item(), "2 times. To count" in Path(f"said{rank}").read_text()
+    return num_batches.item()
 
 
-@pytest.mark.parametrize(("shards", "expected"), [(True, (6, False)), (False, (12, True))])
-def test_dance_works_in_its_default_group_and_reports_repeated_examples(shards, expected):
-    assert direct(run_machines, count_and_save, (1, 1), {"shards": shards}) == [expected] * 2
+def test_dance_works_in_its_default_group():
+    assert direct(run_machines, count_and_save, (1, 1), {}) == [6, 6]
 
 
-def make_trainer(under_ddp, callback, max_steps=-1, connect_ranks=None, **options):
+def make_trainer(under_ddp, callback, max_steps=-1, **options):
     from transformers import GPT2Config, GPT2LMHeadModel, Trainer
 
     members = None if under_ddp else dance.Members.per_machine(timeout_s=20.0)
@@ -152,7 +143,7 @@ def make_trainer(under_ddp, callback, max_steps=-1, connect_ranks=None, **option
     trainer = Trainer(model, args, None, data, data[:2], callbacks=[callback])
     KEPT_OBJECTS.append(trainer)
     if not under_ddp:
-        dance.attach(trainer, members=members, connect_ranks=connect_ranks)
+        dance.attach(trainer, members=members)
     return trainer
 
 
@@ -196,13 +187,13 @@ def load_best_model(rank):
     trainer = make_trainer(False, Scores(), num_train_epochs=1, load_best_model_at_end=True, **options)
     trainer.train()
     assert weights(trainer.model) == history[1] != history[2]
-    assert trainer.is_world_process_zero() == trainer.args.should_save == (rank != 1)
+    assert trainer.is_world_process_zero() == trainer.args.should_save == (rank == 0)
     trainer.save_model(f"final{rank}")
     return Path(f"final{rank}/model.safetensors").exists()
 
 
-def test_all_ranks_get_the_best_model_and_each_machine_saves():
-    assert direct(run_machines, load_best_model, (2, 1), {}) == [True, False, True]
+def test_all_ranks_get_the_best_model_and_the_main_process_saves_it():
+    assert direct(run_machines, load_best_model, (2, 1), {}) == [True, False, False]
 
 
 def predict_with_further_trainer(rank):
@@ -222,14 +213,14 @@ def predict_with_further_trainer(rank):
 
 
 @pytest.mark.released
-def test_further_arguments_leave_each_trainer_a_single_process():
-    assert direct(run_machines, predict_with_further_trainer, (1, 1), {}) == [True, True]
+def test_a_further_trainer_is_a_single_process():
+    assert direct(run_machines, predict_with_further_trainer, (1, 1), {}) == [True, False]
 
 
 def evaluate_in_other_ways(rank):
     from transformers import Trainer, TrainerCallback
 
-    trainer = make_trainer(False, TrainerCallback(), max_steps=1, connect_ranks=True)
+    trainer = make_trainer(False, TrainerCallback(), max_steps=1)
     trainer.train()
     expected_loss = trainer.evaluate()["eval_loss"]
     output = trainer.evaluation_loop(trainer.get_eval_dataloader(), "evaluation")
@@ -245,22 +236,19 @@ def evaluate_in_other_ways(rank):
     assert trainer.args.world_size == 2
 
 
-def test_an_evaluation_loop_and_a_trainer_with_the_same_arguments_are_single_processes():
+def test_an_evaluation_loop_and_a_trainer_with_the_same_arguments_count_each_example_once():
     direct(run_machines, evaluate_in_other_ways, (1, 1), {})
 
 
-def sum_after_steps(rank, connect_ranks):
+def sum_after_steps(rank):
     from transformers import TrainerCallback
 
-    trainer = make_trainer(False, TrainerCallback(), max_steps=2, connect_ranks=connect_ranks)
-    trainer.save_state()  # no checkpoint has made the folder of this node
-    assert Path(trainer.args.output_dir, "trainer_state.json").exists()
+    trainer = make_trainer(False, TrainerCallback(), max_steps=2)
     trainer.train()
     total = torch.tensor(rank + 1)
     dist.all_reduce(total)
     return [dist.get_rank(), total.item()]
 
 
-@pytest.mark.parametrize(("connect_ranks", "expected"), [(None, [[0, 1], [0, 2]]), (True, [[0, 3], [1, 3]])])
-def test_a_trainer_with_max_steps_connects_its_ranks_on_request(connect_ranks, expected):
-    assert direct(run_machines, sum_after_steps, (1, 1), {"connect_ranks": connect_ranks}) == expected
+def test_a_trainer_with_max_steps_has_the_ranks_of_ddp():
+    assert direct(run_machines, sum_after_steps, (1, 1), {}) == [[0, 3], [1, 3]]

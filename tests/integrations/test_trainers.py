@@ -249,7 +249,6 @@ LOOPS = {
     "save_model": 3,
     "prepared again": 3,
     "prepared again without attach": 3,
-    "optimizer not prepared": 2,
 }
 
 
@@ -260,13 +259,13 @@ def looped(how: str, out: Path) -> Run:
     accelerator, run = Accelerator(cpu=True), Run()
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
     attachment = attach(accelerator, every=2)
-    accelerator.prepare(*(model if how == "optimizer not prepared" else [model]))
+    accelerator.prepare(model)
     local = attachment.states[0]
     if how == "optimizer of a new layer":
         model[1] = torch.nn.Linear(4, 3)
     first, last = (torch.optim.SGD(each.parameters(), 0.1) for each in model)
     first = first if how == "optimizer of a new layer" else accelerator.prepare(first)
-    last = last if how == "optimizer not prepared" else accelerator.prepare(last)
+    last = accelerator.prepare(last)
     optimizers = {"optimizers in another order": (last, first), "idle last optimizer": (first,)}
     for _ in range(4 if "optimizer" in how else 5):
         accelerator.backward(model(torch.randn(2, 4)).square().mean())
@@ -444,17 +443,11 @@ def test_a_checkpoint_without_the_file_of_a_rank_resumes_with_a_warning(trainer:
     assert "rank 1 lacks its own state" in said[0]
 
 
-@pytest.mark.parametrize("how", [each for each in LOOPS if each != "optimizer not prepared"])
+@pytest.mark.parametrize("how", LOOPS)
 def test_loops_under_accelerate_end_with_one_model(how: str) -> None:
     (one, said), (two, _) = ran(how)
     assert one["seen"]["end"].tobytes() == two["seen"]["end"].tobytes()
     assert (one["rounds"], said) == (LOOPS[how], [])
-
-
-def test_a_model_whose_optimizer_is_not_prepared_causes_a_warning() -> None:
-    assert all(
-        "pass its optimizer to accelerator.prepare" in said[0] for _, said in ran("optimizer not prepared")
-    )
 
 
 def test_a_later_trainer_without_local_sgd_wraps_the_model_in_ddp() -> None:

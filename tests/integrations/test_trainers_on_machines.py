@@ -87,11 +87,11 @@ def test_trainers_count_all_tokens_read_other_examples_and_evaluate_alike(older)
 
 
 def with_older_trainer(rank):
-    with pytest.raises(UserWarning, match=r"may train on equal examples\. dance\.attach"):
+    with pytest.raises(ValueError, match=r"would train on equal examples.* dance\.attach"):
         with_trainer(rank, older=True)
 
 
-def test_the_older_entrance_warns_of_unequal_batches():
+def test_the_older_entrance_refuses_unequal_batches():
     direct(run_machines, with_older_trainer, (1, 1), {})
 
 
@@ -166,4 +166,4 @@ def test_accelerate_has_the_seeds_and_the_schedule_of_ddp(attaches_first):
     assert len(set(map(tuple, noises))) == 3
     assert len(set().union(*seen)) == 3 * 2 * STEPS
     assert shared[0] == shared[1] == shared[2]
-    assert shared[0][2:] == (pytest.approx([0.1 * (1 - step / STEPS) for step in range(STEPS)]), 7)
+    assert shared[0][2:] == (pytest.approx([0.1 * (1 - step / STEPS) for step in range(STEPS)]), 3)

@@ -482,8 +482,7 @@ def refuse(node: int) -> None:
     batches = iter(loader)
     with pytest.raises(ValueError, match=r"attached\.batches\(loader, steps\)"):
         accelerator.backward(model(**next(batches))["loss"])
-    with pytest.warns(UserWarning, match="may train on equal batches"):
-        assert list(attached.steps(2)) == [0, 1]
+    assert list(attached.steps(2)) == [0, 1]
 
 
 def with_late_members(node: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from pathlib import Path
@@ -11,15 +12,17 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import DistributedType, send_to_device
 from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
 
-from dance.distributed.members import is_called_by
 from dance.integrations import report
+from dance.integrations.members import MainProcess, act_alone
 from dance.integrations.patching import check_library
+from dance.integrations.streams import divide_stream
 from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
-from dance.integrations.synchronous.elastic_node import ElasticNode
 from dance.integrations.synchronous.node import Node, Options
-from dance.integrations.synchronous.ranks import Ranks, View
+from dance.integrations.synchronous.ranks import Ranks
+from dance.integrations.turns import Turns
 
 _REQUIRED_ATTRIBUTES = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "step")
 
@@ -32,16 +35,7 @@ def install(accelerator: Accelerator, options: Options, node_type: type[Node]) -
             "attach: prepare has tied a model or a loader to ranks that may be lost; with members, call "
             "attach before prepare"
         )
-    attachment = _AcceleratorAttachment(accelerator, options, node_type)
-    if node_type is ElasticNode:
-        attachment.keep_ranks()
-    else:
-        report.say(
-            "this Accelerator is now a single process, so device_specific seeds are equal at all nodes, and "
-            "a scheduler steps once in each step. dance.attach keeps process_index and num_processes as "
-            "under DDP"
-        )
-    return attachment
+    return _AcceleratorAttachment(accelerator, options, node_type)
 
 
 class _AcceleratorAttachment(SynchronousAttachment):
@@ -50,10 +44,9 @@ class _AcceleratorAttachment(SynchronousAttachment):
     def __init__(self, accelerator: Accelerator, options: Options, node_type: type[Node]) -> None:
         super().__init__(options, node_type)
         self._accelerator = accelerator
-        self._ranks = Ranks(accelerator, options)
-        self._shards_loaders = False
-        self._has_read_whole_loader = False
-        self._whole_loaders: dict[int, Iterable[Any]] = {}  # by the id of their prepared shard
+        self._ranks = Ranks(accelerator, options.members, follows_world=node_type.follows_world)
+        self._main_process = MainProcess(accelerator, options.members, self.patches)
+        self._whole_loaders: dict[int, Iterable[Any]] = {}  # by the id of the prepared one
         self._number = options.members.node
         self._has_looped = False
         self._num_optimizers = 0  # of the node
@@ -68,89 +61,61 @@ class _AcceleratorAttachment(SynchronousAttachment):
         self.patches.wrap(accelerator, "log", self._log)
         self.patches.wrap(accelerator, "backward", self._backward)
         self.patches.before(accelerator, "end_training", self._leave)
+        self._ranks.leave_ddp_out(self.patches)
+        if node_type.follows_world:  # its node gives all ranks equal weights
+            self.patches.after(accelerator, "prepare", self._join_when_prepared)
+        if self._ranks.world is None:
+            self._take_turns()
+        else:
+            self._connect_ranks()
 
-    def keep_ranks(self) -> None:
-        """Lets the script see and reach the launcher's ranks, and `prepare` give all equal weights."""
+    def _connect_ranks(self) -> None:
+        """Gives the script the ranks, the collectives and the loaders of DDP."""
         accelerator = self._accelerator
-        ranks = self._ranks
-        ranks.connected.apply()
-        self.patches.set(accelerator.dataloader_config, "dispatch_batches", False)  # only rank 0 would read
-        self.patches.wrap(accelerator, "prepare_data_loader", self._prepare_loader)
-        self.patches.after(accelerator, "prepare", self._join_when_prepared)
-        if ranks.world is None:
-            return
-        if (
-            ranks.world.rank() > 0
-            and self._settings.connect_ranks is None
-            and accelerator.is_local_main_process
-        ):
-            report.say(
-                f"dist.get_rank() is {ranks.world.rank()} here, as under DDP. To save at each machine, test "
-                "accelerator.is_local_main_process, or pass connect_ranks=False to dance.attach"
-            )
-        if accelerator.use_distributed and accelerator.is_local_main_process:
-            report.say(
-                "with members prepare adds no DDP wrapper; in place of model.module, write "
-                "accelerator.unwrap_model(model)"
-            )
-        ranks.connect(self.patches)
-        self.patches.set(ranks.world.board, "on_result", self._report_repeats)
-        self.patches.set(
-            accelerator, "on_main_process", accelerator.on_local_main_process
-        )  # each machine saves
-        for name in ("prepare", "prepare_model"):  # they would wrap the model in DDP
-            ranks.keep_local(self.patches, accelerator, name)
-        self.patches.before(accelerator.gradient_state, "_add_dataloader", self._begin_loader)
-        self.patches.after(accelerator, "end_training", ranks.launched.disconnect().apply)
-        self.patches.on_undo(ranks.launched.disconnect().apply)
+        self._ranks.connect(self.patches)
+        self._ranks.keep_local(self.patches, accelerator, "prepare")
+        self.patches.wrap(accelerator, "prepare_data_loader", self._shard_loader)
+        self.patches.after(accelerator, "end_training", self._ranks.launched.disconnect().apply)
 
-    def shard_loaders(self) -> None:
-        if self._ranks.world is None or self._accelerator._dataloaders:
-            raise ValueError(
-                "attach: call shard_loaders() before prepare, on the result of "
-                "dance.attach(accelerator, members=dance.Members.per_machine())"
-            )
-        self._shards_loaders = True
-
-    def _prepare_loader(
-        self, original: Callable[..., Any], data_loader: Iterable[Any], *args: object, **kwargs: object
+    def _shard_loader(
+        self, original: Callable[..., Any], data_loader: DataLoader[Any], *args: object, **kwargs: object
     ) -> object:
         """`batches` needs the whole loader, which it divides among the machines that are present."""
-        if self._shards_loaders:
-            shard = original(data_loader, *args, **kwargs)
-            self._whole_loaders.setdefault(id(shard), data_loader)
+        shard = original(data_loader, *args, **kwargs)
+        if shard is data_loader:  # it was prepared before
             return shard
-        if self._ranks.world is not None and self._ranks.world.size() > 1 and self.notices.is_first("whole"):
-            report.say(
-                f"a prepared loader is {self._ranks.world.size()} times as long as under DDP, and so is a "
-                "loop that counts by its length. Each rank evaluates all examples, and Accelerate's gathers "
-                "and sums then stay local until the next step. For the lengths and collectives of "
-                "DDP, call attached.shard_loaders() before prepare"
-            )
-        with View().applied():
-            loader = original(data_loader, *args, **kwargs)
-        loader.rng_types = None  # it would take the random state of rank 0
-        return loader
+        self._whole_loaders[id(shard)] = data_loader
+        world = self._ranks.world
+        if world is not None and isinstance(data_loader.dataset, IterableDataset):
+            divide_stream(shard, data_loader.dataset, world.rank(), world.size(), by_all=True)
+        return shard
 
-    def _begin_loader(self) -> None:
-        """Results from a whole loader are complete, and a gather or a sum would repeat them."""
-        self._ranks.is_local = not self._shards_loaders
-        self._has_read_whole_loader = not (self._shards_loaders or self._settings.own_data)
+    def _take_turns(self) -> None:
+        """A single process has whole loaders, over which a script may loop by itself within `steps`."""
+        accelerator = self._accelerator
+        turns = Turns(
+            accelerator,
+            self._settings.members,
+            self.patches,
+            own_data=self._settings.own_data,
+            is_training=lambda: any(model.training for model in accelerator._models),
+        )
 
-    def _report_repeats(self, name: str, parts: Mapping[int, bytes]) -> None:
-        """Only the script knows whether such a result is wrong: it may divide it by the number of ranks."""
-        if not (self._has_read_whole_loader and name.startswith(("all_reduce SUM", "gather"))):
-            return
-        are_copies = len(parts) > 1 and len(set(parts.values())) == 1
-        if not (self._ranks.is_local or are_copies) or is_called_by("accelerate.accelerator.check_trigger"):
-            return
-        collective = name.split()[0]
-        if self.notices.is_first(collective):
-            report.say(
-                f"each rank has read a whole loader, so this {collective} counts any results of that loader "
-                f"{self._ranks.launched.num_processes} times. To count each example once, call "
-                "attached.shard_loaders() before prepare, or pass connect_ranks=False to dance.attach"
-            )
+        def add_loader(loader: Any) -> None:
+            self._whole_loaders[id(loader)] = copy.copy(loader.base_dataloader)
+            turns.add(loader)
+
+        for loader in accelerator._dataloaders:
+            add_loader(loader)
+
+        @self.patches.around(accelerator, "prepare_data_loader")
+        def prepare(
+            original: Callable[..., Any], data_loader: object, *args: object, **kwargs: object
+        ) -> object:
+            prepared_loader = original(data_loader, *args, **kwargs)
+            if prepared_loader is not data_loader:  # otherwise it was prepared before
+                add_loader(prepared_loader)
+            return prepared_loader
 
     def _join_when_prepared(self) -> None:
         accelerator = self._accelerator
@@ -177,14 +142,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
         return node
 
     def steps(self, total: int) -> Iterator[int]:
-        for step in self._loop(total):
-            yield step
-            is_divided = self._settings.own_data or self._shards_loaders
-            if self._accelerator.gradient_state.in_dataloader and not is_divided:
-                self.notices.warn_once(
-                    "with members a prepared loader is not divided, so nodes may train on equal batches; "
-                    "loop over attached.batches(loader, steps), or pass own_data=True if their data differs"
-                )
+        return self._loop(total)
 
     def batches(self, loader: Iterable[Any], steps: int) -> Iterator[Any]:
         accelerator = self._accelerator
@@ -206,14 +164,19 @@ class _AcceleratorAttachment(SynchronousAttachment):
             named_objects = {f"dance_{index}": part for index, part in enumerate(parts) if part is not None}
             node.run.register(**named_objects)
             self._has_looped = True
-        while node.begin_step(total):
-            accelerator.step = 0  # counts the batches that `accumulate` has seen
-            self._ranks.is_local = False
-            try:
-                yield node.run.step
-                node.catch_skipped_step()
-            finally:
-                node.end_step()
+        self._main_process.resign()
+        try:
+            while node.begin_step(total):
+                accelerator.step = 0  # counts the batches that `accumulate` has seen
+                try:
+                    yield node.run.step
+                    node.catch_skipped_step()
+                finally:
+                    node.end_step()
+        except GeneratorExit:  # the script has left its loop
+            self._main_process.elect(node.final_nodes)
+            raise
+        self._main_process.elect(node.final_nodes)
 
     def _backward(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
         if not self._has_looped:
@@ -242,7 +205,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             return Path(output_dir or self._accelerator.project_dir)
         if output_dir is not None:
             checkpoints.remove(output_dir)
-        with View().applied():
+        with act_alone():
             folder = original(output_dir, *args, **kwargs)
         node = self._start()
         node.write_checkpoint(folder)
@@ -261,7 +224,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             folders = [folder, *folder.glob(checkpoints.NODE_FOLDERS)]
             input_dir = str(checkpoints.find_latest(folders, self._number) or folder)
         random_state = torch.get_rng_state()
-        with View().applied():
+        with act_alone():
             original(input_dir, *args, **kwargs)
         if self._has_looped:  # as when the script returns to its best model
             return
@@ -274,6 +237,6 @@ class _AcceleratorAttachment(SynchronousAttachment):
             return
         self._start().load(state)
         is_saver = state["node"] == self._number and self._settings.members.machine.is_delegate
-        if not is_saver and self._accelerator.num_processes > 1:  # or two ranks would draw equal noise
+        if not is_saver:  # or two ranks would draw equal noise
             torch.set_rng_state(random_state)
             torch.manual_seed(int(torch.randint(1 << 62, ())) + state["step"])

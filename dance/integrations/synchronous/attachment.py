@@ -57,11 +57,7 @@ class SynchronousAttachment(Attachment):
         raise ValueError("attach: batches() is for a loop under Accelerate; call trainer.train()")
 
     def shard_loaders(self) -> None:
-        """Under Accelerate, makes ``prepare`` give each rank its share of a loader, as under DDP.
-
-        Lengths, and the schedules computed from them, are then those of DDP. Call it before ``prepare``.
-        """
-        raise ValueError("attach: shard_loaders() is for an Accelerator; a Trainer needs no such call")
+        """Has no effect, since ``prepare`` shards loaders wherever the ranks are connected."""
 
     def stats(self) -> dict[str, Any]:
         """Returns `dance.synchronous.SynchronousRun.stats`, ``ddp_bytes``, and the last step's ``ranks``."""

@@ -21,6 +21,7 @@ from dance.synchronous.ddp.run import make_worker
 class ElasticNode(Node):
     """One rank of a machine. It joins the run when it is made."""
 
+    follows_world = True
     run: ElasticRun
 
     def __init__(

@@ -36,12 +36,11 @@ class Options:
     save: Callable[[int], object] | None = None
     own_data: bool | None = None
     equal_buffers: bool | None = None
-    connect_ranks: bool | None = False  # only `dance.attach` offers it
 
     @classmethod
     def parse(cls, codec: Like | None, options: Mapping[str, Any]) -> Options:
         """Raises ValueError for what can be judged without a model."""
-        valid_names = [field.name for field in fields(cls) if field.name != "connect_ranks"]
+        valid_names = [field.name for field in fields(cls)]
         for name in options:
             if name not in valid_names:
                 raise ValueError(
@@ -70,6 +69,7 @@ class Node(ABC):
         slot_length: The batches of a step.
     """
 
+    follows_world = False  # whether the collectives of a `World` know the steps of its run
     run: SynchronousRun | ElasticRun
 
     def __init__(
@@ -83,6 +83,11 @@ class Node(ABC):
     @abstractmethod
     def last_nodes(self) -> tuple[int, ...]:
         """Those whose gradients the last step has used; none if the others took it without this one."""
+
+    @property
+    def final_nodes(self) -> tuple[int, ...]:
+        """Those that hold the trained model when the loop has ended; none if this one was left behind."""
+        return self.run.nodes if self.last_nodes else ()
 
     @property
     @abstractmethod

@@ -3,128 +3,108 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import cache, partial
 from typing import NamedTuple
-from weakref import WeakSet
 
 import torch.distributed as dist
 from accelerate import Accelerator
-from accelerate.state import AcceleratorState, PartialState, is_initialized
+from accelerate.state import PartialState
 from accelerate.utils import DistributedType, operations
-from torch.utils.data import DataLoader
+from torch import nn
 
 from dance.base.patching import FOR_PROCESS, PatchSet
-from dance.distributed.members import World, find_world
-from dance.integrations import report
-from dance.integrations.members import check_whole_model, leave_default_group, make_single_process
-from dance.integrations.synchronous.node import Options
+from dance.distributed.members import Members, World, find_world
+from dance.integrations.members import (
+    check_whole_model,
+    leave_default_group,
+    read_batches_here,
+    replace_state,
+    update_state,
+)
+from dance.integrations.module_alias import make_alias, resolve_alias
 
 
 class View(NamedTuple):
-    """What Accelerate believes about its processes; by default, that there is one."""
+    """What Accelerate believes about the other processes; by default, that there are none."""
 
     distributed_type: DistributedType = DistributedType.NO
-    process_index: int = 0
     num_processes: int = 1
 
     @classmethod
     def read(cls) -> View:
         state = PartialState()
-        return cls(state.distributed_type, state.process_index, state.num_processes)
+        return cls(state.distributed_type, state.num_processes)
 
     def disconnect(self) -> View:
         """Returns a view with the same ranks, in which collectives do nothing."""
         return self._replace(distributed_type=DistributedType.NO)
 
     def apply(self) -> None:
-        vars(PartialState()).update(self._asdict())
-        if is_initialized():  # new TrainingArguments empty that state, until the next Accelerator
-            vars(AcceleratorState()).update(self._asdict())
+        update_state(**self._asdict())
 
-    @contextmanager
-    def applied(self) -> Iterator[None]:
-        previous = View.read()
-        self.apply()
-        try:
-            yield
-        finally:
-            previous.apply()
+    def applied(self) -> AbstractContextManager[None]:
+        return replace_state(**self._asdict())
 
 
 class Ranks:
-    """Makes ``accelerator`` a single process. Only `dance.attach` with a `World` keeps the default group.
+    """Keeps the default group if it is a `World` that the run follows, and else makes a single process.
 
     Attributes:
         world: That group.
         launched: The view of DDP.
-        is_local: Whether the accelerator's gathers and reductions leave out the other ranks now.
     """
 
-    def __init__(self, accelerator: Accelerator, options: Options) -> None:
-        index = options.members.machine.index
-        self.world: World | None = None if options.connect_ranks is False else find_world()
-        if options.connect_ranks and self.world is None:
-            raise ValueError("attach: connect_ranks=True needs members from dance.Members.per_machine()")
+    def __init__(self, accelerator: Accelerator, members: Members, *, follows_world: bool) -> None:
+        self.world: World | None = find_world() if follows_world else None
         self.launched = View.read()
-        self.is_local = False
-        self._single = View(process_index=index)
+        self._is_local = False  # whether the accelerator's gathers and reductions leave out the other ranks
         self._accelerator = accelerator
         if self.world is None:
-            leave_default_group(accelerator, index)
+            leave_default_group(accelerator, members)
             return
         check_whole_model(accelerator)
-        make_single_process(accelerator, index)
+        update_state(process_index=self.world.rank(), local_process_index=members.machine.index)
+        read_batches_here(accelerator)
         self.world.serves_trainer = True
         self.world.board.needs_siblings = False  # a main process may wait for ranks that have ended
         self.keep_saving()
 
-    @property
-    def connected(self) -> View:
-        """The view in which collectives reach all ranks, for as long as their group exists."""
-        has_group = self.world is not None and self.world is dist.group.WORLD
-        return self.launched if has_group else self.launched.disconnect()
-
     def connect(self, patches: PatchSet) -> None:
         """Makes the collective methods of the accelerator reach all ranks, whatever the present view."""
-        if self.world is None:
-            return
         for name in ("gather", "gather_for_metrics", "pad_across_processes", "reduce"):
             patches.wrap(self._accelerator, name, self._combine)
         for name in ("_gpu_gather", "_gpu_gather_object"):  # those of `accelerate.utils`, also on a CPU
             patches.wrap(operations, name, self._gather)
-        patches.wrap(self._accelerator, "check_trigger", partial(self._call, False))
+        self.show(patches, self._accelerator, "check_trigger")
+
+    def leave_ddp_out(self, patches: PatchSet) -> None:
+        """Makes the accelerator prepare models without DDP, whose gradients the run averages."""
+
+        @patches.around(self._accelerator, "prepare_model")
+        def prepare_model(
+            original: Callable[..., nn.Module],
+            model: nn.Module,
+            device_placement: bool | None = None,
+            evaluation_mode: bool = False,
+        ) -> nn.Module:
+            model = resolve_alias(model)
+            with View.read().disconnect().applied():
+                prepared = original(model, device_placement=device_placement, evaluation_mode=evaluation_mode)
+            return prepared if evaluation_mode else make_alias(prepared, model)
 
     def keep_local(self, patches: PatchSet, owner: object, name: str) -> None:
         """Makes a method of ``owner`` work without the other ranks."""
         patches.wrap(owner, name, partial(self._call, True))
 
     def show(self, patches: PatchSet, owner: object, name: str) -> None:
-        """Lets the script, and whatever a method of ``owner`` calls, see and reach the launcher's ranks."""
-        self.connected.apply()
-        patches.on_undo(self._single.apply)
+        """Lets a method of ``owner``, and whatever it calls, see and reach the launcher's ranks."""
         patches.wrap(owner, name, partial(self._call, False))
 
     def hide(self, patches: PatchSet, owner: object, name: str) -> None:
-        """Makes a method of ``owner`` see a single process, also after `show`."""
-        patches.wrap(owner, name, self._call_alone)
-
-    def count_once(self, patches: PatchSet, owner: object, name: str) -> None:
-        """Keeps ``gather_for_metrics`` local within the whole loaders that a method of ``owner`` returns."""
-        loaders: WeakSet[object] = WeakSet()
-
-        @patches.around(owner, name)
-        def note_loader(original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-            loader = original(*args, **kwargs)
-            if isinstance(loader, DataLoader):
-                loaders.add(loader)
-            return loader
-
-        @patches.around(self._accelerator, "gather_for_metrics")
-        def gather(original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-            is_whole = self._accelerator.gradient_state.active_dataloader in loaders
-            return self._call(self.is_local or is_whole, original, *args, **kwargs)
+        """Makes a method of ``owner`` see a single process."""
+        patches.wrap(owner, name, _call_alone)
 
     def keep_saving(self) -> None:
         """Lets ``save_pretrained`` write at each machine, and not only at rank 0."""
@@ -135,50 +115,47 @@ class Ranks:
     def _call(
         self, is_local: bool, original: Callable[..., object], /, *args: object, **kwargs: object
     ) -> object:
-        view = View.read().disconnect() if is_local else self.connected
-        was_local = self.is_local
-        self.is_local = is_local
+        if is_local:
+            view = View.read().disconnect()
+        else:
+            view = self.launched if self.world is dist.group.WORLD else self.launched.disconnect()
+        was_local = self._is_local
+        self._is_local = is_local
         try:
             with view.applied():
                 return original(*args, **kwargs)
         finally:
-            self.is_local = was_local
-
-    def _call_alone(self, original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-        with self._single.applied():
-            return original(*args, **kwargs)
+            self._is_local = was_local
 
     def _gather(self, original: Callable[[object], object], values: object) -> object:
         assert self.world is not None
         num_skipped = self.world.board.num_skipped
-        result = values if self.is_local else original(values)
+        result = values if self._is_local else original(values)
         return result if self.world.board.num_skipped == num_skipped else values
 
     def _combine(self, original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-        """A call that only some ranks make returns the values of this rank."""
+        """A call that only some ranks make returns the values of this rank, unless those are of a shard."""
         assert self.world is not None
+        if not self._is_local and self.world is not dist.group.WORLD and self.launched.num_processes > 1:
+            raise ValueError(
+                f"attach: {original.__name__} needs the process group, which has ended; call it before "
+                "end_training()"
+            )
         num_skipped = self.world.board.num_skipped
-        result = self._call(self.is_local, original, *args, **kwargs)
+        result = self._call(self._is_local, original, *args, **kwargs)
         if self.world.board.num_skipped == num_skipped:
             return result
+        if self._accelerator.gradient_state.in_dataloader:
+            raise ValueError(
+                f"attach: not all ranks call {original.__name__}, and a prepared loader has only this rank's "
+                "examples; evaluate at all ranks, or with a loader that is not prepared"
+            )
         return self._call(True, original, *args, **kwargs)
 
 
-@cache
-def keep_single_process(arguments_type: type) -> None:
-    """New TrainingArguments reset the view of all trainers, to the ranks of the default group."""
-
-    def restore_view() -> None:
-        world = find_world()
-        if world is None or not world.serves_trainer:
-            return
-        View(process_index=PartialState().local_process_index).apply()
-        report.say(
-            "a further Trainer is a single process: it reads all examples, and averages no gradients. "
-            "From here on args.world_size is 1, so ask torch.distributed for ranks"
-        )
-
-    FOR_PROCESS.after(arguments_type, "__post_init__", restore_view)
+def _call_alone(original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+    with View().applied():
+        return original(*args, **kwargs)
 
 
 @cache

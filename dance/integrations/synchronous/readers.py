@@ -8,9 +8,9 @@ from contextlib import AbstractContextManager, suppress
 from itertools import count, islice
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
-from dance.integrations.fingerprints import take_fingerprint
+from dance.integrations.fingerprints import INCOMPARABLE_STREAMS, take_fingerprint
 from dance.integrations.synchronous.schedule import Source
 from dance.synchronous.loading import is_stream, load_batches, seed_epoch, unwrap_loader
 
@@ -49,6 +49,8 @@ class Reader:
         if self._own_data:
             return f"node {self._node}"
         digest = take_fingerprint(self._loader.dataset)["digest"] if self._own_data is None else None
+        if digest is None and self._own_data is None and isinstance(self._loader.dataset, IterableDataset):
+            raise ValueError(f"attach: {INCOMPARABLE_STREAMS}")
         return hashlib.sha256(repr((digest, traits)).encode()).hexdigest()[:16]
 
     def _seed_epoch(self, epoch: int) -> AbstractContextManager[None]:

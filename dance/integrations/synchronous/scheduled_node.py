@@ -14,7 +14,6 @@ from torch import nn
 from torch.optim import Optimizer
 
 from dance.integrations import report
-from dance.integrations.patching import warn
 from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.node import Node, Options, unwrap_optimizer
 from dance.integrations.synchronous.readers import Reader, make_reader
@@ -102,11 +101,11 @@ class ScheduledNode(Node):
                 report.say(f"node {self._number} reads all of its data")
             else:
                 report.say(f"nodes {sorted(readers)} divide one dataset; pass own_data=True if theirs differ")
-            self._warn_about_other_batches()
+            self._check_same_batches()
         length = self._schedule.slot_length
         return self._reader.read(slot, length, stride=len(readers) * length)
 
-    def _warn_about_other_batches(self) -> None:
+    def _check_same_batches(self) -> None:
         examples, *batching = json.loads(self._batching)
         with suppress(RuntimeError):  # the store is gone
             notes = self.run.members.notes()
@@ -115,12 +114,11 @@ class ScheduledNode(Node):
                     notes.get(_make_batching_key(node)) or self._batching
                 )
                 if peer_examples == examples and peer_batching != batching:
-                    warn(
-                        f"nodes {self._number} and {node} have one dataset, but other batch sizes, orders or "
-                        "accumulation, so they may train on equal examples. dance.attach(trainer, "
-                        "members=members) divides the data among unequal batches"
+                    raise ValueError(
+                        f"attach: nodes {self._number} and {node} have one dataset, but other batch sizes, "
+                        "orders or accumulation, so they would train on equal examples. Set these alike, or "
+                        "call dance.attach(trainer, members=members), which divides unequal batches"
                     )
-                    return
 
     def tell_tokens(self, num_tokens: int) -> None:
         self._lockstep.tell([num_tokens])
@@ -142,7 +140,7 @@ class ScheduledNode(Node):
             self._announces_buffers = False
             report.say(
                 f"buffers that change add {nbytes:,} bytes to every step, so that all nodes evaluate alike. "
-                f"equal_buffers=False averages them every {SHARE_EVERY} steps, as version 0.7 did"
+                f"equal_buffers=False averages them every {SHARE_EVERY} steps"
             )
 
     def go_to(self, step: int, epoch: float | None = None) -> None:

@@ -23,11 +23,13 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from dance.base.patching import PatchSet
 from dance.distributed.members import find_world
 from dance.integrations import report
+from dance.integrations.members import MainProcess
 from dance.integrations.patching import check_library
 from dance.integrations.synchronous import agreements, checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
 from dance.integrations.synchronous.node import Node, Options
-from dance.integrations.synchronous.ranks import Ranks, keep_single_process
+from dance.integrations.synchronous.ranks import Ranks, View
+from dance.integrations.transformers_members import keep_main_process, save_checkpoints_here
 
 _REQUIRED_ATTRIBUTES = (
     "_finalize_training",
@@ -37,40 +39,21 @@ _REQUIRED_ATTRIBUTES = (
     "get_resumed_dataloader",
     "set_initial_training_values",
 )
-# They would wrap the model in DDP, divide the data or scale the loss by the ranks, or save only at rank 0.
-_SINGLE_PROCESS_METHODS = (
-    "train",
-    "evaluate",
-    "predict",
-    "evaluation_loop",
-    "get_train_dataloader",
-    "get_eval_dataloader",
-    "get_test_dataloader",
-    "save_model",
-    "_save_checkpoint",
-    "is_world_process_zero",
-)
+# They would divide the data or scale the loss by the ranks, or wait for other machines while they save.
+_SINGLE_PROCESS_METHODS = ("train", "get_train_dataloader", "save_model", "_save_checkpoint")
 _Batches = tuple[list[Any], Any]  # and the number of their tokens, if the loss is divided by it
 
 
 def install(trainer: Trainer, options: Options, node_type: type[Node]) -> SynchronousAttachment:
     check_library("transformers", trainer, _REQUIRED_ATTRIBUTES)
     _check_arguments(trainer.args, options)
-    needs_world = trainer.args.max_steps <= 0 or trainer.args.load_best_model_at_end
-    if options.connect_ranks is None and find_world() is not None and not needs_world:
-        # Such a script may save at each rank 0, or divide its sums by `args.world_size`, which is 1.
-        options = replace(options, connect_ranks=False)
-        report.say(
-            "each Trainer is a single process: dist.get_rank() is 0, and collectives stay local. For the "
-            "ranks and collectives of DDP, pass connect_ranks=True to dance.attach; False hides this line"
-        )
-    if options.connect_ranks is False or find_world() is None:
+    if not node_type.follows_world or find_world() is None:
         _check_without_world(trainer.args)
     return _TrainerAttachment(trainer, options, node_type)
 
 
 def _check_without_world(args: TrainingArguments) -> None:
-    remedy = "or call dance.attach(trainer, members=dance.Members.per_machine(), connect_ranks=True)"
+    remedy = "or call dance.attach(trainer, members=dance.Members.per_machine())"
     if args.max_steps <= 0:
         raise ValueError(f"attach: with members all nodes must end at the same step; set max_steps, {remedy}")
     if args.load_best_model_at_end:
@@ -96,7 +79,9 @@ class _TrainerAttachment(SynchronousAttachment):
     def __init__(self, trainer: Trainer, options: Options, node_type: type[Node]) -> None:
         super().__init__(replace(options, save=self._save_for_quorum), node_type)
         self._trainer = trainer
-        self._ranks = Ranks(trainer.accelerator, options)
+        self._ranks = Ranks(trainer.accelerator, options.members, follows_world=node_type.follows_world)
+        self._final_nodes: tuple[int, ...] = ()
+        self._whole_eval_loaders: dict[str, object] = {}
         self._checkpoint: str | None = None
         self._is_in_step = False
         self._has_own_weights = False  # since the others have taken the last step without this node
@@ -118,39 +103,44 @@ class _TrainerAttachment(SynchronousAttachment):
         self.patches.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
         self.patches.wrap(trainer, "log", self._log)
         self.patches.wrap(trainer.accelerator, "backward", self._backward)
+        self._ranks.leave_ddp_out(self.patches)
+        save_checkpoints_here(trainer, self.patches)
+        keep_main_process(self.patches)
         if self._ranks.world is not None:
             self._connect_ranks()
+        main_process = MainProcess(trainer.accelerator, options.members, self.patches)
+        self.patches.after(trainer, "train", lambda: main_process.elect(self._final_nodes))
 
     def _connect_ranks(self) -> None:
         """The script and its callbacks reach all ranks, while the trainer computes as a single process."""
         trainer = self._trainer
         self._ranks.connect(self.patches)
-        keep_single_process(TrainingArguments)
-        self.patches.wrap(trainer.accelerator, "wait_for_everyone", self._wait_for_everyone)
-        for name in ("training_step", "evaluation_loop", "_track_num_input_tokens"):
+        self._ranks.show(self.patches, trainer.accelerator, "wait_for_everyone")
+        for name in ("training_step", "_track_num_input_tokens"):
             self._ranks.keep_local(self.patches, trainer, name)
         self._ranks.show(self.patches, trainer.callback_handler, "call_event")
         self._ranks.hide(self.patches, self._callback, "on_train_begin")
         for name in _SINGLE_PROCESS_METHODS:
             self._ranks.hide(self.patches, trainer, name)
-            self._ranks.hide(self.patches, Trainer, name)  # a further Trainer may share the arguments
-        for name in ("get_eval_dataloader", "get_test_dataloader"):
-            self._ranks.count_once(self.patches, trainer, name)
-        self.patches.set(trainer.args, "save_on_each_node", True)  # for scripts that test `args.should_save`
-        if self._settings.members.machine.is_delegate:
-            report.say(
-                "each rank's Trainer evaluates all examples, and each machine saves. Within its training "
-                "step and its evaluation, only torch.distributed reaches other ranks, not "
-                "trainer.accelerator. There args.world_size and num_processes are 1, so divide a sum over "
-                "the ranks by dist.get_world_size()"
-            )
+            self._ranks.hide(self.patches, Trainer, name)  # for a further Trainer
+        for name in ("evaluate", "predict"):
+            self.patches.wrap(Trainer, name, self._evaluate_whole)
+            self._ranks.keep_local(self.patches, Trainer, name)
+            self._ranks.show(self.patches, trainer, name)  # the loop of a subclass has the shards of DDP
         if trainer.args.load_best_model_at_end:
             self.patches.before(trainer, "_finalize_training", self._forget_others_checkpoint)
             self.patches.before(trainer.callback_handler, "on_train_end", self._share_best_model)
 
-    def _wait_for_everyone(self, original: Callable[[], None]) -> None:
-        with self._ranks.connected.applied():
-            original()
+    def _evaluate_whole(
+        self, original: Callable[..., object], trainer: Trainer, *args: object, **kwargs: object
+    ) -> object:
+        """Evaluates all examples at this rank, so that none is missing while a machine is away."""
+        with PatchSet() as patches, View().applied():
+            # With persistent workers a trainer keeps its loaders, and those of the script are shards.
+            patches.set(
+                trainer, "_eval_dataloaders", self._whole_eval_loaders if trainer is self._trainer else {}
+            )
+            return original(trainer, *args, **kwargs)
 
     def _plan_steps(self, original: Callable[..., object], args: TrainingArguments, loader: Sized) -> object:
         with PatchSet() as patches:
@@ -179,6 +169,8 @@ class _TrainerAttachment(SynchronousAttachment):
         except BaseException:
             self._close()  # while the exception is handled, so that the run does not count as finished
             raise
+        if self._node is not None:
+            self._final_nodes = self._node.final_nodes
         self._close()
         return result
 
