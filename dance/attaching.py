@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import overload
+from typing import Literal, overload
 
 import torch
 
@@ -56,7 +56,7 @@ def attach(
     members: Members,
     codec: str | Codec = "recommended",
     look_ahead: Length = "auto",
-    connect_ranks: bool | None = None,
+    connect_ranks: Literal[True] = True,
 ) -> dance.integrations.SynchronousAttachment: ...
 
 
@@ -73,7 +73,7 @@ def attach(
     members: Members | None = None,
     codec: str | Codec = "recommended",
     look_ahead: Length = "auto",
-    connect_ranks: bool | None = None,
+    connect_ranks: Literal[True] = True,
 ) -> dance.ddp.CompressionState | dance.fsdp.Compression | dance.integrations.Attachment | ElasticRun:
     """Compresses the gradients of a model or a trainer, so that training over a slow link saves time.
 
@@ -90,9 +90,7 @@ def attach(
         codec: The recommended one is "lowrank:wait=auto", which follows the link. It needs replicas, so a
             model that FSDP2 shards over all ranks gets "int8".
         look_ahead: The number of updates by which the weights are ahead; 0 leaves the optimizer alone.
-        connect_ranks: For a trainer with ``members``: whether torch.distributed has all ranks, or each
-            process is alone in its default group. None connects them, except under a transformers Trainer
-            that has ``max_steps`` and does not load its best model.
+        connect_ranks: Has no effect, since the ranks of a trainer are always connected.
 
     Returns:
         What the `attach` of `dance.ddp`, `dance.fsdp` or `dance.integrations` returns; these have further
@@ -105,12 +103,13 @@ def attach(
     Example:
         >>> state = dance.attach(DistributedDataParallel(model), optimizer)
     """
-    if connect_ranks is not None and (members is None or optimizer is not None):
+    if not connect_ranks:
         raise ValueError(
-            f"attach: connect_ranks={connect_ranks!r} is for a trainer with members; leave it out"
+            f"attach: connect_ranks={connect_ranks!r} would make every machine rank 0; leave it out, and "
+            "test is_local_process_zero() or is_local_main_process for what each machine should do"
         )
     if members is not None:
-        return _attach_members(model, optimizer, members, codec, look_ahead, connect_ranks)
+        return _attach_members(model, optimizer, members, codec, look_ahead)
     if not isinstance(model, torch.nn.Module):
         if optimizer is not None:
             raise ValueError(
@@ -136,7 +135,6 @@ def _attach_members(
     members: Members,
     codec: str | Codec,
     look_ahead: Length,
-    connect_ranks: bool | None,
 ) -> dance.integrations.SynchronousAttachment | ElasticRun:
     if not isinstance(members, Members):
         raise ValueError(f"attach: expected members from dance.Members.per_machine(), got {members!r}")
@@ -145,7 +143,7 @@ def _attach_members(
     if isinstance(model, Sequence):
         model = torch.nn.ModuleList(model)
     if optimizer is None and not isinstance(model, torch.nn.Module):
-        options = Options(members=members, codec=codec, look_ahead=look_ahead, connect_ranks=connect_ranks)
+        options = Options(members=members, codec=codec, look_ahead=look_ahead)
         return attach_node(model, options, ElasticNode)
     if optimizer is None or not isinstance(model, torch.nn.Module):
         raise ValueError(
