@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.batch_norm import AllSitesNorm, NormState
-from dance.batch_norm.finding import warn_about_scripted_norms
+from dance.batch_norm.finding import refuse_scripted_norms
 from dance.ddp.algorithm import UNCOMPRESSED
 from dance.ddp.overlap import submit_bucket
 from dance.distributed import Work
@@ -45,7 +45,7 @@ class AllRanksNorm:
             return
         state = self.state_dict()
         self.close()
-        warn_about_scripted_norms(ddp.modules())
+        refuse_scripted_norms(ddp.modules())
         self._norm = AllSitesNorm([ddp.module])
         self._round = None
         weakref.finalize(ddp, self._norm.remove)

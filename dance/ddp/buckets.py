@@ -117,6 +117,10 @@ class Bucket:
         self._settings[purpose] = settings
         return self._parts[purpose]
 
+    def forget_parts(self) -> None:
+        """Makes `parts` choose anew."""
+        self._parts = {}
+
     def _make_part(self, codec: Method, positions: Sequence[int]) -> BucketPart[Method]:
         """Returns the part of the gradients at ``positions``, with adjacent ones merged into runs."""
         runs: list[Span] = []

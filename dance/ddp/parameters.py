@@ -144,6 +144,16 @@ class ModuleRef:
     def add_bucket(self, parameters: Sequence[torch.Tensor], bucket: Bucket) -> None:
         self._buckets[tuple(map(id, parameters))] = bucket
 
+    def forget_parts(self) -> None:
+        """Makes all buckets choose the codecs of their parameters anew."""
+        for bucket in self._buckets.values():
+            bucket.forget_parts()
+
+    def list_with_gradients(self) -> list[str]:
+        """Returns the names of the parameters that have a gradient."""
+        params = {self._names[key]: ref() for key, ref in self._params.items()}
+        return [name for name, param in params.items() if param is not None and param.grad is not None]
+
     def count_missing_gradients(self) -> int:
         """Returns the number of parameters without a gradient, among `_MAX_SAMPLED_PARAMS` at most."""
         refs = list(self._params.values())

@@ -71,7 +71,13 @@ def _reduce_low_rank(state: CompressionState, batch: Batch) -> Futures:
     """Reduces parameters with a rule by its codec, and the others as the rate of this step demands."""
     encoding = state.low_rank.encoding
     plain_codec = encoding.choose_plain_codec(batch.get_grad(0).element_size())
-    parts = batch.bucket.parts("lowrank", encoding, lambda name, shape: state.find_rule(name) or plain_codec)
+
+    def choose_codec(name: str, shape: torch.Size) -> Codec | Policy | None:
+        if plain_codec is None and name in state.fine_names:
+            return state.codec_of(name, len(shape))
+        return state.find_rule(name) or plain_codec
+
+    parts = batch.bucket.parts("lowrank", encoding, choose_codec)
     codec_parts = []
     tile_parts = []
     for part in parts:
@@ -81,7 +87,7 @@ def _reduce_low_rank(state: CompressionState, batch: Batch) -> Futures:
             tile_parts.append(part)
     futures = _reduce_encoded(state, batch, codec_parts) if codec_parts else []
     for part in tile_parts:
-        futures.append(start_tiles(state, batch, part))
+        futures.append(start_tiles(state, batch, cast(BucketPart[Codec | None], part)))
     return futures
 
 

@@ -17,6 +17,7 @@ from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot, drop_arrays
 from dance.ddp.buckets import is_permuted
 from dance.ddp.powersgd import LowRankSnapshot
+from dance.lowrank.discards import DiscardSnapshot
 from dance.lowrank.look_ahead import LookAheadSnapshot
 from dance.lowrank.reducer import ReducerSnapshot
 
@@ -29,6 +30,8 @@ class _OptionalEntries(TypedDict, total=False):
     low_rank: tuple[ReducerSnapshot]
     look_ahead: tuple[LookAheadSnapshot]
     batch_norm: tuple[NormState]
+    discards: tuple[DiscardSnapshot]
+    masked: tuple[str, ...]
 
 
 class RankSnapshot(_OptionalEntries):

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
 from typing import Any, cast
 
@@ -34,6 +34,7 @@ from dance.ddp.accumulation import AccumulationDetector
 from dance.ddp.algorithm import UNCOMPRESSED, Algorithm, check_algorithm, parse_algorithm
 from dance.ddp.all_ranks_norm import AllRanksNorm, BatchNormSetting
 from dance.ddp.layout import Layout
+from dance.ddp.masks import MaskedParameters
 from dance.ddp.parameters import ModuleRef, Rules, named_parameters
 from dance.ddp.powersgd import LowRank, LowRankSnapshot
 from dance.ddp.powersgd_settings import PowerSGD
@@ -55,7 +56,10 @@ from dance.distributed.staging import copy_to_host
 from dance.distributed.torch_internals import get_store
 from dance.distributed.totals import Totals
 from dance.distributed.twins import get_twin
+from dance.lowrank.discards import DiscardWatch
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
+from dance.lowrank.masks import report_masks
+from dance.lowrank.precision import is_fine, refine
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, may_be_late
@@ -120,6 +124,10 @@ class CompressionState(HasRankState):
         self.look_ahead = make_look_ahead(optimizer, look_ahead)
         self.low_rank = Reducer()
         self._rollback: RollbackWatch | None = None
+        self._discards = DiscardWatch()
+        self.masked = MaskedParameters()
+        self._averaged_names: set[str] = set()  # in the last pass
+        self.fine_names: set[str] = set()  # of the parameters that need a fine codec in this step
         self.hierarchical = hierarchical
         self.sites = parse_sites(group)
         if group is not None and self.sites is None:
@@ -246,6 +254,8 @@ class CompressionState(HasRankState):
             default, has_rule = default.for_tensor(name)
             if has_rule:  # the rules of a `PerLayer` policy come first
                 return default
+        if name in self.fine_names:
+            default = refine(self.codec if sends_factors else default)
         return self._rules.choose(name, ndim, default)
 
     def keeps_residual(self, codec: Codec | Policy) -> bool:
@@ -262,6 +272,11 @@ class CompressionState(HasRankState):
         self.is_copy = False
         self.module.bind(ddp)
         self.norms.bind(ddp)
+        self.masked.bind(ddp.process_group)
+        self._discards.bind(
+            named_parameters(ddp), () if self.look_ahead is None else self.look_ahead.optimizers
+        )
+        self._discards.hook_parameters()
         if self.look_ahead is not None:
             self.look_ahead.bind(named_parameters(ddp))
             if self._rollback is not None:
@@ -289,6 +304,7 @@ class CompressionState(HasRankState):
         self.pace.end()
         self.norms.close()
         self._accumulation.close()
+        self._discards.close()
         if self.look_ahead is not None:
             self.look_ahead.close()
         if self._rollback is not None:
@@ -358,10 +374,10 @@ class CompressionState(HasRankState):
             self.norms.start_round(self.step, group, parameter.device)
         self._forget_nonfinite_step()
         if self._rollback is not None:
-            loaded_names = self._rollback.begin_pass()
-            self.low_rank.drop_late(loaded_names)
-            for name in filter(self.residuals.has_residual, loaded_names):
-                self.residuals.residual(name).zero_()
+            self._drop_residuals(self._rollback.begin_pass())
+        if _is_in_backward() and world > 1:  # a rank that waits in DDP's `join` has no pass of its own
+            self._follow_discards()
+        self._follow_masks()
         if self.look_ahead is not None:
             self.look_ahead.note_pass(self.low_rank.find_bits(self._codec))
         # Backward passes that accumulate into the same gradients are forgotten together.
@@ -369,20 +385,46 @@ class CompressionState(HasRankState):
             self.residuals.begin_step()
             if self.has_factors():
                 self.factors.begin_step()
-            if self.look_ahead is not None and self._codec != UNCOMPRESSED:
-                self.look_ahead.count_fresh_gradients()
+
+    def _follow_discards(self) -> None:
+        """Takes the gradients that the script has cleared without a step out of the residuals."""
+        names = self._discards.begin_pass(was_finite=self.low_rank.was_finite)
+        if self.residuals.undo and self._averaged_names and names >= self._averaged_names:
+            self._restore_residuals(applied=0.0)
+        else:
+            self._drop_residuals(names)
+        if not is_fine(self._codec):
+            self._discards.report()
+
+    def _follow_masks(self) -> None:
+        """Chooses the parameters with a fine codec. Masked ones keep no residual, since masks may change."""
+        self._drop_residuals(self.masked.names)
+        fine_names = self.masked.names | self._discards.habitual
+        if fine_names != self.fine_names:
+            self.fine_names = fine_names
+            self.module.forget_parts()
+
+    def _drop_residuals(self, names: Collection[str]) -> None:
+        self.low_rank.drop_late(set(names) - self.fine_names)
+        for name in filter(self.residuals.has_residual, names):
+            self.residuals.residual(name).zero_()
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Restores the residuals from before the last step.
 
-        Call it on all ranks, before the next backward pass, when you skip the optimizer step. Steps with
-        non-finite gradients are forgotten automatically.
+        Call it on all ranks, before the next backward pass. Steps with non-finite gradients, and those that a
+        torch optimizer has skipped, are forgotten automatically.
 
         Args:
             applied: The fraction of the step that was applied: max_norm / norm for a clipped one.
         """
         if not self._world:
             return  # before the first step
+        if self.residuals.undo:
+            self._discards.forget()
+        self._restore_residuals(applied)
+
+    def _restore_residuals(self, applied: float) -> None:
         self.low_rank.drop_late(self.module.sizes)
         self.residuals.forget_step(applied)
         if applied == 0.0:
@@ -422,11 +464,20 @@ class CompressionState(HasRankState):
         """Ends a step, after its last bucket."""
         if (work := self.norms.end_step()) is not None:
             self._totals.add(work.stats(), failed=False)
+        new_names = self.masked.end_pass(self.module.group)
+        if new_names and not is_fine(self._codec):
+            report_masks(new_names)
+        if _is_in_backward():
+            _run_after_ddp(self._note_averaged)
         self.step += 1
         self._in_step = False
         self.calls.clear()
         self._accumulation.end_step()
         self.layout.end_step()
+
+    def _note_averaged(self) -> None:
+        self._averaged_names = set(self.module.list_with_gradients())
+        self._discards.note_averaged(self._averaged_names)
 
     def count_factored(self, numel: int, dtype: str) -> None:
         """Adds a PowerSGD call of ``numel`` elements to the statistics.
@@ -493,6 +544,10 @@ class CompressionState(HasRankState):
             snapshot["look_ahead"] = (self.look_ahead.state_dict(),)
         if (norm_state := self.norms.state_dict()) is not None and self.step > 0:
             snapshot["batch_norm"] = (norm_state,)
+        if (discards := self._discards.state_dict()) is not None:
+            snapshot["discards"] = (discards,)
+        if self.masked.names:
+            snapshot["masked"] = tuple(sorted(self.masked.names))
         return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -532,6 +587,9 @@ class CompressionState(HasRankState):
             self.look_ahead.load_state_dict(*snapshot.get("look_ahead", ()))
         if self._rollback is not None:
             self._rollback.trust_residuals()
+        self._discards.load_state_dict(*snapshot.get("discards", ()))
+        self._averaged_names = set()
+        self.masked.names = set(snapshot.get("masked", ()))
 
         policy_state = snapshot["policy"]
         if policy_state is not None and hasattr(self._codec, "load_state_dict"):
@@ -546,6 +604,16 @@ class CompressionState(HasRankState):
     def _state_group(self) -> dist.ProcessGroup | None:
         """Returns the group over which `full_state_dict` gathers the snapshots."""
         return self.module.group
+
+
+def _is_in_backward() -> bool:
+    return torch._C._current_graph_task_id() != -1
+
+
+def _run_after_ddp(callback: Callable[[], None]) -> None:
+    """Calls ``callback`` at the end of this backward pass, after DDP's own callback has written gradients."""
+    queue = torch.autograd.Variable._execution_engine.queue_callback
+    queue(partial(queue, callback))
 
 
 def _adopt(snapshot: RankSnapshot, group: dist.ProcessGroup | None) -> RankSnapshot:

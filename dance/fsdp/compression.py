@@ -31,9 +31,12 @@ from dance.fsdp.low_rank import describe_shards, make_budget, make_peers, make_t
 from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.fsdp.snapshot import adopt_snapshot
+from dance.lowrank.discards import DiscardWatch
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
+from dance.lowrank.masks import report_masks
 from dance.lowrank.outlook import make_outlook
 from dance.lowrank.peers import route_late_parts
+from dance.lowrank.precision import is_fine, refine
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, is_low_rank, may_be_late
@@ -129,11 +132,16 @@ class Compression(HasRankState):
         if is_low_rank(codec):
             self._prepare_low_rank()
         self._rollback: RollbackWatch | None = None
+        params = _name_sharded_parameters(self.messages)
         if self.look_ahead is not None:
-            params = _name_sharded_parameters(self.messages)
             self.look_ahead.check_parameters(params.values())
             self.look_ahead.bind(params)
             self._rollback = RollbackWatch(module, params)
+        self._discards = DiscardWatch()
+        self._discards.bind(params, () if self.look_ahead is None else self.look_ahead.optimizers)
+        self._masked_keys: set[str] = set()  # of the messages between replicas that have masked gradients
+        self._seen_keys: set[str] = set()  # of those whose weights were checked for zeros
+        self._fine_keys: set[str] = set()  # of those that need a fine codec in this pass
         _COMPRESSIONS.update(dict.fromkeys(module_ids, self))
 
     def _prepare_low_rank(self) -> None:
@@ -169,6 +177,7 @@ class Compression(HasRankState):
                 self.look_ahead.close()
             if self._rollback is not None:
                 self._rollback.close()
+            self._discards.close()
             self.patches.undo()
             self.pace.end()
         self.attached = False
@@ -201,7 +210,10 @@ class Compression(HasRankState):
     def reduce(self, message: GradientMessage, call: Callable[..., Any], result: torch.Tensor) -> dist.Work:
         """Starts ``call``, a collective that reduces the gradients of ``message`` into ``result``."""
         codec = self.codec
-        if is_low_rank(codec):
+        is_plain = is_low_rank(codec) and self.low_rank.encoding.is_plain
+        if message.key in self._fine_keys and not is_plain:
+            codec = refine(codec)
+        elif is_low_rank(codec):
             codec = self.low_rank.encoding.choose_plain_codec(result.element_size()) or "none"
         work = call(codec=codec, feedback=self.feedback, key=message.key, nonfinite="zero", **self.options())
         return CompressedWork(self, "gradients", work, result)
@@ -211,6 +223,9 @@ class Compression(HasRankState):
     ) -> None:
         """All-reduces this rank's shard of a message in place, compressed."""
         self.check(message, shard.numel() * message.world)
+        may_be_pruned = message.key not in self._seen_keys and bool(message.list_pruned())
+        self._seen_keys.add(message.key)
+        self._choose_precision(message, may_be_pruned=may_be_pruned)
         stall = None
         if self.pace.reports or may_be_late(self.codec):
             self.pace.team = self.pace.team or make_team(self._budget, group)
@@ -226,8 +241,33 @@ class Compression(HasRankState):
         else:
             self.low_rank.end_overlap()
             self.reduce(message, partial(self.replicas[message.key].start_sum, shard), shard).wait()
+        if may_be_pruned and (names := message.list_pruned(shard)):
+            self._note_masks(message, names)
         if stall is not None:
             stall.lap()
+
+    def _choose_precision(self, message: GradientMessage, *, may_be_pruned: bool) -> None:
+        """Notes whether a message needs a fine codec. A masked one keeps no residual: masks may change."""
+        names = [param.name for param in message.parameters]
+        if message.key not in self._masked_keys and message.has_script_hook():
+            self._note_masks(message, names)
+        is_masked = may_be_pruned or message.key in self._masked_keys
+        if is_masked and self.feedback is not None:
+            self.low_rank.drop_late(names)
+            if self.feedback.has_residual(message.key):
+                self.feedback.residual(message.key).zero_()
+        if is_masked or not self._discards.habitual.isdisjoint(names):
+            self.low_rank.settle(names)
+            self._fine_keys.add(message.key)
+        else:
+            self._fine_keys.discard(message.key)
+        if not is_fine(self.codec):
+            self._discards.report()
+
+    def _note_masks(self, message: GradientMessage, names: Sequence[str]) -> None:
+        self._masked_keys.add(message.key)
+        if not is_fine(self.codec):
+            report_masks(names)
 
     def _reduce_low_rank(
         self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup
@@ -241,7 +281,8 @@ class Compression(HasRankState):
             outlook = make_outlook(self._budget, self.look_ahead, self.pace.clock.compute_s)
             self.low_rank.begin_step(self.codec, outlook, peers, shard.device)
         self._is_in_step = len(self._reduced_keys) < len(self.messages)
-        if self.low_rank.encoding.is_plain or shard.nbytes < self.min_bytes:
+        is_whole = self.low_rank.encoding.is_plain or message.key in self._fine_keys
+        if is_whole or shard.nbytes < self.min_bytes:
             self.reduce(message, partial(self.replicas[message.key].start_sum, shard), shard).wait()
         else:
             self.low_rank.start(
@@ -275,6 +316,8 @@ class Compression(HasRankState):
             self._finish_open_step()
             self.low_rank.drop_late([param.name for message in self.messages for param in message.parameters])
             self.feedback.forget_step(applied)
+            if self.feedback.undo:
+                self._discards.forget()
         self._nonfinite_calls.clear()
 
     def rescale(self, factor: float) -> None:
@@ -305,6 +348,7 @@ class Compression(HasRankState):
         if not self._reduced_keys or message.key in self._reduced_keys:
             self._begin_backward_pass(self.feedback)
         self._reduced_keys.add(message.key)
+        self._discards.note_averaged([param.name for param in message.parameters])
         residual = self.feedback.residual(message.key)
         if residual is not None:
             only_rank = message.group.rank() if message.key in self.replicas else None
@@ -315,12 +359,20 @@ class Compression(HasRankState):
         if self._nonfinite_calls:
             self.forget_step()
         self._finish_open_step()
-        loaded_names = set() if self._rollback is None else self._rollback.begin_pass()
-        self.low_rank.drop_late(loaded_names)
-        for message in self.messages:
-            if loaded_names and feedback.has_residual(message.key):
-                message.clear_parameters(feedback.residual(message.key), loaded_names)
         last_messages = [message for message in self.messages if message.key in self._reduced_keys]
+        self.low_rank.read_last_step()
+        self._discards.check_gradients()
+        stale_names = self._discards.begin_pass(was_finite=self.low_rank.was_finite)
+        last_names = {param.name for message in last_messages for param in message.parameters}
+        if feedback.undo and last_names and stale_names >= last_names:
+            feedback.forget_step()
+            stale_names = set()
+        if self._rollback is not None:
+            stale_names |= self._rollback.begin_pass()
+        self.low_rank.drop_late(stale_names)
+        for message in self.messages:
+            if stale_names and feedback.has_residual(message.key):
+                message.clear_parameters(feedback.residual(message.key), stale_names)
         # Any message counts: an optimizer may have some of the parameters only, and clear only these.
         if not last_messages or any(message.are_grads_cleared() for message in last_messages):
             feedback.begin_step()
@@ -362,6 +414,9 @@ class Compression(HasRankState):
             state["places"] = places
             self._announce_shards()
         state |= self._save_shards()
+        discards = self._discards.state_dict()
+        if discards is not None or self._masked_keys:
+            state["habits"] = (self._describe_mesh(), discards, sorted(self._masked_keys))
         # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.
         return wrap_snapshot({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
 
@@ -427,6 +482,10 @@ class Compression(HasRankState):
         """Loads bases and last updates. On another mesh they start anew, which takes a few steps."""
         mesh, low_rank, look_ahead = state.get("shards", (None, None, None))
         has_same_mesh = mesh == self._describe_mesh()
+        habits_mesh, discards, masked_keys = state.get("habits", (None, None, ()))
+        self._discards.load_state_dict(discards)
+        self._masked_keys = set(masked_keys if habits_mesh == self._describe_mesh() else ())
+        self._seen_keys = set(self._masked_keys)
         self._is_in_step = False
         self.low_rank = Reducer(low_rank if has_same_mesh else None)
         if self.look_ahead is not None:

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from dance.codecs.feedback_snapshot import Place
+from dance.lowrank.masks import has_script_hook, is_pruned
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +67,25 @@ class GradientMessage:
         if any(grad is None for grad in grads):
             return True
         return not any(bool(grad.to_local().any()) for grad in grads)  # zero_grad(set_to_none=False)
+
+    def has_script_hook(self) -> bool:
+        """Returns whether the script has a hook on a gathered parameter, which acts before the reduction."""
+        gathered_params = [getattr(each, "_unsharded_param", None) for each in self.fsdp_params]
+        return any(param is not None and has_script_hook(param) for param in gathered_params)
+
+    def list_pruned(self, shards: torch.Tensor | None = None) -> list[str]:
+        """Returns the parameters with many zeros in this rank's weights, and in the gradients ``shards``."""
+        names = []
+        offset = 0
+        for param, fsdp_param, numel in zip(
+            self.parameters, self.fsdp_params, self._shard_numels, strict=True
+        ):
+            weights = fsdp_param.sharded_param.to_local()
+            grad = None if shards is None else shards[offset : offset + weights.numel()].to(weights.device)
+            if is_pruned(weights, grad):
+                names.append(param.name)
+            offset += numel
+        return names
 
     @cached_property
     def _shard_numels(self) -> list[int]:

@@ -12,10 +12,10 @@ Nothing here is public. Start with ``algorithm.py``, which has the whole method.
 - The *rate* is the number of bits per parameter and step (``settings.py``, ``rate.py``). A
   *setting* is a rate and the share of prompt directions (``wait_choice.py``).
 
-``reducer.py`` runs the all-reduces of a step and holds the state. ``look_ahead.py`` and ``rollback.py``
-work with any codec.
+``reducer.py`` runs the all-reduces of a step and holds the state. ``look_ahead.py``, ``rollback.py``,
+``discards.py`` and ``masks.py`` work with any codec.
 
     tiles, planner, budget        the state of tiles, the plans of messages, and each tensor's share
     rate_choice, worth, outlook   the automatic setting, and what the model allows it to choose
-    peers, moves, masks           the other ranks, the steps of the look-ahead, and masked gradients
+    peers, moves, precision       the other ranks, the steps of the look-ahead, and fine codecs
 """

@@ -10,7 +10,6 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -44,8 +43,6 @@ _MAX_AUTOMATIC_LENGTH = 3.0
 _SHARE_OF_LAG = 1 / 3
 _MAX_MIXED_SHARE = 0.75  # taking a larger share out of the momentum again would amplify its rounding
 _FADE_DECAY = 0.9  # for optimizers other than Adam
-_WATCHED_PASSES = 32
-_MAX_DISCARDED_PASSES = 4  # of those; a GradScaler that has found its scale skips fewer
 
 
 class LookAheadSnapshot(TypedDict, total=False):
@@ -162,14 +159,13 @@ class LookAhead:
             )
         self.length = length
         self.follows_muon = False  # whose updates are orthogonalized
+        self.optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # also with a length of 0
         self._followers: weakref.WeakKeyDictionary[Optimizer, _Follower] = weakref.WeakKeyDictionary()
         self._names: dict[torch.Tensor, str] = {}
         self._loaded = _Follower()  # has what was loaded, until an optimizer steps those parameters
         self._patches = PatchSet()
         self._bits: float | None = None
         self._last_pass = 0
-        self._num_fresh_passes = 0
-        self._num_steps = 0
 
     @property
     def lacks_optimizer(self) -> bool:
@@ -192,6 +188,7 @@ class LookAhead:
             self.add_optimizers([inner for inner in inner_optimizers if inner not in self._followers])
 
     def _follow(self, optimizer: Optimizer, *, is_wrapper: bool) -> None:
+        self.optimizers.add(optimizer)
         if optimizer in self._followers or self.length == 0:
             return
         self._followers[optimizer] = _Follower()
@@ -233,20 +230,6 @@ class LookAhead:
         """Notes a backward pass whose gradients are reduced; by "lowrank", if it has ``bits``."""
         self._bits = bits
         self._last_pass += 1
-
-    def count_fresh_gradients(self) -> None:
-        """Notes a backward pass after ``zero_grad``, and warns if the optimizer often does not get one."""
-        self._num_fresh_passes += 1
-        if self._num_fresh_passes == _WATCHED_PASSES:
-            self._num_steps = 0
-        is_due = self._num_fresh_passes == 2 * _WATCHED_PASSES
-        if is_due and 0 < self._num_steps < _WATCHED_PASSES - _MAX_DISCARDED_PASSES:
-            warnings.warn(
-                f"attach: only {self._num_steps} of {_WATCHED_PASSES} backward passes led to an optimizer "
-                "step, but error feedback delivers parts of the others later. Run such passes, like a "
-                "generator's through its discriminator, under this module's no_sync()",
-                stacklevel=2,
-            )
 
     def _before_step(
         self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]
@@ -297,7 +280,6 @@ class LookAhead:
         follower = self._followers[optimizer]
         is_new = follower.last_pass != self._last_pass
         follower.last_pass = self._last_pass
-        self._num_steps += is_new
         return is_new and not getattr(optimizer, "found_inf", False)  # a fused step then skips itself
 
     def _plan_steps(self, optimizer: Optimizer, *, has_grads: bool) -> dict[str, _Step]:

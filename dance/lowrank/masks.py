@@ -1,77 +1,56 @@
-"""`MaskWatch`: reports matrices whose gradient a script masks, because a product of factors is dense."""
+"""The signs that a script masks a gradient before it is averaged, to prune or freeze a part of a tensor.
+
+Zeros alone are no sign, because a ReLU and an embedding leave them too.
+"""
 
 from __future__ import annotations
 
-import warnings
-from itertools import accumulate
+import logging
+from collections.abc import Collection
 
 import torch
+from torch import Tensor
 
-from dance.distributed.streams import Download, upload
-from dance.lowrank.planner import Gradients
+from dance.step_hooks import WeakHook
 
-_SIDE = 24  # sampled rows and columns of each matrix
-_WATCHED_STEPS = 4
-_PERIOD = 32  # steps from one such window to the next
-_MIN_MASKED = 48  # sampled elements
-_MASKED_PER_CHANCE_ZERO = 2  # a mask has its zeros in the same places in every step, and a ReLU does not
+_SAMPLED_NUMEL = 1024
+_MIN_PRUNED_SHARE = 1 / 32
 
 
-class MaskWatch:
-    """Samples this rank's gradients in a few consecutive steps, and warns once."""
-
-    def __init__(self) -> None:
-        self._samples: dict[tuple[str, ...], list[Download]] = {}  # by the names of a bucket's matrices
-        self._indices: dict[tuple[str, ...], torch.Tensor] = {}
-        self._has_warned = False
-
-    def watch(self, gradients: Gradients, step: int) -> None:
-        if self._has_warned or step % _PERIOD > _WATCHED_STEPS:
-            return
-        names = tuple(
-            name for name, shape in zip(gradients.names, gradients.shapes, strict=True) if _is_matrix(shape)
-        )
-        if not names:
-            return
-        if step % _PERIOD == _WATCHED_STEPS:
-            self._judge(names, self._samples.pop(names, []))
-            return
-        if names not in self._indices:
-            self._indices[names] = upload(_choose_indices(gradients), gradients.values.device)
-        self._samples.setdefault(names, []).append(Download(gradients.values.take(self._indices[names])))
-
-    def _judge(self, names: tuple[str, ...], samples: list[Download]) -> None:
-        if len(samples) < _WATCHED_STEPS - 1:  # DDP regroups its buckets after the first step
-            return
-        has_grad = torch.stack([sample.wait() for sample in samples]) != 0  # by step, matrix, row and column
-        is_live = (has_grad.any(3, keepdim=True) & has_grad.any(2, keepdim=True)).all(0)
-        num_masked = (is_live & ~has_grad.any(0)).sum((1, 2))
-        num_by_chance = (is_live & ~has_grad.all(0)).sum((1, 2)) - num_masked
-        is_masked = num_masked >= (_MASKED_PER_CHANCE_ZERO * num_by_chance).clamp(min=_MIN_MASKED)
-        if is_masked.any():
-            self._has_warned = True
-            name = names[int(is_masked.nonzero()[0])]
-            warnings.warn(
-                f"attach: the gradient of {name!r} is masked, but 'lowrank' fills in its zeros, so pruned or "
-                "frozen elements will move. Mask the gradient after backward() instead, or pass "
-                f"rules={{{name!r}: 'none'}} under DDP. A mask that the forward pass applies is not affected",
-                stacklevel=2,
-            )
+def has_script_hook(param: Tensor) -> bool:
+    """Returns whether the script has a hook that may change the gradient of ``param``."""
+    for hooks in (param._backward_hooks, param._post_accumulate_grad_hooks):
+        if hooks and not all(isinstance(hook, WeakHook) for hook in hooks.values()):
+            return True
+    return False
 
 
-def _is_matrix(shape: torch.Size) -> bool:
-    return len(shape) > 1 and shape.numel() >= _SIDE**2
+def is_masked(param: Tensor, grad: Tensor, *, checks_weights: bool) -> bool:
+    """Returns whether ``grad`` has zeros after a hook, or with ``checks_weights`` at pruned weights."""
+    if has_script_hook(param):
+        return not grad.all()
+    return checks_weights and is_pruned(param, grad)
 
 
-def _choose_indices(gradients: Gradients) -> torch.Tensor:
-    """Returns a grid of positions for each matrix of a bucket."""
-    generator = torch.Generator().manual_seed(0)
-    offsets = accumulate((shape.numel() for shape in gradients.shapes), initial=0)
-    grids = []
-    for shape, offset in zip(gradients.shapes, offsets, strict=False):
-        if _is_matrix(shape):
-            width = shape[1:].numel()
-            rows = torch.randint(shape[0], (_SIDE, 1), generator=generator, device="cpu")
-            columns = torch.randint(width, (_SIDE,), generator=generator, device="cpu")
-            grids.append(offset + rows * width + columns)
-    return torch.stack(grids)
+def is_pruned(weights: Tensor, grad: Tensor | None = None) -> bool:
+    """Returns whether a matrix has many zeros, at which ``grad`` is zero too, beside other weights."""
+    if weights.ndim < 2 or weights.numel() == 0:
+        return False
+    is_zero = take_sample(weights) == 0
+    is_still = is_zero if grad is None else is_zero & (take_sample(grad) == 0)
+    return bool(~is_zero.all() & (is_still.sum() >= _MIN_PRUNED_SHARE * len(is_still)))
+
+
+@torch.no_grad()
+def take_sample(values: Tensor) -> Tensor:
+    """Returns evenly spaced elements. The stride is odd, so that it seldom stays in one column."""
+    return values.flatten()[:: (values.numel() // _SAMPLED_NUMEL) | 1]
+
+
+def report_masks(names: Collection[str]) -> None:
+    logging.getLogger("dance.lowrank").warning(
+        "dance: the gradients of %d parameters, such as %r, seem to be masked, so they travel in int8, which "
+        "keeps their zeros. A mask that is applied after backward() costs no bytes",
+        len(names),
+        min(names),
+    )

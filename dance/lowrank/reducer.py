@@ -25,7 +25,6 @@ from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.algorithm import expand, project
 from dance.lowrank.late import LateParts
-from dance.lowrank.masks import MaskWatch
 from dance.lowrank.outlook import Outlook
 from dance.lowrank.peers import Peers
 from dance.lowrank.plan import Message, Plan
@@ -89,6 +88,7 @@ class Reducer:
         stream: For the caller to compute in on a GPU, beside the backward pass and the group's collectives.
         message_ends: A message leaves when the step's elements reach one of these.
         num_outliers: The steps whose gradient was an outlier in many tiles; each counts when the next begins.
+        was_finite: False from when `read_last_step` finds a step not finite until the next one ends.
     """
 
     def __init__(self, snapshot: ReducerSnapshot | None = None) -> None:
@@ -98,6 +98,7 @@ class Reducer:
         self.rate = Rate(snapshot["bits"], snapshot.get("wait", 1.0))
         self.stream = SideStream()
         self.num_outliers = 0
+        self.was_finite = True
         self._planner = Planner(states)
         self._step = snapshot["step"]  # chooses sides and seeds
         self.message_ends: Sequence[int] = ()
@@ -105,7 +106,6 @@ class Reducer:
         self._waiting: list[_Bucket] = []  # for the rest of their message
         self._transfers: deque[_Transfer] = deque()
         self._late = LateParts()
-        self._masks = MaskWatch()
         # What the last step has found. It is read in the next one, so that the host need not wait for a GPU.
         self._verdicts: list[tuple[Plan, Download, CallStats]] = []
 
@@ -140,7 +140,6 @@ class Reducer:
     def start(self, gradients: Gradients, peers: Peers, *, weight: float) -> Future[torch.Tensor]:
         """Adds ``weight * gradients`` to the next message, and sends that if it is full."""
         grads = gradients.values
-        self._masks.watch(gradients, self._step)
         if self._waiting and self._waiting[0].gradients.values.device != grads.device:
             self._send()
         future: Future[torch.Tensor] = Future(devices=[grads.device] if grads.is_cuda else None)
@@ -215,6 +214,7 @@ class Reducer:
             self._late.send(partial(self._derive_seed, phase="late lowrank"))
         self.wait()
         self.rate.finish_step()
+        self.was_finite = True
         self._step += 1
 
     def abandon_step(self) -> None:
@@ -246,6 +246,7 @@ class Reducer:
         """Drops all late parts, before a step that cannot deliver them; all ranks call it."""
         self.settle()
         self._planner.drop_debts()
+        self.was_finite = True
 
     def _complete(self, transfer: _Transfer) -> None:
         message = transfer.message
@@ -292,6 +293,7 @@ class Reducer:
             )
         finite_plans = [plan for plan, _, stats in results if not stats.found_nonfinite()]
         if len(finite_plans) < len(results):
+            self.was_finite = False
             self._step -= 1  # the next step takes its place
             self.settle()
             for plan in finite_plans:  # they have taken in a skipped step, at too high a loss scale

@@ -2,13 +2,14 @@
 
 Only the *active* parameters travel: those that have lately had a gradient at some rank. So frozen ones cost
 nothing, even in an optimizer. Each round carries a *tally*: the sum of the ranks' weights, and for each
-parameter the ranks that have a gradient.
+parameter the ranks that have a gradient. It also counts the ranks that mask each gradient, and those that
+discard gradients habitually. Either makes the next rounds *fine*: all gradients then get a fine codec.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TypedDict
 
@@ -17,6 +18,9 @@ from torch import Tensor
 
 from dance.codecs import Uncompressed
 from dance.distributed.request import FLOATS
+from dance.lowrank.discards import HABIT_PASSES
+from dance.lowrank.masks import is_masked, report_masks
+from dance.lowrank.precision import is_fine
 from dance.lowrank.reducer import ReducerSnapshot
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import Compression, GradientCodec, Vector
@@ -31,11 +35,12 @@ class AveragerState(TypedDict):
     idle_rounds: dict[str, int]  # of the active parameters
     total_weight: float
     loss_scale: float | None  # states that were saved without it are read as None
+    fine_rounds: int  # likewise as 0
     compression: ReducerSnapshot
 
 
 class GradientAverager:
-    """Averages the gradients of ``params``. A round that activates some of them must be repeated.
+    """Averages the gradients of ``params``. A round that activates some, or finds a new mask, is repeated.
 
     Attributes:
         is_complete: Whether the last round has delivered all gradients.
@@ -49,6 +54,9 @@ class GradientAverager:
         self.is_complete = False
         self.loss_scale: float | None = None
         self._idle_rounds: dict[str, int] = {}
+        self._fine_rounds = 0  # that are left
+        self._masked_names: set[str] = set()  # in the last round
+        self._has_reported_masks = False
         self._total_weight = 1.0  # of the last round
         self._vector: Vector | None = None
         self.used_names: set[str] = set()
@@ -80,11 +88,18 @@ class GradientAverager:
 
     @torch.no_grad()
     def average(
-        self, grads: Sequence[Tensor | None], weight: float, round_: Round, *, compute_s: float = 0.0
+        self,
+        grads: Sequence[Tensor | None],
+        weight: float,
+        round_: Round,
+        *,
+        compute_s: float = 0.0,
+        has_habit: bool = False,
     ) -> None:
         """Sends this rank's ``grads``, one for each parameter, and gives the parameters their mean.
 
-        It works in place where it can. A parameter that no rank has used is left alone.
+        It works in place where it can. A parameter that no rank has used is left alone. ``has_habit`` says
+        whether this rank often discards these gradients.
         """
         self._follow_active_params()
         tally = torch.tensor(
@@ -92,6 +107,15 @@ class GradientAverager:
         )
         round_.carry("tally", tally)
         vector = self._vector
+        suspects = self._find_suspects(grads)
+        votes = torch.tensor(
+            [has_habit, *(name in suspects for name in self.params)], dtype=torch.float32, device="cpu"
+        )
+        round_.carry("votes", votes)
+        is_coarse = vector is not None and self._fine_rounds == 0
+        copies = {name: grad.clone() for name, grad in suspects.items()} if is_coarse else {}
+        if not is_coarse:
+            self.clear_residuals(self._masked_names | suspects.keys())  # a mask may have changed
         means = {}
         if vector is None:
             round_.send()
@@ -101,7 +125,10 @@ class GradientAverager:
                 means[name] = _flatten(name, grads_by_name[name], self.params[name], vector.device)
             share = weight / self._total_weight
             with self._keep_zeros(means, grads_by_name, round_):
-                self.compression.send(list(means.values()), vector, share, round_, compute_s)
+                if is_coarse:
+                    self.compression.send(list(means.values()), vector, share, round_, compute_s)
+                else:
+                    self.compression.send_finely(list(means.values()), vector, share, round_)
 
         total_weight, *counts = tally.tolist()
         if total_weight not in (0.0, self._total_weight):  # a node was lost or has come, or weights vary
@@ -113,6 +140,47 @@ class GradientAverager:
         self._count_idle_rounds()
         for name, param in self.averaged_params.items():
             _write_gradient(param, means.pop(name))
+
+        num_habits, *mask_counts = votes.tolist()
+        rows = zip(self.params, counts, mask_counts, strict=True)
+        masked_names = [name for name, count, mask_count in rows if count and mask_count == count]
+        self._fine_rounds = max(self._fine_rounds - 1, int(num_habits > 0))
+        self._masked_names = set(masked_names)
+        if masked_names:
+            self._note_masks(masked_names)
+        if masked_names and is_coarse:
+            self.is_complete = False
+            self._restore_gradients(masked_names, copies)
+
+    def _find_suspects(self, grads: Sequence[Tensor | None]) -> dict[str, Tensor]:
+        """Returns the gradients that seem to be masked at this rank."""
+        if isinstance(self.compression.settings, Uncompressed):
+            return {}
+        checks_weights = self._vector is None or self._fine_rounds > 0
+        suspects = {}
+        for (name, param), grad in zip(self.params.items(), grads, strict=True):
+            if (
+                grad is not None
+                and not grad.is_sparse
+                and is_masked(param, grad, checks_weights=checks_weights)
+            ):
+                suspects[name] = grad
+        return suspects
+
+    def _note_masks(self, names: Collection[str]) -> None:
+        self._fine_rounds = HABIT_PASSES
+        if not self._has_reported_masks and not is_fine(self.compression.settings):
+            self._has_reported_masks = True
+            report_masks(names)
+
+    def _restore_gradients(self, names: Collection[str], copies: Mapping[str, Tensor]) -> None:
+        """Gives ``names`` this rank's gradients back, for a round that is repeated."""
+        for name in names:
+            grad = self.params[name].grad
+            if grad is not None and name in copies:
+                grad.copy_(copies[name])
+            elif grad is not None:
+                grad.zero_()
 
     @contextmanager
     def _keep_zeros(
@@ -185,6 +253,7 @@ class GradientAverager:
             idle_rounds=dict(self._idle_rounds),
             total_weight=self._total_weight,
             loss_scale=self.loss_scale,
+            fine_rounds=self._fine_rounds,
             compression=self.compression.state_dict(),
         )
 
@@ -195,6 +264,7 @@ class GradientAverager:
         }
         self._total_weight = state["total_weight"]
         self.loss_scale = state.get("loss_scale")
+        self._fine_rounds = state.get("fine_rounds", 0)
         self.compression.load_state_dict(state["compression"])
         self._vector = None
         self.used_names = set()

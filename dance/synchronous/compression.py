@@ -21,6 +21,7 @@ from dance.lowrank.budget import Budget
 from dance.lowrank.outlook import Outlook
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
+from dance.lowrank.precision import refine
 from dance.lowrank.rate import Rate
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
 from dance.lowrank.settings import MAX_BITS, LowRankCodec, Setting, is_low_rank, may_be_late
@@ -175,6 +176,12 @@ class Compression:
             self.is_interrupted = True
             raise
         self.is_interrupted = False
+
+    def send_finely(self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round) -> None:
+        """Like `send`, but with a fine codec. The setting of "lowrank" stays for later rounds."""
+        self._reducer.end_overlap()
+        self.is_interrupted = False
+        _send_plain(grads, vector, share, refine(self.settings), round_)
 
     def _send_low_rank(
         self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round, compute_s: float

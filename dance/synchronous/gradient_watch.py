@@ -142,29 +142,16 @@ class GradientWatch:
             if param.grad is not None and not param.grad.any():
                 param.grad = None
 
-    def keep_assigned(self, params: Collection[Tensor]) -> bool:
-        """Keeps the finite gradients that the script has put in place of zeros; returns whether it has."""
-        has_assigned = False
-        for param in self._placeholders.keys() & params:
-            grad = param.grad
-            is_assigned = grad is not self._placeholders[param]
-            if grad is not None and is_assigned and grad.any() and grad.isfinite().all():
-                del self._placeholders[param]
-                has_assigned = True
-        return has_assigned
-
-    def skip_unused(self, params: Collection[Tensor]) -> bool:
+    def skip_unused(self, params: Collection[Tensor]) -> None:
         """Lets an optimizer skip those of ``params`` that no rank has used in the round that has just ended.
 
-        A script that decays or normalizes all gradients that are not None has changed their zeros too.
-        Returns whether it has.
+        Zeros that the script has changed or replaced are stepped, unless normalizing has made them NaN.
         """
-        has_changed = False
         for param in self._placeholders.keys() & params:
             del self._placeholders[param]
-            has_changed = has_changed or (param.grad is not None and bool(param.grad.any()))
-            param.grad = None
-        return has_changed
+            grad = param.grad
+            if grad is not None and not (grad.any() and grad.isfinite().all()):
+                param.grad = None
 
     def has_missed_change(self) -> bool:
         """Returns whether unread gradients were changed by code that subclasses of Tensor cannot see."""

@@ -18,6 +18,8 @@ from torch.optim import Optimizer
 
 from dance.distributed.members import Group
 from dance.distributed.recovery import Recovery
+from dance.lowrank.discards import DiscardSnapshot, DiscardWatch
+from dance.lowrank.precision import is_fine
 from dance.lowrank.rollback import RollbackWatch
 from dance.plan import direct_nbytes
 from dance.step_hooks import register_inner_pre_hook
@@ -38,7 +40,11 @@ _MAX_DEVIATIONS = 3  # checks in a row that find different weights
 _Arguments = tuple[tuple[object, ...], dict[str, object]]
 
 
-class LockstepState(TypedDict):
+class _OptionalEntries(TypedDict, total=False):
+    discards: dict[str, DiscardSnapshot]  # by group
+
+
+class LockstepState(_OptionalEntries):
     """The state of one rank, without its networks and optimizers."""
 
     method: MethodSnapshot
@@ -79,6 +85,11 @@ class Lockstep:
         self.step_nodes: tuple[int, ...] = ()
         self._team: Team | None = None
         self._rollback = RollbackWatch(state.model, state.params)
+        self._discards = {name: DiscardWatch() for name in state.averagers}
+        for name, watch in self._discards.items():
+            watch.bind(state.averagers[name].params, state.optimizers)
+            watch.hook_parameters()
+        self._nonfinite_groups: set[str] = set()  # in their last round
         self._averaged_groups: set[str] = set()  # in this step
         self._samples: dict[str, Tensor] = {}  # of their mean gradients, while a journal is kept
         self._num_deviations = 0
@@ -215,11 +226,16 @@ class Lockstep:
         self._weight = contribution.weight
         self.team.finish_late()
         self._drop_residuals(self._rollback.begin_pass())
+        discards = self._discards[name]
+        averager.clear_residuals(discards.begin_pass(was_finite=name not in self._nonfinite_groups))
+        has_habit = bool(discards.habitual) and not is_fine(averager.compression.settings)
+        if has_habit:
+            discards.report()
         averager.follow_loss_scale(state.read_loss_scale())
         is_routine = name not in self._averaged_groups
         self._averaged_groups.add(name)
         while True:
-            send = partial(self._send_gradients, averager, grads, contribution)
+            send = partial(self._send_gradients, averager, grads, contribution, has_habit=has_habit)
             round_ = self._run(
                 f"the gradients of {name}", send, shares=self._are_riders_due(), is_routine=is_routine
             )
@@ -237,6 +253,10 @@ class Lockstep:
                 param.grad if param_name in averager.used_names else None
                 for param_name, param in averager.params.items()
             ]
+        discards.note_averaged(averager.used_names)
+        self._nonfinite_groups.discard(name)
+        if round_.stats.found_nonfinite():
+            self._nonfinite_groups.add(name)
         self.step_nodes = round_.nodes
         state.look_ahead.note_pass(round_.bits)
         return round_
@@ -255,14 +275,17 @@ class Lockstep:
         grads: Sequence[Tensor | None],
         contribution: Contribution,
         round_: Round,
+        *,
+        has_habit: bool,
     ) -> None:
+        average = partial(averager.average, compute_s=contribution.compute_s, has_habit=has_habit)
         if not contribution.row:
-            averager.average(grads, contribution.weight, round_, compute_s=contribution.compute_s)
+            average(grads, contribution.weight, round_)
             return
         row = torch.tensor(contribution.row, dtype=torch.float64, device="cpu")
         table = make_table(row, round_.nodes.index(self.team.node), len(round_.nodes))
         round_.carry("rows", table)
-        averager.average(grads, contribution.weight, round_, compute_s=contribution.compute_s)
+        average(grads, contribution.weight, round_)
         self.rows = dict(zip(round_.nodes, read_table(table, len(round_.nodes)).tolist(), strict=True))
 
     def _drop_residuals(self, names: set[str]) -> None:
@@ -334,12 +357,18 @@ class Lockstep:
         residuals: dict[str, Tensor] = {}
         for averager in self.state.averagers.values():
             residuals |= {name: values.to("cpu", copy=True) for name, values in averager.residuals.items()}
-        return LockstepState(method=method, residuals=residuals)
+        snapshot = LockstepState(method=method, residuals=residuals)
+        for name, watch in self._discards.items():
+            if (discards := watch.state_dict()) is not None:
+                snapshot.setdefault("discards", {})[name] = discards
+        return snapshot
 
     def load_state_dict(self, snapshot: LockstepState) -> None:
         self.state.load_method(snapshot["method"])
         for averager in self.state.averagers.values():
             averager.load_residuals(snapshot["residuals"])
+        for name, watch in self._discards.items():
+            watch.load_state_dict(snapshot.get("discards", {}).get(name))
         self._rollback.trust_residuals()
 
     def describe_codecs(self) -> Mapping[str, str]:
@@ -350,6 +379,8 @@ class Lockstep:
         """Removes the hooks."""
         self.end_step()
         self._rollback.close()
+        for watch in self._discards.values():
+            watch.close()
         self.state.look_ahead.close()
         for handle in self._handles:
             handle.remove()

@@ -186,10 +186,9 @@ class Loop:
             return
         self._has_checked_scaler = True
         if not self._state.list_scalers() and _is_stepped_by_scaler(optimizer):
-            warnings.warn(
+            raise ValueError(
                 "attach: a GradScaler scales the loss, but is not registered. The residuals cannot follow "
-                "its scale, and a returning node would have another one; call run.register(scaler=scaler)",
-                stacklevel=3,
+                "its scale, and a returning node would have another one; call run.register(scaler=scaler)"
             )
 
     def stats(self) -> dict[str, object]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 import sys
-import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
@@ -14,7 +13,7 @@ from torch.optim import Optimizer
 from dance.distributed.members import Members
 from dance.synchronous.lockstep import LockstepState
 from dance.synchronous.loop import Loop, Quorum
-from dance.synchronous.training_state import Stateful, TrainingState
+from dance.synchronous.training_state import Stateful, TrainingState, list_params
 from dance.synchronous.watched import WatchedLockstep
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -35,7 +34,6 @@ class SynchronousRun:
         self._state = state
         self._lockstep = lockstep or WatchedLockstep(state)
         self._loop = Loop(self._lockstep, members, quorum)
-        self._warns_outside_step = True
         self._handles = [each.register_step_pre_hook(self._before_step) for each in self._state.optimizers]
 
     @property
@@ -131,13 +129,15 @@ class SynchronousRun:
         """Ends the step of `begin_step`. It sends nothing."""
         self._loop.end_step()
 
-    def _before_step(self, _optimizer: Optimizer, *_: object) -> None:
-        if self._warns_outside_step and not self._lockstep.in_step and not self._state.is_replaying:
-            self._warns_outside_step = False
-            warnings.warn(
-                "attach: an optimizer steps outside of the loop over run.steps(), so this node trains alone; "
-                "write `for step in run.steps(total):`",
-                stacklevel=3,
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        if self._lockstep.in_step or self._state.is_replaying:
+            return
+        # Checkpoint libraries make an optimizer's state by a step at the rate 0.
+        has_rate = any(group.get("lr") != 0 for group in optimizer.param_groups)
+        if has_rate and any(param.grad is not None for param in list_params(optimizer)):
+            raise ValueError(
+                "attach: an optimizer steps outside of the loop over run.steps(), where this node would "
+                "train alone; write `for step in run.steps(total):`, or call run.close() first"
             )
 
     def stats(self) -> dict[str, Any]:

@@ -121,8 +121,8 @@ class WatchedLockstep(Lockstep):
         if self._is_watching and self.num_rounds[name] == _WATCHED_ROUNDS and is_wasteful:
             warnings.warn(
                 f"attach: the gradients of {name} were read, and so averaged, {_WATCHED_ROUNDS} times for "
-                f"{self._num_steps[name]} steps. That costs round trips, and with compression a part of "
-                "discarded gradients arrives later. Clip and log only those of the optimizer that steps next",
+                f"{self._num_steps[name]} steps. That costs round trips and bytes. "
+                "Clip and log only those of the optimizer that steps next",
                 stacklevel=2,
             )
 
@@ -156,17 +156,7 @@ class WatchedLockstep(Lockstep):
             self._average_late(name, subject)
         if watch.is_left_over:
             self._waiting_groups.add(name)
-        if watch.keep_assigned(self._params[index]):
-            self._report(
-                f"the script has replaced the zeros that stood in for missing gradients of {name}, so the "
-                "optimizer steps parameters that no rank has used. To skip them, change gradients in place"
-            )
-        if watch.skip_unused(self._params[index]):
-            self._report(
-                f"the script has changed the zeros that stood in for missing gradients of {name}. No rank "
-                "has used those parameters, so the optimizer skips them; to step them too, call "
-                "zero_grad(set_to_none=False)"
-            )
+        watch.skip_unused(self._params[index])
         self._rounds_at_step[index, name] = self.num_rounds[name]
 
     def _average_late(self, name: str, subject: str) -> None:

@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 import warnings
-from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -136,27 +135,6 @@ def follow_remedies():
         for codec in ("sign", "sign", "int8", "powersgd:rank=1", "powersgd:rank=4"):
             dance.ddp.attach(nn.parallel.DistributedDataParallel(Net()), codec)
     return [str(warning.message).split("'")[1] for warning in caught if "look-ahead" in str(warning.message)]
-
-
-def discard_gradients(*, follows_remedy):
-    """Returns the number of warnings of a script that, like a GAN, drops every second gradient."""
-    script = Script()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        for step in range(65 if follows_remedy else 33):
-            with script.ddp.no_sync() if follows_remedy else nullcontext():
-                script.backward(step)
-            script.train([step])
-    return sum("no_sync" in str(warning.message) for warning in caught)
-
-
-def discard_with_and_without_remedy(rank):
-    return discard_gradients(follows_remedy=False), discard_gradients(follows_remedy=True)
-
-
-@pytest.mark.slow
-def test_discarded_gradients_warn_until_they_stay_local():
-    assert run_ranks(discard_with_and_without_remedy, 2)[0] == (1, 0)
 
 
 class OddShapes(nn.Module):

@@ -2,7 +2,6 @@
 
 import copy
 import pickle
-import warnings
 from functools import partial
 
 import pytest
@@ -123,23 +122,6 @@ def follow_with_a_target(when):
     return int((weights != Script(SGD, add_target).train(range(6))).sum()) == 4  # the target's bias
 
 
-def prune(habit):
-    """Returns the number of warnings about masks, and whether the pruned weights are still zero."""
-    script = Script(
-        batch=2 if habit == "none" else 32, rules={"2.weight": "none"} if habit == "rule" else None
-    )
-    weight = script.model[2].weight
-    mask = torch.rand_like(weight) < 0.5
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        script.train(range(10 if habit == "late hook" else 0))
-        weight.data *= mask
-        if habit in ("hook", "late hook", "rule"):
-            weight.register_hook(lambda grad: grad * mask)
-        script.train(range(40), lambda: weight.grad.mul_(mask) if habit == "after backward" else None)
-    return sum("'2.weight' is masked" in str(warning.message) for warning in caught), not weight[~mask].any()
-
-
 def run_habits(rank, world):
     results = {name: Script(make_optimizer).train(range(6)) for name, make_optimizer in OPTIMIZERS.items()}
     for name in ("Adam", "SGD"):
@@ -150,8 +132,6 @@ def run_habits(rank, world):
     for when in ("before the step", "after the step"):
         results["target", when] = follow_with_a_target(when)
     results["evaluation"] = evaluate_other_weights()
-    for habit in ("hook", "late hook", "after backward", "rule", "none"):
-        results["pruning", habit] = prune(habit)
     return results
 
 
@@ -194,17 +174,3 @@ def test_a_target_network_keeps_the_residuals(when):
 
 def test_weights_that_are_swapped_for_an_evaluation_change_nothing():
     assert all(collect("evaluation"))
-
-
-@pytest.mark.parametrize(
-    ("habit", "num_warnings", "stays_zero"),
-    [
-        ("hook", 1, False),
-        ("late hook", 1, False),
-        ("after backward", 0, True),
-        ("rule", 0, True),
-        ("none", 0, False),
-    ],
-)
-def test_a_masked_gradient_is_reported_and_the_remedies_help(habit, num_warnings, stays_zero):
-    assert collect(("pruning", habit))[0] == (num_warnings, stays_zero)

@@ -31,40 +31,34 @@ def make_members(port, node, nodes=PAIR):
 
 
 def train_with_scales(port, node, say, hear):
-    """Says the weights, and the warnings about the scaler."""
-    codec, scales, registers = hear()
+    codec, scales = hear()
     torch.manual_seed(node)
     model = nn.Sequential(nn.Linear(48, 64), nn.Tanh(), nn.Linear(64, 48))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     scaler = torch.amp.GradScaler("cpu", scales[0])
     run = dance.synchronous.attach(model, optimizer, members=make_members(port, node), codec=codec)
-    if registers:
-        run.register(scaler=scaler)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        for step in run.steps(12):
-            rows = torch.randn(8, 48)
-            optimizer.zero_grad()
-            scaler.scale((model(rows) - rows).square().sum(1).mean()).backward()
-            scaler.step(optimizer)
-            scaler.update(scales[(step + 1) % len(scales)])
+    run.register(scaler=scaler)
+    for step in run.steps(12):
+        rows = torch.randn(8, 48)
+        optimizer.zero_grad()
+        scaler.scale((model(rows) - rows).square().sum(1).mean()).backward()
+        scaler.step(optimizer)
+        scaler.update(scales[(step + 1) % len(scales)])
     run.close()
-    weights = nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
-    say((weights, [str(each.message) for each in caught if "GradScaler" in str(each.message)]))
+    say(nn.utils.parameters_to_vector(model.parameters()).detach().numpy())
 
 
 def run_with_scales(*arguments):
     with running(dict.fromkeys(PAIR, arguments), train_with_scales) as nodes:
-        (weights, messages), _ = nodes.next(*PAIR)
-    return torch.from_numpy(weights), messages
+        weights, _ = nodes.next(*PAIR)
+    return torch.from_numpy(weights)
 
 
 @pytest.mark.parametrize("codec", ["lowrank:bits=1", pytest.param("sign", marks=slow)])
 def test_a_changing_loss_scale_changes_no_weight(codec):
-    steady, _ = run_with_scales(codec, [64.0], True)
-    changing, messages = run_with_scales(codec, [64.0, 1024.0, 1024.0, 4.0], True)
+    steady = run_with_scales(codec, [64.0])
+    changing = run_with_scales(codec, [64.0, 1024.0, 1024.0, 4.0])
     assert torch.equal(changing, steady)  # powers of two round nothing
-    assert not messages
 
 
 def test_residuals_that_were_saved_without_a_scale_have_that_of_the_next_step():
@@ -78,9 +72,26 @@ def test_residuals_that_were_saved_without_a_scale_have_that_of_the_next_step():
         assert averager.residuals["weight"].tolist() == [expected] * 4
 
 
-@slow
-def test_a_scaler_that_is_not_registered_is_reported():
-    _, [message] = run_with_scales("lowrank:bits=1", [64.0], False)
+def step_wrongly(port, node, say, hear):
+    hear()
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    scaler = torch.amp.GradScaler("cpu")
+    run = dance.synchronous.attach(model, optimizer, members=make_members(port, node))
+    scaler.scale(model(torch.ones(4)).sum()).backward()
+    with pytest.raises(ValueError, match="steps outside of the loop") as outside:
+        optimizer.step()
+    run.begin_step(1)
+    with pytest.raises(ValueError, match="not registered") as unregistered:
+        scaler.step(optimizer)
+    run.close()
+    say(f"{outside.value} {unregistered.value}")
+
+
+def test_a_step_outside_of_the_loop_and_an_unregistered_scaler_are_refused():
+    with running(dict.fromkeys(PAIR, ()), step_wrongly) as nodes:
+        message, _ = nodes.next(*PAIR)
+    assert "run.steps(total)" in message
     assert "run.register(scaler=scaler)" in message
 
 

@@ -270,6 +270,11 @@ def test_all_ranks_refuse_loaders_that_do_not_fit(sizes, divides):
     direct(run_machines, read_differently, sizes, {"divides": divides})
 
 
+class Doubling(DataLoader):
+    def __iter__(self):
+        return (2 * batch for batch in super().__iter__())
+
+
 def divide_epochs(rank):
     run, learn = join(rank)
     gc.disable()
@@ -282,7 +287,11 @@ def divide_epochs(rank):
         with pytest.raises(ValueError, match="once in each pass"):
             list(run.enumerate(loader))
     assert "more batches" not in Path(f"said{rank}").read_text()
-    for _ in run.epochs(2):
+    with pytest.raises(ValueError, match=r"as in run.epochs\(1, 3\)"):
+        next(run.epochs(2))
+    for _ in run.epochs(1, 2):
+        with pytest.raises(ValueError, match=r"would not call Doubling\.__iter__"):
+            next(run.batches(Doubling(range(18))))
         batches = run.batches(loader)
         for _ in batches:
             next(batches)
@@ -292,5 +301,5 @@ def divide_epochs(rank):
 
 def test_batches_have_a_length_end_their_workers_and_say_what_they_change():
     for said in direct(run_machines, divide_epochs, (1, 1), {}):
-        for words in ("persistent_workers", "the script's seed", "more batches", "all stages in a row"):
+        for words in ("persistent_workers", "the script's seed", "more batches"):
             assert said.count(words) == 1

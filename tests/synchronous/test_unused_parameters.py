@@ -1,4 +1,4 @@
-"""A parameter that no rank uses in a step stays as it is, unless the script assigns its gradient."""
+"""A parameter that no rank uses in a step stays as it is, unless the script changes its gradient."""
 
 import pytest
 import torch
@@ -10,8 +10,15 @@ import dance.gan
 EDITS = {
     "decay in place": lambda param: param.grad.add_(param.detach(), alpha=0.1),
     "normalization": lambda param: param.grad / param.grad.norm(),
+    "filled and decayed": lambda param: fill(param).add_(param.detach(), alpha=0.1),
     "decay of all": lambda param: 0.1 * param.detach() + (0 if param.grad is None else param.grad),
 }
+
+
+def fill(param):
+    if param.grad is None:
+        param.grad = torch.zeros_like(param)
+    return param.grad
 
 
 def train(edit, rank, *, set_to_none):
@@ -30,7 +37,7 @@ def train(edit, rank, *, set_to_none):
         heads[step % 2](rows).square().mean().backward()
         nn.utils.clip_grad_norm_(heads.parameters(), 0.5)
         for param in heads.parameters():
-            if param.grad is not None or edit == "decay of all":
+            if param.grad is not None or edit in ("filled and decayed", "decay of all"):
                 param.grad = EDITS[edit](param)
         sgd.step()
     if rank is not None:
@@ -39,7 +46,7 @@ def train(edit, rank, *, set_to_none):
 
 
 def compare_with_plain_training(rank):
-    for edit, set_to_none in [*((edit, True) for edit in EDITS), ("decay in place", False)]:
+    for edit, set_to_none in [(edit, edit != "decay in place") for edit in EDITS]:
         expected = train(edit, None, set_to_none=set_to_none)
         torch.testing.assert_close(train(edit, rank, set_to_none=set_to_none), expected)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count, islice, tee
 from typing import Any, NamedTuple, TypeGuard
 
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SequentialSampler
+from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
 
 from dance.distributed.members import Machine
 from dance.synchronous.ddp import division
@@ -85,8 +85,6 @@ class QueueReader:
     def list_ignored(self) -> list[str]:
         """Returns what the loader would do by itself, and does not do here."""
         ignored = []
-        if type(self._loader).__iter__ is not DataLoader.__iter__:
-            ignored.append(f"does not call {type(self._loader).__name__}.__iter__")
         if self._loader.persistent_workers:
             ignored.append("starts new workers despite persistent_workers")
         sampler = self._loader.batch_sampler if self._plain_sampler is None else self._plain_sampler.sampler

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from dance.base.say import say
 from dance.codecs import Like
@@ -168,9 +169,10 @@ class ElasticRun:
         if stop is None:
             start, stop = 0, start
         if start < min(stop, self._last_stop):
-            self._warn_once(
-                "each epoch of a run passes only once, so a further loop over run.epochs leaves out those of "
-                "earlier loops. Number the epochs of all stages in a row, as in run.epochs(3, 5)"
+            raise ValueError(
+                f"attach: each epoch of a run passes only once, and earlier loops have had those below "
+                f"{self._last_stop}, got run.epochs({start}, {stop}). Number the epochs of all stages in a "
+                f"row, as in run.epochs({self._last_stop}, {self._last_stop + stop - start})"
             )
         self._last_stop = max(self._last_stop, stop)
         worker.end_accumulation()
@@ -275,6 +277,11 @@ class ElasticRun:
             )
         assert epoch is not None
         reader = QueueReader(loader, worker.machine, self.members.node)
+        if type(loader).__iter__ is not DataLoader.__iter__:
+            raise ValueError(
+                f"attach: run.batches would not call {type(loader).__name__}.__iter__; pass a plain "
+                "DataLoader, or loop over run.enumerate(loader), which reads a loader as it is"
+            )
         for ignored in reader.list_ignored():
             self._warn_once(f"run.batches {ignored}; run.enumerate(loader) reads a loader as it is")
         length = math.inf
@@ -311,9 +318,9 @@ class ElasticRun:
         """
         worker = self._worker
         if 0 < total <= min(self._last_total, self.step):
-            self._warn_once(
-                f"run.steps({total}) is empty, since each step of a run passes only once. Give a further "
-                "stage the total of all stages so far"
+            raise ValueError(
+                f"attach: run.steps({total}) would be empty, since each step of a run passes only once. Give "
+                "a further stage the total of all stages so far"
             )
         self._last_total = total
         while worker.begin_step(total):

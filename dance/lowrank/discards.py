@@ -1,0 +1,196 @@
+"""`DiscardWatch`: finds the averaged gradients that a script clears without an optimizer step.
+
+Their residuals must not reach later steps. Nothing tells whether the script has thrown such a gradient away,
+or has copied it for a later step. A fine codec is right in both cases, so a parameter gets one while its
+gradients are discarded *habitually*: at intervals of at most `HABIT_PASSES` averaged passes.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Collection, Iterable, Mapping
+from typing import TypedDict
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from dance.base.patching import PatchSet
+from dance.lowrank.moves import get_local_weights
+from dance.step_hooks import WeakHook, observe_optimizers, register_inner_post_hook, stop_observing
+
+HABIT_PASSES = 32
+_LOG = logging.getLogger("dance.lowrank")
+
+
+class DiscardSnapshot(TypedDict):
+    """The state of a `DiscardWatch`, by parameter name."""
+
+    discarded: list[str]
+    habitual: list[str]
+    ages: dict[str, int]
+
+
+class ArrivalHook(WeakHook):
+    """Makes a watch look at the gradients before a backward pass adds to one. It changes none."""
+
+    __torch_unserializable__ = True  # torch.save then leaves it out without a warning
+
+    def __init__(self, watch: DiscardWatch) -> None:
+        super().__init__(watch.check_gradients)
+        self._unstepped = watch.unstepped
+
+    def __call__(self, *_: object) -> None:
+        if self._unstepped:
+            self._call()
+
+
+class DiscardWatch:
+    """Follows the averaged passes of a model and the steps of its optimizers. It sends nothing.
+
+    Gradients are equal at all ranks, so all find the same. Parameters without a torch optimizer are never
+    reported, since nothing shows their updates.
+
+    Attributes:
+        unstepped: The parameters with an averaged gradient that no optimizer has stepped.
+        habitual: Those that need a fine codec.
+    """
+
+    def __init__(self) -> None:
+        self.unstepped: set[str] = set()
+        self.habitual: set[str] = set()
+        self._params: dict[str, Tensor] = {}
+        self._names: dict[Tensor, str] = {}
+        self._optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
+        self._accumulated: set[str] = set()  # that were unstepped before their last pass, too
+        self._discarded: set[str] = set()  # since the last averaged pass
+        self._ownerless: set[str] = set()  # that were cleared before any optimizer of theirs was known
+        self._ages: dict[str, int] = {}  # the passes since the latest discard
+        self._checked_pass: int | None = None
+        self._has_reported = False
+        self._patches = PatchSet()
+
+    def bind(self, params: Mapping[str, Tensor], optimizers: Iterable[Optimizer]) -> None:
+        """Takes the model's parameters by name. It notices further optimizers when they step."""
+        self.close()
+        self._params = dict(params)
+        self._names = {param: name for name, param in params.items()}
+        observe_optimizers(self)
+        for optimizer in optimizers:
+            self.notice_optimizer(optimizer)
+
+    def hook_parameters(self) -> None:
+        """Makes autograd call `check_gradients`."""
+        hook = ArrivalHook(self)
+        for param in self._params.values():
+            if param.is_floating_point() or param.is_complex():  # unlike those of a quantized model
+                requires_grad = param.requires_grad  # the script may unfreeze it later
+                param.requires_grad_(True)
+                self._patches.on_undo(param.register_hook(hook).remove)  # type: ignore[no-untyped-call]
+                param.requires_grad_(requires_grad)
+
+    def close(self) -> None:
+        """Removes its hooks."""
+        self._patches.undo()
+        self._optimizers.clear()
+        stop_observing(self)
+
+    def notice_optimizer(self, optimizer: Optimizer) -> None:
+        """Follows ``optimizer`` if it is new, and has parameters of this model."""
+        if optimizer in self._optimizers or not hasattr(optimizer, "_optimizer_step_post_hooks"):
+            return  # many wrappers do not initialize their base class; the inner optimizer is noticed
+        names = self._list_names(optimizer)
+        if not names:
+            return
+        self._optimizers[optimizer] = None
+        self._patches.on_undo(register_inner_post_hook(optimizer, WeakHook(self._after_step)).remove)
+        self._discarded |= self._ownerless & names
+        self._ownerless -= names
+
+    def _list_names(self, optimizer: Optimizer) -> set[str]:
+        params = [param for group in optimizer.param_groups for param in group["params"]]
+        return {self._names[param] for param in params if param in self._names}
+
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        if self.unstepped and not getattr(optimizer, "found_inf", False):  # a fused step then skips itself
+            self.unstepped -= self._list_names(optimizer)
+
+    def check_gradients(self) -> None:
+        """Notes which unstepped gradients were cleared. Call it in a pass, before that adds to any.
+
+        A single gradient may be zero or missing by chance, so those of an optimizer count together.
+        """
+        backward_pass = torch._C._current_graph_task_id()
+        if not self.unstepped or backward_pass == self._checked_pass:
+            return
+        self._checked_pass = backward_pass
+        remaining = set(self.unstepped)
+        for optimizer in list(self._optimizers):
+            names = remaining & self._list_names(optimizer)
+            remaining -= names
+            if self._are_cleared(names):
+                self._discarded |= names
+                self.unstepped -= names
+        if remaining and all(self._params[name].grad is None for name in remaining):
+            self._ownerless |= remaining
+            self.unstepped -= remaining
+
+    def _are_cleared(self, names: Iterable[str]) -> bool:
+        with torch._C.DisableTorchFunctionSubclass():  # this is no reading by the script
+            grads = [self._params[name].grad for name in names]
+            return not any(grad is not None and get_local_weights(grad).any() for grad in grads)
+
+    def note_averaged(self, names: Collection[str]) -> None:
+        """Notes the parameters to which a pass has given a mean gradient."""
+        self._accumulated.difference_update(names)
+        self._accumulated.update(self.unstepped.intersection(names))
+        self.unstepped.update(names)
+
+    def forget(self) -> None:
+        """Notes that the residuals are again as they were before the unstepped passes."""
+        self.unstepped.clear()
+        self._discarded = set()
+        self._ownerless = set()
+
+    def begin_pass(self, *, was_finite: bool = True) -> set[str]:
+        """Returns the parameters whose residuals must be dropped before this pass is averaged.
+
+        Without ``was_finite`` the last pass has left the residuals alone, and to skip its step is no habit.
+        """
+        discarded = self._discarded
+        self._discarded = set()
+        if not was_finite:
+            return discarded & self._accumulated
+        self._ages = {name: age + 1 for name, age in self._ages.items() if age < HABIT_PASSES}
+        self.habitual = (self.habitual | discarded) & self._ages.keys()
+        self._ages.update(dict.fromkeys(discarded, 0))
+        return discarded
+
+    def report(self) -> None:
+        """Logs once what a habit costs; call it if the codec is coarse."""
+        if self.habitual and not self._has_reported:
+            self._has_reported = True
+            _LOG.warning(
+                "dance: averaged gradients of %r are often cleared without an optimizer step, so they travel "
+                "in int8. To send fewer bytes, run passes that are not stepped under no_sync()",
+                min(self.habitual),
+            )
+
+    def state_dict(self) -> DiscardSnapshot | None:
+        """Returns None if there is nothing to save. No checkpoint has gradients, so unstepped ones count."""
+        owned = {name for optimizer in list(self._optimizers) for name in self._list_names(optimizer)}
+        discarded = self._discarded | (self.unstepped & owned)
+        if not discarded and not self._ages:
+            return None
+        return DiscardSnapshot(
+            discarded=sorted(discarded), habitual=sorted(self.habitual), ages=dict(self._ages)
+        )
+
+    def load_state_dict(self, snapshot: DiscardSnapshot | None = None) -> None:
+        if snapshot is None:
+            snapshot = DiscardSnapshot(discarded=[], habitual=[], ages={})
+        self.forget()
+        self._discarded = set(snapshot["discarded"])
+        self.habitual = set(snapshot["habitual"])
+        self._ages = dict(snapshot["ages"])
