@@ -29,6 +29,7 @@ These modules serve the ones above:
     model_buffers, classifier     the mean of buffers, and the fit of a last layer to all ranks' examples
     shards, sites                 models that are sharded within a site
     tuner, choice, limits         the measurements, choices and limits of ``every="auto"``
+    masks                         parameters that the script prunes, or freezes in part
     checks, overheads, warning    warnings about the script
     wait_timer, pickles           the time spent waiting, and copies of `LocalSGD`
 

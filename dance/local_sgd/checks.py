@@ -36,9 +36,10 @@ def find_ddp(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> D
 def check_ddp(
     ddp: DistributedDataParallel | None, group: dist.ProcessGroup | None, *, automatic: bool
 ) -> bool:
-    """Warns, and returns True, if ``ddp`` conflicts with local SGD over ``group``.
+    """Warns, and returns True, if ``ddp`` sends what local SGD over ``group`` would save.
 
-    It is called only if the ranks of ``ddp`` do not form a site. ``automatic`` stands for ``every="auto"``.
+    It is called only if the ranks of ``ddp`` do not form a site. ``automatic`` stands for ``every="auto"``,
+    with which other replicas raise ValueError.
     """
     if ddp is None:
         return False
@@ -53,25 +54,20 @@ def check_ddp(
         )
         return True
     if automatic:
-        warn(
-            "with every='auto' each DDP replica chooses its own interval, so they will drift apart; make "
-            "LocalSGD after wrapping the model, and leave hierarchical=True"
+        raise ValueError(
+            "local_sgd: with every='auto' each DDP replica would choose its own interval, and they would "
+            "drift apart; make LocalSGD after wrapping the model, and leave hierarchical=True"
         )
-    return automatic
+    return False
 
 
-def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
-    """Warns if samples show that the weights were overwritten between the constructor and the first step."""
+def is_overwritten(start: torch.Tensor, weights: torch.Tensor) -> bool:
+    """Returns whether samples show that the weights were replaced between constructor and first step."""
     if start.shape != weights.shape:
-        return
+        return False
     distance = (weights - start).norm()
     max_distance = _MAX_FIRST_STEP * start.norm()
-    if max_distance > 0.0 and distance.isfinite() and distance > max_distance:
-        warn(
-            "the weights seem to have been replaced after the constructor, and a lossy codec will send them "
-            "as if they had been learned; make LocalSGD after loading them, or pass it the module and use "
-            "load_state_dict"
-        )
+    return bool(max_distance > 0.0 and distance.isfinite() and distance > max_distance)
 
 
 def check_unsent(applied_change: torch.Tensor, residuals: torch.Tensor) -> bool:
@@ -158,8 +154,8 @@ class Checks:
     def inspect_first_step(self, shared: SharedModel, *, is_first_of_run: bool) -> None:
         """Runs the checks of the first step after the constructor, or after a snapshot was loaded.
 
-        Overwritten weights need no warning if ``shared.is_exact()``: one round then moves all ranks to their
-        mean, with at least the precision of int8.
+        Overwritten weights are averaged uncompressed, unless an ordinary round moves all ranks to their
+        mean with at least the precision of int8.
         """
         self.has_stepped = True
         resume_check = self.resume_check
@@ -169,7 +165,7 @@ class Checks:
         if resume_check is not None:
             resume_check.check(model.loaded, model.sample())
         elif is_first_of_run and not model.loaded and not shared.is_exact():
-            check_first_step(shared.initial_sample, model.sample())
+            model.is_replaced |= is_overwritten(shared.initial_sample, model.sample())
 
     def warn_about_unsent(self, shared: SharedModel) -> None:
         """Warns if much of what this rank has learned is still in its residuals."""

@@ -23,11 +23,12 @@ from dance.distributed.group import get_group_and_state
 from dance.distributed.model_tensors import check_layouts, digest, find_differing, get_real_values, is_frozen
 from dance.distributed.pieces import Pieces
 from dance.distributed.settings_check import GroupGather, describe_differences, gather_settings
+from dance.local_sgd.masks import find_newly_pruned
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import copy_tensors, is_encodable
-from dance.local_sgd.warning import warn
+from dance.lowrank.masks import report_masks
 
 _RESUME_REMEDY = (
     "resume all ranks from the same checkpoint; if it was saved after an exception or a signal, load only "
@@ -54,6 +55,8 @@ class _Report:
         buffers: Buffers that have changed.
         loaded: Parameters that `load_state_dict` has loaded.
         is_replaced: Whether the program has put in weights that must not pass through a codec.
+        suspects, masked: Parameters that this rank seems to mask, and those that it knows all ranks to mask.
+        pruned: Suspects with weights that have become zero.
     """
 
     position: dict[str, object]
@@ -64,6 +67,9 @@ class _Report:
     buffers: list[str]
     loaded: list[str]
     is_replaced: bool
+    suspects: list[str]
+    masked: list[str]
+    pruned: list[str]
 
 
 def realign(shared: SharedModel, schedule: Schedule) -> None:
@@ -75,7 +81,8 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
     model = shared.model
     peers = _Peers(shared.placement.group)
     survey = model.survey(buffers=True)
-    reports = peers.exchange(_make_report(shared, schedule, survey))
+    own_report = _make_report(shared, schedule, survey)
+    reports = peers.exchange(own_report)
     _check_reports(reports)
 
     fresh_names = _union(report.fresh for report in reports)
@@ -87,6 +94,7 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
         if has_start and name in trained_names:
             former_names[name] = former_name
 
+    masked_names = _agree_on_masks(shared, reports, own_report)
     if any(report.is_replaced for report in reports):
         new_starts = {name: get_real_values(survey.parameters[name]) for name in former_names}
         peers.average_unequal(list(new_starts.values()), contributes=model.is_replaced)
@@ -95,8 +103,15 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
         if len(start_digests) > 1:
             shared.outer_optimizer.state.clear()  # an interrupted message has changed it at some ranks
     else:
-        loaded_names = _find_loaded_by_all(reports, schedule.round)
-        new_starts = _average_loaded_weights(model, loaded_names, former_names, peers)
+        loaded_by_any = _union(report.loaded for report in reports)
+        loaded_by_all = loaded_by_any.intersection(*(report.loaded for report in reports))
+        new_starts = _average_loaded_weights(model, sorted(loaded_by_all), former_names, peers)
+        # Later loads of single ranks are averaged like updates.
+        initial_names = loaded_by_any - loaded_by_all if schedule.round == 0 else set()
+        for name in sorted((initial_names | masked_names) & former_names.keys()):
+            new_starts[name] = get_real_values(survey.parameters[name])
+            contributes = name in own_report.loaded or name not in initial_names
+            peers.average_unequal([new_starts[name]], contributes=contributes)
         changed_names = _union(report.changed for report in reports)
         model.touched = changed_names.intersection(former_names)
         model.touched.update(new_starts)
@@ -124,7 +139,9 @@ def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Re
         position["step at the resume"] = resume_step
     current_names = {former_name: name for name, former_name in survey.former_names.items()}
     # These are the parameters that have changed, but still have the shape and the device of their start.
-    changed_spans = shared.select_changed(shared.make_update(), shared.select_fitting(shared.start.spans))
+    fitting_spans = shared.select_fitting(shared.start.spans)
+    changed_spans = shared.select_changed(shared.make_update(), fitting_spans)
+    suspects = shared.list_suspects(fitting_spans.keys() & current_names.keys())
     tensors = survey.parameters | model.averaged_buffers()
     loaded_names = model.loaded.keys() & current_names.keys()
     return _Report(
@@ -136,6 +153,9 @@ def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Re
         buffers=list(survey.buffers),
         loaded=sorted(current_names[name] for name in loaded_names),
         is_replaced=model.is_replaced,
+        suspects=sorted(current_names[name] for name in suspects),
+        masked=sorted(shared.masked_names),
+        pruned=sorted(current_names[name] for name in find_newly_pruned(model, suspects, shared.tensors)),
     )
 
 
@@ -183,17 +203,18 @@ def _average_fresh_tensors(
     return {name for name, weight in fresh_weights.items() if id(weight) in encodable_ids}
 
 
-def _find_loaded_by_all(reports: list[_Report], round_index: int) -> list[str]:
-    """Returns the names of the weights that every rank has loaded; others are averaged like updates."""
-    loaded_by_any = _union(report.loaded for report in reports)
-    loaded_by_all = loaded_by_any.intersection(*(report.loaded for report in reports))
-    if loaded_by_all != loaded_by_any and round_index == 0:
-        name = min(loaded_by_any - loaded_by_all)
-        warn(
-            f"the ranks have not loaded the same {name!r}, so it is averaged as if they had "
-            "learned it; load the same weights at all ranks, or make LocalSGD after rank 0 has loaded them"
-        )
-    return sorted(loaded_by_all)
+def _agree_on_masks(shared: SharedModel, reports: list[_Report], own_report: _Report) -> set[str]:
+    """Gives a fine codec to the parameters that all ranks suspect. Returns those to be averaged exactly."""
+    known_names = _union(report.masked for report in reports)
+    new_names: set[str] = set()
+    if shared.is_coarse():
+        new_names = set(own_report.suspects).intersection(*(report.suspects for report in reports))
+        new_names -= known_names
+        shared.judged_names = frozenset(own_report.suspects)
+    if new_names:
+        report_masks(new_names)
+    shared.masked_names = frozenset(known_names | new_names)
+    return new_names | _union(report.pruned for report in reports)
 
 
 def _average_loaded_weights(

@@ -5,7 +5,7 @@ A message *flushes* if it sends the residuals in full, as `LocalSGD.sync` does w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -18,6 +18,7 @@ from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.residuals import Residual
 from dance.errors import NonFiniteError
 from dance.local_sgd.low_rank import make_low_rank_buffers
+from dance.local_sgd.masks import find_newly_pruned, find_suspects
 from dance.local_sgd.message import Message, Note
 from dance.local_sgd.model import Survey
 from dance.local_sgd.model_buffers import add_buffers, apply_buffer_means
@@ -39,6 +40,7 @@ from dance.local_sgd.vectors import (
     view_spans,
 )
 from dance.local_sgd.warning import warn
+from dance.lowrank.precision import is_fine, refine
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
 
 _COPY_SLACK_NUMEL = 64  # a copy buffer is reused if it exceeds twice the needed size by at most this
@@ -82,7 +84,12 @@ class SharedModel:
         has_folded_errors: Whether the weights may hold encoding errors.
         resume_point: Digest and step of a loaded start, until the ranks have compared them.
         has_warned_of_momentum: Whether `check_momentum` has warned.
+        masked_names: The parameters that all ranks mask, and send in a fine codec.
+        judged_names: Those that this rank has suspected of that, and has reported to the others.
     """
+
+    masked_names: frozenset[str] = frozenset()
+    judged_names: frozenset[str] = frozenset()
 
     def __init__(self, placement: Placement, options: Options, values: Mapping[str, torch.Tensor]) -> None:
         self.model = placement.model
@@ -182,7 +189,7 @@ class SharedModel:
         """
         # With `may_lag`, a write to a frozen CUDA parameter may be found one message late.
         survey = self.model.survey(buffers=buffers, may_lag=delay > 0)
-        is_ready = self._is_ready(survey)
+        is_ready = self._is_ready(survey) and not self._has_new_masks(part)
         flushes = codec is not None
         update = self.make_update()
         update.folds_errors = self.options.folds_errors and not flushes
@@ -245,6 +252,7 @@ class SharedModel:
             spans,
             shapes,
             codec_names,
+            sorted(self.masked_names),
             flushes,
             self.options.low_rank,
             update.folds_errors,
@@ -257,6 +265,7 @@ class SharedModel:
             spans,
             shapes,
             survey.changed_digests,
+            sorted(self.masked_names),
             codec_names,
         )
         return Note(
@@ -281,6 +290,24 @@ class SharedModel:
             return False
         is_finite = {name: buffer.isfinite().all() for name, buffer in survey.buffers.items()}
         return select_flagged(is_finite) == survey.buffers.keys()
+
+    def list_suspects(self, names: Iterable[str]) -> set[str]:
+        """Returns those of ``names`` that seem to be masked. A GPU's weights are read only at the start."""
+        if self.placement.sharded:
+            return set()
+        checks_weights = self.model.device.type == "cpu" or self.num_applied == 0
+        return find_suspects(self.model, names, self.judged_names, checks_weights=checks_weights)
+
+    def is_coarse(self) -> bool:
+        """Returns whether ordinary messages may change elements whose update is zero."""
+        return bool(self.options.low_rank) or not is_fine(self.options.codec)
+
+    def _has_new_masks(self, part: Spans) -> bool:
+        """Returns whether the ranks must agree on masks before they send ``part``."""
+        suspects = self.list_suspects(self.select_fitting(part))
+        if self.is_coarse() and not suspects <= self.judged_names:
+            return True
+        return bool(suspects and find_newly_pruned(self.model, suspects, self.tensors))
 
     def _prepare_update(self, update: Update, spans: Spans, *, is_delayed: bool) -> None:
         """Allocates the vectors that a message of ``spans`` needs, and begins a step of error feedback."""
@@ -335,8 +362,13 @@ class SharedModel:
             name_groups = group_by_sharding(self.model, names) if self.placement.sharded else [names]
             for group_names in name_groups:
                 group_spans = {name: spans[name] for name in group_names if name in spans}
+                masked_spans = {
+                    name: group_spans.pop(name) for name in sorted(self.masked_names & group_spans.keys())
+                }
                 if group_spans:
                     yield group_spans, codec
+                if masked_spans:
+                    yield masked_spans, refine(codec)
 
     def _make_segments(
         self,
@@ -377,7 +409,7 @@ class SharedModel:
             segment.rank = call.rank
             return segment
 
-        if self.options.low_rank and uses_residuals and not flushes:
+        if self.options.low_rank and uses_residuals and not flushes and self.masked_names.isdisjoint(spans):
             return make_low_rank_buffers(
                 spans, update.weights, self.options.low_rank, make_segment, call.buffer_numel
             )
@@ -482,7 +514,8 @@ class SharedModel:
             # Layers may have been replaced or resized since; the next message deals with those.
             update.weights = self.model.weights()
             # The weights keep what they have learned since they were sent.
-            update.rebase_weights(self.select_fitting(message.spans))
+            spans = self.select_fitting(message.spans)
+            update.rebase_weights(spans, keeps_zeros=bool(self.list_suspects(spans)))
         buffer_means = apply_buffer_means(message, self.model, is_delayed=is_delayed)
         # Frozen parameters may have changed during a delay, so the next message compares them again.
         frozen_names = [] if is_delayed else message.frozen_names

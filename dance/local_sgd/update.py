@@ -159,10 +159,11 @@ class Update:
 
         return self._check_elements(spans), undo
 
-    def rebase_weights(self, spans: Spans) -> None:
+    def rebase_weights(self, spans: Spans, *, keeps_zeros: bool = False) -> None:
         """Sets the weights to the new start plus their change since they were sent.
 
-        Weights that have not changed become bit-identical to the start.
+        Weights that have not changed become bit-identical to the start. With ``keeps_zeros``, those that
+        were pruned meanwhile stay zero.
         """
         with self.computing():
             weights = view_spans(self.weights, spans)
@@ -171,10 +172,14 @@ class Update:
             for span in weights.spans(self.span_numel):
                 new_start = start.gather(span)
                 values = weights.gather(span, torch.float32)
-                values.sub_(sent_weights.gather(span))
+                sent_values = sent_weights.gather(span)
+                is_pruned = (values == 0) & (sent_values != 0) if keeps_zeros else None
+                values.sub_(sent_values)
                 if self.has_infinities:
                     values.masked_fill_(new_start.isinf(), 0.0)
                 values.add_(new_start)
+                if is_pruned is not None:
+                    values.masked_fill_(is_pruned, 0.0)
                 weights.scatter(span, values)
 
 

@@ -162,11 +162,7 @@ def misused(rank: int, how: str) -> None:
         group = dist.new_subgroups(1)[0] if how == "DDP within a site" else None
         ddp = DistributedDataParallel(model, process_group=group)
     local = LocalSGD(ddp if how == "DDP" else model, every=2, codec=SPARSE if "sparse" in how else "int8")
-    if how == "overwritten, sparse":
-        model.a.weight.data.normal_()
-    elif how == "loaded at one rank" and rank == 0:
-        loaded(model.a)
-    elif how == "buffer at one rank" and rank == 0:
+    if how == "buffer at one rank" and rank == 0:
         model.register_buffer("late", torch.ones(3))
     elif how == "other codecs":
         local.codec = ("int8", "sign")[rank]
@@ -204,6 +200,21 @@ def loaded_after_the_constructor(rank: int) -> tuple[float, int]:
     return float((model.weight - pretrained.weight).detach().abs().max()), local.bytes_sent
 
 
+def replaced_after_the_constructor(rank: int) -> list[float]:
+    """How far a round leaves the weights from those that rank 0 has loaded, or that all have written."""
+    distances = []
+    for codec in ("int8", SPARSE):
+        model, pretrained = seeded(lambda: nn.Linear(64, 64), 1), seeded(lambda: nn.Linear(64, 64))
+        local = LocalSGD(model, every=1, codec=codec)
+        if codec == SPARSE:
+            model.weight.data.copy_(pretrained.weight)
+        elif rank == 0:
+            model.load_state_dict(pretrained.state_dict())
+        local.step()
+        distances.append(float((model.weight - pretrained.weight).detach().abs().max()))
+    return distances
+
+
 RESUMES = {
     "right": ("", ""),
     "right later": ("", ""),
@@ -219,8 +230,6 @@ MISUSES = {
     "DDP": "dance.integrations.attach",
     "inside DDP": "dance.integrations.attach",
     "DDP within a site": "",
-    "overwritten, sparse": "make LocalSGD after loading them",
-    "loaded at one rank": "have not loaded the same 'a.bias'",
     "buffer at one rank": "ranks differ in 'late'",
     "other codecs": "different codecs",
     "sparse": "pass sync_codec='int8'",
@@ -235,7 +244,8 @@ def work(rank: int, world: int) -> dict[Any, Any]:
             found[change, name] = changing(rank, change, way)
     found |= {("resume", how): told(partial(resumed, rank, how)) for how in RESUMES}
     found |= {("misuse", how): told(partial(misused, rank, how)) for how in MISUSES}
-    return found | {job.__name__: job(rank) for job in (unfrozen_and_resumed, loaded_after_the_constructor)}
+    jobs = (unfrozen_and_resumed, loaded_after_the_constructor, replaced_after_the_constructor)
+    return found | {job.__name__: job(rank) for job in jobs}
 
 
 ran = partial(run_once, work, 2)
@@ -268,6 +278,10 @@ def test_users_are_told_the_remedy(how: str) -> None:
 
 def test_a_run_with_an_unfrozen_layer_resumes_with_equal_bits() -> None:
     assert all(answers["unfrozen_and_resumed"] for answers in ran())
+
+
+def test_weights_that_one_rank_loads_or_all_overwrite_are_the_start() -> None:
+    assert [answers["replaced_after_the_constructor"] for answers in ran()] == [[0.0, 0.0]] * 2
 
 
 def test_weights_loaded_after_the_constructor_are_the_start() -> None:

@@ -210,7 +210,7 @@ def refusals(rank: int) -> None:
     mesh = DeviceMesh.from_group(groups()[1], "cpu")
     with pytest.raises(ValueError, match="sites of unequal size"):
         LocalSGD(fully_shard(torch.nn.Linear(6, 6), mesh=mesh), every=1)
-    with pytest.warns(UserWarning, match="drift apart"):
+    with pytest.raises(ValueError, match="drift apart"):
         made("ddp, one of each", every="auto", hierarchical=False)
     model, local = pickle.loads(pickle.dumps(made("alone, unequal", every=1)))
     learn("alone", model, 0)
