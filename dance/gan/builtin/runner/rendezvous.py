@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from dance.base.launch import check_launcher_variables
+from dance.base.rendezvous import host_store
 from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members, listens, without_store_logging
@@ -112,15 +113,10 @@ class Rendezvous:
             time.sleep(_RECONNECT_S)
         timeout = timedelta(seconds=self.timeout_s)
         try:
-            return TCPStore(
-                address,
-                port,
-                is_master=self._hosts_store,
-                timeout=timeout,
-                wait_for_workers=False,
-                multi_tenant=True,
-            )
-        except RuntimeError as error:
+            if self._hosts_store:
+                return host_store(address, port, timeout)
+            return TCPStore(address, port, is_master=False, timeout=timeout, wait_for_workers=False)
+        except (OSError, RuntimeError) as error:
             if not self._hosts_store:
                 raise RestartError(f"node {HUB} is lost: {_shorten(error)}") from error
             raise DanceError(
@@ -309,6 +305,6 @@ class Rendezvous:
             timer.cancel()
 
 
-def _shorten(error: RuntimeError) -> str:
+def _shorten(error: Exception) -> str:
     """Returns the first line of an error of torch, without the C++ stack trace."""
     return str(error).splitlines()[0]
