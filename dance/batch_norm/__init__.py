@@ -10,11 +10,13 @@ the vector of a site's recent pairs, and each round replaces it by its mean over
 
 In reading order: `function` (the passes), `offset` (one pair), `names`, `order` and `places` (which call is
 which), `loss_scale`, `stub` and `transforms` (how a call arrives), `layer`, `summary` (the layout of a
-round), `agreement`, `all_sites` (the interface), `finding`, `heads` and `migration`.
+round), `agreement`, `all_sites` (the interface), `finding`, `heads`, `conditions` and `migration`.
+`per_sample` is another rule, for discriminators that step by themselves.
 """
 
 from dance.batch_norm.all_sites import AllSitesNorm, NormState
 from dance.batch_norm.heads import find_layers_before_head
+from dance.batch_norm.per_sample import SampleNorms
 from dance.batch_norm.summary import LayoutState
 
-__all__ = ["AllSitesNorm", "LayoutState", "NormState", "find_layers_before_head"]
+__all__ = ["AllSitesNorm", "LayoutState", "NormState", "SampleNorms", "find_layers_before_head"]

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from dance.batch_norm import migration
 from dance.batch_norm.agreement import Agreement
+from dance.batch_norm.conditions import InputKind
 from dance.batch_norm.finding import BatchNorm, count_channels, is_batch_norm, list_running_statistics
 from dance.batch_norm.layer import LayerState, SharedLayer
 from dance.batch_norm.names import RUNNING, decode_call
@@ -85,11 +86,14 @@ class AllSitesNorm:
         for layer in self._layers:
             layer.share = share
 
-    def spare_own_statistics(self, modules: Sequence[nn.Module]) -> None:
-        """Leaves those layers of ``modules`` plain that normalize by their own batch at test time too."""
-        parts = _collect_parts(modules)
-        for layer in self._layers:
-            layer.spares_own_statistics = layer.module in parts
+    def spare_own_statistics(self, generators: Sequence[nn.Module]) -> None:
+        """Leaves those layers of translators plain that normalize by their own batch at test time too."""
+        for generator in generators:
+            parts = set(generator.modules())
+            input_kind = InputKind(generator)
+            for layer in self._layers:
+                if layer.module in parts:
+                    layer.input_kind = input_kind
 
     def has_offsets(self, modules: Sequence[nn.Module]) -> bool:
         """Returns whether a layer of ``modules`` has offsets here, or at another site in the latest round."""

@@ -7,7 +7,6 @@ that call ``F.batch_norm`` with two buffers of their own as running statistics.
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Iterable
 from types import CodeType
 
@@ -59,13 +58,13 @@ def list_running_statistics(norm: nn.Module) -> list[Tensor]:
     return [norm.running_mean.data, norm.running_var.data]
 
 
-def warn_about_scripted_norms(layers: Iterable[nn.Module]) -> None:
+def refuse_scripted_norms(layers: Iterable[nn.Module]) -> None:
     scripted = [layer for layer in layers if isinstance(layer, torch.jit.ScriptModule)]
     if any("BatchNorm" in layer.original_name and layer.training for layer in scripted):
-        warnings.warn(
-            "dance: BatchNorm within TorchScript sees only this site's batch, which is harmful if the sites' "
-            'data differ; train the network without torch.jit, or pass batch_norm="local" to accept that',
-            stacklevel=4,
+        raise ValueError(
+            "dance: BatchNorm within TorchScript would see only this site's batch, which gives a wrong model "
+            'if the sites\' data differ; train the network without torch.jit, or pass batch_norm="local" if '
+            "the data are alike"
         )
 
 

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 
 from dance.batch_norm import migration
+from dance.batch_norm.conditions import InputKind
 from dance.batch_norm.finding import count_batches, count_channels, is_own_call
 from dance.batch_norm.function import Vectors, count_values, get_ones, normalize
 from dance.batch_norm.loss_scale import LOSS_SCALE
@@ -21,8 +22,8 @@ from dance.batch_norm.names import is_moments, name_by_lines, name_sums
 from dance.batch_norm.offset import Offset
 from dance.batch_norm.order import CallOrder, OrderState
 from dance.batch_norm.places import Places
-from dance.batch_norm.stub import Stub
-from dance.batch_norm.transforms import find_transform, warn_about_transform
+from dance.batch_norm.stub import Stub, remove_stubs
+from dance.batch_norm.transforms import TRACE, find_transform, refuse_transform
 
 _MAX_RECOMPUTED_CALLS = 32
 
@@ -34,6 +35,7 @@ class LayerState(TypedDict):
     old_calls: list[int]
     has_had_batch: bool
     matches_lines: bool  # missing in version 0.8.0
+    is_of_translator: bool  # missing up to version 0.13.0
 
 
 @dataclass
@@ -56,7 +58,7 @@ class _Call:
 
     def estimate_alone(self, sums: Tensor) -> Tensor:
         self.layer.order.note_backward(self.place)
-        warn_about_transform("a vectorized backward pass")
+        warnings.warn("dance: in a vectorized backward pass, BatchNorm uses this site's sums", stacklevel=1)
         return sums
 
     def exchange_for_offset(self, stage: str, sums: Vectors) -> Tensor | None:
@@ -86,8 +88,8 @@ class SharedLayer:
         self.share = 1.0
         self.idle_steps: int | None = None  # since it has last changed its running statistics
         self.order = CallOrder()
-        self.spares_own_statistics = False
-        """Whether it stays plain if it would normalize by its own batch at test time too."""
+        self.input_kind: InputKind | None = None
+        """Of its generator, if the layer of a translator may stay plain."""
         self._places = places
         self._records_lines = False
         self._matches_lines = False
@@ -98,12 +100,15 @@ class SharedLayer:
         self._has_had_batch = False  # of more than one image, in training
         self._was_spared = False
         self._counted_batches = count_batches(module)
+        remove_stubs(module)  # of an earlier run
         self._stub = Stub(module, self.normalize)
         self._stub.patches.on_undo(partial(self.set_active, False))
         self.set_active(True)
 
     def remove(self) -> None:
         self._stub.remove()
+        if self.input_kind is not None:
+            self.input_kind.close()
 
     def set_active(self, is_active: bool) -> None:
         self._stub.is_active = is_active
@@ -137,7 +142,7 @@ class SharedLayer:
         self._matches_lines = False
 
     def notice_plain_calls(self) -> None:
-        """Counts the running statistics as changed if torch has moved them, as in a full graph."""
+        """Counts the running statistics as changed if they have moved in calls that were not shared."""
         counted_batches = count_batches(self.module)
         if self.module.training and counted_batches != self._counted_batches:
             self.idle_steps = 0
@@ -183,44 +188,38 @@ class SharedLayer:
     def _is_shared(
         self, batch: Tensor, running_mean: Tensor | None, weight: Tensor | None, bias: Tensor | None
     ) -> bool:
-        """Returns whether this call in train mode sees all sites, and tells the user why not."""
-        if not is_own_call(self.module, running_mean):
+        """Returns whether this call in train mode sees all sites. Raises ValueError if it cannot."""
+        if not is_own_call(self.module, running_mean) or batch.numel() == 0:
             return False
         transform = find_transform([batch, weight, bias])
-        if transform is not None:
-            warn_about_transform(transform)
+        if transform == TRACE or self._is_spared(batch, running_mean):  # a trace is an export
             return False
-        return self._fits(batch) and not self._is_spared(batch, running_mean)
+        if transform is not None:
+            refuse_transform(transform)
+        if batch.shape[1] != self.channels:
+            raise ValueError(
+                f"dance: {type(self.module).__name__} normalizes {batch.shape[1]} channels, but its "
+                f"num_features is {self.channels}, so it cannot see all sites; correct num_features, or "
+                'pass batch_norm="local"'
+            )
+        return True
 
     def _is_spared(self, batch: Tensor, running_mean: Tensor | None) -> bool:
-        """Offsets end with the training, so a layer that goes on without running statistics must have none.
+        """Returns whether this is the layer of a translator that keeps its own statistics at test time.
 
-        A layer that trains on single images is an instance norm, and is used so at test time.
+        That is a layer without running statistics, or one that trains on single images, as an instance norm.
         """
         is_one_image = len(batch) == 1 and count_values(batch) > 1
         if not is_one_image and _expects_backward():
             self._has_had_batch = True
         is_instance_norm = (is_one_image or self._was_spared) and not self._has_had_batch
-        is_spared = self.spares_own_statistics and (running_mean is None or is_instance_norm)
-        if is_spared and not self._was_spared:
+        if self.input_kind is None or not (running_mean is None or is_instance_norm):
+            return False
+        self.input_kind.watch()
+        if self.input_kind.is_translator:
             self._was_spared = True
-            warnings.warn(
-                "dance: a generator's BatchNorm that gets single images or has no running statistics sees "
-                "only its own batch, as at test time. That suits pix2pix, but a conditional generator then "
-                'ignores its class if each site has its own. Pass batch_norm="all-sites" for that, as in '
-                'version 0.7, or "local"',
-                stacklevel=1,
-            )
-        return is_spared
-
-    def _fits(self, batch: Tensor) -> bool:
-        if batch.shape[1] != self.channels:
-            warnings.warn(
-                f"{type(self.module).__name__} normalizes {batch.shape[1]} channels, but its num_features is "
-                f"{self.channels}, so it sees only this site's batch; use a plain BatchNorm or GroupNorm",
-                stacklevel=2,
-            )
-        return batch.shape[1] == self.channels and batch.numel() > 0
+            self.offsets.clear()  # of the calls before the inputs were known
+        return self.input_kind.is_translator
 
     def _find_recomputed_call(self, own: Vectors) -> _Call | None:
         """Returns the call that activation checkpointing repeats now: the latest with these moments."""
@@ -288,6 +287,7 @@ class SharedLayer:
             "old_calls": list(self._old_calls),
             "has_had_batch": self._has_had_batch,
             "matches_lines": self._matches_lines,
+            "is_of_translator": self.input_kind is not None and self.input_kind.is_translator,
         }
 
     def load_state_dict(self, state: LayerState | None) -> None:
@@ -301,6 +301,8 @@ class SharedLayer:
         self._old_calls = list(state["old_calls"])
         self._has_had_batch = state["has_had_batch"]
         self._matches_lines = state.get("matches_lines", False)
+        if self.input_kind is not None and state.get("is_of_translator"):
+            self.input_kind.is_translator = True
 
 
 def _compute_moments(batch: Tensor, dtype: torch.dtype) -> Vectors:

@@ -16,7 +16,7 @@ from torch.nn import functional as F  # noqa: N812
 from torch.overrides import TorchFunctionMode
 
 from dance.base.patching import PatchSet
-from dance.batch_norm.transforms import check_full_graph
+from dance.batch_norm.transforms import is_strict_export
 
 # What torch.jit.script reads, so that it compiles the layer's own method.
 _METHOD_ATTRIBUTES = ("__func__", "__self__", "__name__", "__code__", "__globals__", "__closure__")
@@ -44,9 +44,6 @@ class Stub:
     """Is the ``forward`` of ``module`` until `remove`. Copies, pickles and exports get the plain method."""
 
     def __init__(self, module: nn.Module, normalize: Callable[..., Tensor]) -> None:
-        earlier_stub = vars(module).get("forward")
-        if isinstance(earlier_stub, Stub):  # of an earlier run
-            earlier_stub.remove()
         self.is_active = True
         self.patches = PatchSet()
         """What `remove` undoes."""
@@ -56,7 +53,7 @@ class Stub:
         self.__wrapped__ = module.forward  # gives `inspect` the signature and the source
         # As decorators, these two would import the compiler with this file.
         self._train = torch.compiler.disable(self._run_replaced)  # type: ignore[no-untyped-call]
-        torch.compiler.assume_constant_result(check_full_graph)  # type: ignore[no-untyped-call]
+        torch.compiler.assume_constant_result(is_strict_export)  # type: ignore[no-untyped-call]
         self.patches.set(module, "forward", self)
 
     def remove(self) -> None:
@@ -64,7 +61,7 @@ class Stub:
         self.is_active = False  # for a wrapper that has kept it
 
     def __call__(self, *args: object, **kwargs: object) -> object:
-        if not self.is_active or not self._module.training or _needs_whole_graph():
+        if not self.is_active or not self._module.training or _is_exported():
             return self._forward(*args, **kwargs)
         return self._train(*args, **kwargs)
 
@@ -86,7 +83,14 @@ class Stub:
         return getattr, (self._module, "forward")
 
 
-def _needs_whole_graph() -> bool:
+def remove_stubs(module: nn.Module) -> None:
+    stub = vars(module).get("forward")
+    while isinstance(stub, Stub):
+        stub.remove()
+        stub = stub.__wrapped__
+
+
+def _is_exported() -> bool:
     if torch.compiler.is_dynamo_compiling():
-        return check_full_graph()
+        return is_strict_export()
     return torch.compiler.is_compiling()  # as torch.export is

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable
+from typing import NoReturn
 
 import torch
 from torch import Tensor
 from torch.autograd import forward_ad
+
+TRACE = "torch.jit.trace"
 
 
 def find_transform(arguments: Iterable[Tensor | None]) -> str | None:
@@ -15,7 +17,7 @@ def find_transform(arguments: Iterable[Tensor | None]) -> str | None:
     if torch._C._are_functorch_transforms_active():
         return "torch.func"
     if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
-        return "torch.jit.trace"
+        return TRACE
     tensors = [each for each in arguments if each is not None]
     duals = [forward_ad.unpack_dual(each) for each in tensors]  # type: ignore[no-untyped-call]
     if any(dual.tangent is not None for dual in duals):
@@ -28,20 +30,18 @@ def is_vectorized(grad: Tensor) -> bool:
     return torch._C._are_functorch_transforms_active() or torch._C._functorch.is_legacy_batchedtensor(grad)
 
 
-def check_full_graph() -> bool:
-    """Returns whether the compiler refuses graph breaks, and warns if so. It runs during the trace."""
+def is_strict_export() -> bool:
+    """Runs during the compiler's trace. Raises ValueError if a graph for training must not break."""
     from torch._dynamo.symbolic_convert import InstructionTranslator
 
     tracer = InstructionTranslator.current_tx()
-    is_full_graph = bool(tracer.one_graph or getattr(tracer, "error_on_graph_break", False))
-    if is_full_graph:
-        warn_about_transform("torch.compile with fullgraph=True")
-    return is_full_graph
+    if not tracer.export and (tracer.one_graph or getattr(tracer, "error_on_graph_break", False)):
+        refuse_transform("torch.compile with fullgraph=True")
+    return bool(tracer.export)
 
 
-def warn_about_transform(name: str) -> None:
-    warnings.warn(
-        f"dance: under {name}, BatchNorm sees only this site's batch, which is harmful if the sites' data "
-        'differ; train without it, or pass batch_norm="local" to accept that',
-        stacklevel=1,
+def refuse_transform(name: str) -> NoReturn:
+    raise ValueError(
+        f"dance: under {name}, BatchNorm would see only this site's batch, which gives a wrong model if the "
+        'sites\' data differ; train without it, or pass batch_norm="local" if the data are alike'
     )

@@ -51,12 +51,21 @@ WAYS = {
 WAY_NAMES = [pytest.param(way, marks=[pytest.mark.medium] * (way == "fullgraph")) for way in WAYS]
 
 
-@pytest.mark.parametrize("way", WAY_NAMES)
-def test_it_steps_aside_and_says_so(way: str) -> None:
+@pytest.mark.parametrize("way", [way for way in WAY_NAMES if way.values[0] not in ("jacobian", "hessian")])
+def test_a_tool_that_would_keep_the_sites_apart_is_refused(way: str) -> None:
+    network = make_network(track_running_stats=False)
+    norm = AllSitesNorm([network])
+    with pytest.raises(Exception, match=r'only this site\'s batch.*batch_norm="local"'):  # torch may wrap it
+        WAYS[way](network)
+    norm.remove()
+
+
+@pytest.mark.parametrize("way", ["jacobian", "hessian"])
+def test_a_vectorized_backward_pass_takes_its_own_sums(way: str) -> None:
     network = make_network(track_running_stats=False)
     expected = WAYS[way](copy.deepcopy(network))
     norm = AllSitesNorm([network])
-    with pytest.warns(UserWarning, match="BatchNorm sees only this site's batch"):
+    with pytest.warns(UserWarning, match="uses this site's sums"):
         torch.testing.assert_close(WAYS[way](network), expected)
     norm.remove()
 
@@ -85,26 +94,13 @@ def test_third_derivatives() -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.filterwarnings("ignore:dance", "ignore::torch.jit.TracerWarning")
+@pytest.mark.filterwarnings("ignore::torch.jit.TracerWarning")
 def test_a_network_in_train_mode_is_scripted_traced_and_exported_as_a_plain_one() -> None:
     network = make_network()
     expected = make_network()(BATCH)
     norm = AllSitesNorm([network])
     exported = torch.export.export(network, (BATCH,)).module()
-    for other in (torch.jit.script(network), torch.jit.trace(network, BATCH), exported):
+    strict = torch.export.export(network, (BATCH,), strict=True).module()
+    for other in (torch.jit.script(network), torch.jit.trace(network, BATCH), exported, strict):
         torch.testing.assert_close(other(BATCH), expected)
     norm.remove()
-
-
-@pytest.mark.medium
-@pytest.mark.filterwarnings("ignore:dance")
-def test_the_running_statistics_of_full_graphs_are_averaged() -> None:
-    layers = [nn.BatchNorm1d(3, momentum=1.0).double() for _ in range(2)]
-    norms = [AllSitesNorm([layer]) for layer in layers]
-    for site, layer in enumerate(layers):
-        torch.compile(nn.Sequential(layer), fullgraph=True, backend="eager")(BATCH + 2 * site)
-    mean = (norms[0].summarize() + norms[1].summarize()) / 2
-    for norm, layer in zip(norms, layers, strict=True):
-        norm.update(mean)
-        norm.remove()
-        torch.testing.assert_close(layer.running_mean, BATCH.mean(0) + 1, rtol=0, atol=1e-6)

@@ -132,8 +132,9 @@ def follow_remedies(rank):
     torch.manual_seed(rank)
     g, d = script(nn.Linear(4, 4)), script(make_network(nn.Identity)[0])
     optimizers = [torch.optim.SGD(network.parameters(), 0.05) for network in (g, d)]
-    with pytest.warns(UserWarning, match="BatchNorm within TorchScript"):
-        attach(g, d, *optimizers, method="synchronous").close()
+    with pytest.raises(ValueError, match=r'BatchNorm within TorchScript.*batch_norm="local"'):
+        attach(g, d, *optimizers, method="synchronous")
+    attach(g, d, *optimizers, method="synchronous", batch_norm="local").close()
     with pytest.raises(ValueError, match=r"TorchScript.*wrap it in nn\.Sequential"):
         attach(g, d, *optimizers)
     start = g.weight.detach().clone()

@@ -1,8 +1,7 @@
-"""A discriminator that compares samples is found by its behaviour, and reported if the sites' data differ."""
+"""A discriminator that compares samples is found by its behaviour, and refused if the sites' data differ."""
 
 from __future__ import annotations
 
-import warnings
 from copy import deepcopy
 
 import pytest
@@ -148,15 +147,15 @@ CALLS = {
 
 
 def train(rank, make_critic, distance=3.0, how="call", without=(), exports=False):
-    """Returns the warnings about comparisons."""
+    """Returns the errors."""
     torch.manual_seed(0)
     g, d = mlp(4, 8, 2), make_critic()
     g_adam, d_adam = (torch.optim.Adam(each.parameters()) for each in (g, d))
     gan = attach(g, d, g_adam, d_adam, method="synchronous", codec="none", without=without)
     torch.manual_seed(rank)
     score = CALLS[how](d)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    errors = []
+    try:
         for batch in gan.batches(torch.randn(22, 16, 2) + distance * rank):
             fake = g(torch.randn(16, 4))
             descend(d_adam, d_loss(score(batch), score(fake.detach())))
@@ -164,8 +163,10 @@ def train(rank, make_critic, distance=3.0, how="call", without=(), exports=False
             assert not any(layer._forward_pre_hooks or layer._forward_hooks for layer in d.modules())
             if exports and gan.step == 5:
                 torch.export.export(nn.Sequential(nn.Linear(2, 2)), (batch,), strict=True)
+    except ValueError as error:
+        errors.append(str(error))
     gan.close()
-    return [str(each.message) for each in caught if "compares samples" in str(each.message)]
+    return errors
 
 
 def train_all(rank, _world):
@@ -179,12 +180,11 @@ def train_all(rank, _world):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("name", [*COMPARING, "forward"])
-def test_one_site_says_once_what_will_happen_and_what_helps(name):
-    first, second = run_once(train_all, 2)
-    [message] = first[name]
-    assert "collapse" in message
-    assert "mbstd_group_size=1" in message
-    assert second[name] == []
+def test_all_sites_stop_and_say_what_would_happen_and_what_helps(name):
+    for results in run_once(train_all, 2):
+        [message] = results[name]
+        assert "collapse" in message
+        assert "mbstd_group_size=1" in message
 
 
 @pytest.mark.processes

@@ -154,11 +154,8 @@ def check_pix2pix(rank, way):
     for size, has_statistics in ((1, True), (4, False), (4, True)):
         joined = normalize(torch.cat([images[:size] for images in IMAGES])).chunk(SITES)[rank]
         is_spared = size == 1 or not has_statistics
-        output, said = translate(
-            rank, nn.BatchNorm2d(2, track_running_stats=has_statistics), size, **WAYS[way]
-        )
+        output, _ = translate(rank, nn.BatchNorm2d(2, track_running_stats=has_statistics), size, **WAYS[way])
         torch.testing.assert_close(output, normalize(IMAGES[rank][:size]) if is_spared else joined)
-        assert ("as at test time" in said) == is_spared
         norm = nn.BatchNorm2d(2, track_running_stats=has_statistics)
         torch.testing.assert_close(
             translate(rank, norm, size, batch_norm="all-sites", **WAYS[way])[0], joined

@@ -54,6 +54,7 @@ class Choice:
         False
     )  # at present, since scripts set modes after `attach`
     has_generator_norms: bool = False  # whether some of those layers are a generator's
+    has_discriminator_norms: bool = False  # whether some are a discriminator's
     has_head_norms: bool = False  # whether some of them would need blending
     has_only_head_norms: bool = False
     has_replicas: bool = False  # `nn.DataParallel` copies those layers to GPUs; only this may differ by rank
@@ -87,6 +88,7 @@ class Method:
             "exact" statistics, or only the "local" ones. It is "none" if there is no such layer.
         spares_discriminators: Whether their layers are kept from offsets that they could have.
         blending: Whether a discriminator's BatchNorm blends each batch with its running statistics instead.
+        sample_norms: Whether it normalizes each sample by itself instead, from the second step on.
         drift: Whether each local step is corrected for the site's drift.
         scaled_rates: Whether adaptive optimizers step with a multiple of their rate.
         untrained: Whether local SGD averages the parameters that training changes without an optimizer.
@@ -104,6 +106,7 @@ class Method:
     batch_norm: BatchNormRule = "none"
     spares_discriminators: bool = False
     blending: bool = False
+    sample_norms: bool = False
     drift: bool = False
     scaled_rates: bool = False
     untrained: bool = False
@@ -124,8 +127,10 @@ class Method:
             phrases.append(f"each site draws noise from its own sector ({self.sectors})")
         if self.blending:
             phrases.append("BatchNorm1d before a head blends each batch with its running statistics")
+        if self.sample_norms:
+            phrases.append("at several sites, a discriminator's BatchNorm normalizes each sample by itself")
         if self.batch_norm in _BATCH_NORM_PHRASES:
-            layers = "any other BatchNorm" if self.blending else "BatchNorm"
+            layers = "any other BatchNorm" if self.blending or self.sample_norms else "BatchNorm"
             phrases.append(f"{layers} that trains at a site sees {_BATCH_NORM_PHRASES[self.batch_norm]}")
         if self.spares_discriminators:
             phrases.append("discriminators get no offsets")
@@ -164,7 +169,15 @@ def resolve_unshared(choice: Choice, history: History) -> Method:
         every=choice.every or AVERAGE_EVERY,
         summary="the discriminators are not shared",
         batch_norm="local" if choice.has_batch_norm else "none",
+        sample_norms=history.sectors is None and _leaves_discriminator_norms_open(choice, history),
     )
+
+
+def _leaves_discriminator_norms_open(choice: Choice, history: History) -> bool:
+    if not choice.has_discriminator_norms or history.has_offsets:
+        return False
+    concerns_generator = choice.pipeline is not None and choice.batch_norm == "all-sites"
+    return choice.batch_norm == "auto" or concerns_generator
 
 
 def describe_interval(steps: int) -> str:

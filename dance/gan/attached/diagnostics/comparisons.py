@@ -1,4 +1,4 @@
-"""Warns once if a discriminator compares the samples of a batch, and the sites' samples differ.
+"""Ends the run if a discriminator compares the samples of a batch, and the sites' samples differ.
 
 Under "synchronous" a site's real batch has only its own data, but its generated batch has those of all sites.
 A discriminator with minibatch deviation or packing then tells the two apart by their variety.
@@ -9,7 +9,6 @@ compares samples do the moments of its inputs ride along with the gradients, for
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
@@ -50,6 +49,7 @@ class ComparisonWatch:
         self._in_step = False
         self._is_over = not self._networks
         self._sends_moments = False  # equal at all sites
+        self._will_collapse = False  # likewise
         self._place: str | None = None  # of the comparison
         self._batch: Tensor | None = None
         self._calls: dict[nn.Module, RecordedCall] = {}  # the first of each outermost module, until the probe
@@ -61,6 +61,14 @@ class ComparisonWatch:
         self._patches = PatchSet()
 
     def begin_step(self, batch: Tensor | None) -> None:
+        """Raises ValueError at all sites once a collapse is predicted."""
+        if self._will_collapse:
+            raise ValueError(
+                f"attach: the discriminator compares samples, {self._place or 'at other sites'}, as "
+                "minibatch deviation and packing do, and the sites' data differ. A real batch has one "
+                "site's data, so the discriminator would punish variety, and the generator would collapse "
+                f"to the data of one site. {_REMEDY}"
+            )
         self._in_step = True
         if self._is_over or self._num_steps < _PROBED_STEP:
             return
@@ -183,17 +191,9 @@ class ComparisonWatch:
     def update(self, mean: Tensor) -> None:
         has_difference = self._sends_moments and do_sites_differ(mean[1:])
         self._sends_moments = bool(mean[0] > 0) and not has_difference
-        if not has_difference or self._is_over:
-            return
-        self.close()
-        if self._speaks():
-            warnings.warn(
-                f"attach: the discriminator compares samples, {self._place or 'at other sites'}, as "
-                "minibatch deviation and packing do, and the sites' data differ. A real batch has one "
-                "site's data, so the discriminator will punish variety, and the generator will collapse "
-                f"to the data of one site. {_REMEDY}",
-                stacklevel=2,
-            )
+        if has_difference:
+            self._will_collapse = True
+            self.close()
 
     def shared_state(self) -> bool:
         return self._sends_moments

@@ -90,12 +90,25 @@ class ForwardPasses:
             self.joining.decide(
                 [inputs.tensors for inputs in all_inputs], lambda: self._runs_alone(all_inputs[0])
             )
-            if len(groups) > 1 and self._has_batch_norm and self.joining.is_on and _are_finite(all_inputs):
+            is_split = len(groups) > 1 and self._has_batch_norm and _are_finite(all_inputs)
+            if is_split and self.joining.is_on:
                 self.joining.record_split()
+            if (is_split or not self.joining.is_on) and not self._keeps_classes(calls):
+                return {}
         for group in groups:
             self._modes.freeze(next(iter(group.values())).call.modes)
             outputs.update(self._run_group(group))
         return outputs
+
+    def _keeps_classes(self, calls: Mapping[int, Call]) -> bool:
+        """Fails all ``calls`` if separate passes would erase the classes."""
+        try:
+            self.joining.check_classes({site: call.inputs for site, call in calls.items()})
+        except ValueError as error:
+            for site in calls:
+                self._failures.record(site, "forward pass", error)
+            return False
+        return True
 
     def _runs_alone(self, inputs: CallTree) -> bool:
         """Tries a pass of one site. BatchNorm refuses a single image after a global pooling."""

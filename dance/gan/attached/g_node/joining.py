@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TypedDict
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
+from dance.batch_norm.conditions import are_plain_images
 from dance.batch_norm.finding import is_batch_norm
 from dance.gan.attached.base.role import Notices
 from dance.gan.attached.base.rules import BatchNormSetting
 from dance.gan.attached.coding.headers import refine_kind
+from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
 
-_DANGER = "A conditional generator then ignores the class if the sites have different ones"
+_NO_LABELS = LabelCounts(calls=0, rows=0, counts={})
+_ALIGN_CALLS = "pass tensors with a row for each sample, and derive other arguments from gan.step"
+_FREE_BATCH_SIZE = "let the generator take any batch size, and return the batch first"
 
 
 class JoiningState(TypedDict):
@@ -34,6 +39,9 @@ class Joining:
         self._norms = [module for module in modules if is_batch_norm(module)]
         self._setting = setting
         self._notices = Notices()
+        # By site, the labels in the tensors and in the numbers of the calls that BatchNorm has seen apart.
+        self._row_labels: dict[int, LabelCounts] = {}
+        self._call_labels: dict[int, LabelCounts] = {}
         self.has_batch_norm = bool(self._norms)
         self._is_declared = independent_samples and not self.has_batch_norm
         self.concatenates = self.has_batch_norm or independent_samples
@@ -49,9 +57,14 @@ class Joining:
         images = [x for inputs in inputs_by_site for x in inputs if refine_kind(x, "sample") == "image"]
         if self._setting == "local" and images:
             reason = 'because it takes images, and batch_norm is "local"'
-        elif self._setting == "auto" and not self.has_succeeded and self._is_translator(images):
+        elif (
+            self._setting == "auto"
+            and images
+            and not self.has_succeeded
+            and self._is_translator(inputs_by_site)
+        ):
             reason = (
-                "because it takes images, and trains on single ones or has no running statistics, as in "
+                "because it takes only images, and trains on single ones or has no running statistics, as in "
                 'pix2pix; batch_norm="all-nodes" joins the batches'
             )
         else:
@@ -61,12 +74,13 @@ class Joining:
         else:
             self.is_pinned = True
 
-    def _is_translator(self, images: Sequence[Tensor]) -> bool:
-        if not images or any(isinstance(norm, nn.BatchNorm1d) for norm in self._norms):
+    def _is_translator(self, inputs_by_site: Sequence[Sequence[Tensor]]) -> bool:
+        if any(isinstance(norm, nn.BatchNorm1d) for norm in self._norms):
             return False
-        return all(len(batch) == 1 for batch in images) or not any(
-            norm.track_running_stats for norm in self._norms
-        )
+        has_single_images = all(x.shape[:1] == (1,) for inputs in inputs_by_site for x in inputs)
+        if not has_single_images and any(getattr(norm, "track_running_stats", True) for norm in self._norms):
+            return False
+        return any(map(are_plain_images, inputs_by_site))  # one site's image may be blank
 
     def record_success(self) -> None:
         self.has_succeeded = True
@@ -75,13 +89,31 @@ class Joining:
     def record_split(self) -> None:
         self._say(
             "split",
-            f"sees some sites apart, since their arguments, image sizes or modes differ. {_DANGER}; pass "
-            "tensors with a row for each sample, and derive other arguments from gan.step",
+            f"sees some sites apart, since their arguments, image sizes or modes differ; {_ALIGN_CALLS}",
         )
+
+    def check_classes(self, arguments_by_site: Mapping[int, object]) -> None:
+        """Takes calls that BatchNorm sees apart. Raises ValueError if the sites have different classes."""
+        if self._setting == "local" or not any(norm.training for norm in self._norms):
+            return
+        for site, arguments in arguments_by_site.items():
+            leaves = tree_leaves(arguments)
+            tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor)]
+            numbers = [torch.tensor([hash(leaf)], device="cpu") for leaf in leaves if isinstance(leaf, int)]
+            self._row_labels[site] = count_labels(self._row_labels.get(site, _NO_LABELS), tensors)
+            self._call_labels[site] = count_labels(self._call_labels.get(site, _NO_LABELS), numbers)
+        groups = max(group_sites(self._row_labels), group_sites(self._call_labels), key=len)
+        if len(groups) > 1:
+            remedy = _ALIGN_CALLS if self.is_on else _FREE_BATCH_SIZE
+            raise ValueError(
+                f"attach: the sites {groups[0]} and {groups[1]} give the generator different classes, and "
+                f"its BatchNorm sees their batches apart, so it would subtract the class; {remedy}, or pass "
+                'method="synchronous"'
+            )
 
     def record_failure(self, error: Exception) -> None:
         if isinstance(error, (MemoryError, torch.OutOfMemoryError)):  # which may pass
-            self._say("memory", f"sees the sites apart while memory is short. {_DANGER}; use smaller batches")
+            self._say("memory", "sees the sites apart while memory is short; use smaller batches")
             return
         if self._is_declared:
             if isinstance(error, FloatingPointError):  # of one site's inputs
@@ -91,10 +123,7 @@ class Joining:
                 "despite independent_samples=True each site gets a pass of its own, because a joint pass has "
                 f"failed with {error!r:.200}; let the generator take any batch size, and put it first",
             )
-        self.stop(
-            f"because a joint pass has failed with {error!r:.200}. {_DANGER}; let it take any batch "
-            "size, and return the batch first"
-        )
+        self.stop(f"because a joint pass has failed with {error!r:.200}; {_FREE_BATCH_SIZE}")
 
     def stop(self, reason: str) -> None:
         self.is_on = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from dance.batch_norm.finding import warn_about_scripted_norms
+from dance.batch_norm.finding import refuse_scripted_norms
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import Role
 from dance.gan.attached.base.rules import (
@@ -87,9 +87,9 @@ class Auto(MethodSpec):
     def prepare(self, setup: RankSetup, *, has_trained: bool) -> None:
         choice = setup.options.choice
         if _may_spare_discriminators(choice):
-            warn_about_scripted_norms(setup.generators.layers())
+            refuse_scripted_norms(setup.generators.layers())
         elif choice.batch_norm != "local":
-            warn_about_scripted_norms((setup.generators + setup.discriminators).layers())
+            refuse_scripted_norms((setup.generators + setup.discriminators).layers())
 
     def make_role(self, setup: RankSetup) -> Role:
         if setup.options.is_model_parallel:

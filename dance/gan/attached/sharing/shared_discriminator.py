@@ -80,7 +80,7 @@ class SharedDiscriminator:
     def step(self, step: int) -> None:
         """Finishes the last mean and starts the next one, if one is due before the batch of ``step``."""
         method = self.method
-        self.norms.start_batch(method, has_peers=len(self._sectors.weights) > 1)
+        self.norms.start_batch(step, method, has_peers=len(self._sectors.weights) > 1)
         if self.mean is not None:
             self.mean.finish_round()
             self.mean.start_batch(step, method, has_peers=self._has_peers)

@@ -51,12 +51,15 @@ class SiteNorms:
     def offsets(self) -> AllSitesNorm:
         return self._offsets
 
-    def start_batch(self, method: Method, *, has_peers: bool) -> None:
+    def start_batch(self, step: int, method: Method, *, has_peers: bool) -> None:
         self._end_batch()
         self._is_in_batch = True
         self._uses_offsets = method.batch_norm == "all-sites" and has_peers
         self._offsets.set_active(self._uses_offsets)
-        self._blended.install()
+        if step == 0 or method.blending:  # the first batch shows the noise
+            self._blended.install()
+        else:
+            self._blended.remove()
 
     def _end_batch(self) -> None:
         if self._is_in_batch and self._uses_offsets:

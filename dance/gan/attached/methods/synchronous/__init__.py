@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dance.batch_norm.finding import warn_about_scripted_norms
+from dance.batch_norm.finding import refuse_scripted_norms
 from dance.codecs import Like
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import Codecs, Setting
@@ -53,7 +53,7 @@ class Synchronous(MethodSpec):
         from dance.gan.attached.methods.synchronous.site import SynchronousSite  # it loads lowrank
 
         if setup.options.choice.batch_norm != "local":
-            warn_about_scripted_norms((setup.generators + setup.discriminators).layers())
+            refuse_scripted_norms((setup.generators + setup.discriminators).layers())
         self._site = SynchronousSite(
             setup.generators,
             setup.discriminators,
