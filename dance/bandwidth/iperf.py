@@ -7,7 +7,7 @@ accepted: UDP may lose most of that, and TCP's buffer takes it in bursts.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 # A sender's log passes for the receiver's if all that did not arrive is less than this part of any interval.
 _MAX_ERROR = 0.2
@@ -39,7 +39,6 @@ class Log:
 
     intervals: list[Interval] = field(default_factory=list)
     is_sender: bool = False
-    is_udp: bool = False
     received: Interval | None = None
     interruption: str = ""
 
@@ -49,8 +48,8 @@ def describe_early_end(last_line_number: int) -> str:
     return f"the output ends early (line {last_line_number})"
 
 
-def find_arrivals(logs: Sequence[Log]) -> tuple[list[Interval], str]:
-    """Returns the rates that arrived according to the logs of a test's ends, and a warning or "".
+def find_arrivals(logs: Sequence[Log]) -> list[Interval]:
+    """Returns the rates that arrived according to the logs of a test's ends.
 
     Raises ValueError if the logs do not tell them.
     """
@@ -61,30 +60,25 @@ def find_arrivals(logs: Sequence[Log]) -> tuple[list[Interval], str]:
         raise ValueError("iperf3's output has no intervals; measure again with -i 1")
     for log in measured_logs:
         if not log.is_sender:
-            return _drop_stub(log.intervals), ""
-    return _estimate_arrivals(measured_logs[0])
+            return _drop_stub(log.intervals)
+    return _read_sender(measured_logs[0])
 
 
-def _estimate_arrivals(log: Log) -> tuple[list[Interval], str]:
+def _read_sender(log: Log) -> list[Interval]:
     """Implements `find_arrivals` for a sender's log."""
     intervals = _drop_stub(log.intervals)
     if log.received is None or not log.received.mbps:  # a server, or an interrupted client, prints 0
         problem = "this is the output of iperf3's sender, which does not say what arrived"
         if log.interruption:
             problem = f"the test broke off: {log.interruption}, and {problem}"
-        if log.is_udp:
-            raise ValueError(f"{problem}; {_ASK_FOR_RECEIVER}")
-        return intervals, f"{problem}, and its rates jump as its buffer fills; {_ASK_FOR_RECEIVER}"
-    missing_mbit = sum(interval.mbit for interval in log.intervals) - log.received.mbit
-    if abs(missing_mbit) < _MAX_ERROR * min(interval.mbit for interval in intervals):
-        return intervals, ""
-    sent_mbps = sum(interval.mbps for interval in intervals) / len(intervals)
-    scale = log.received.mbps / sent_mbps if sent_mbps else 0.0
-    warning = (
-        f"this is the output of iperf3's sender, so its rates were scaled to the {log.received.mbps:.3g} "
-        f"Mbit/s that arrived on average, and their changes may not be the link's; {_ASK_FOR_RECEIVER}"
-    )
-    return [replace(interval, mbps=interval.mbps * scale) for interval in intervals], warning
+        raise ValueError(f"{problem}; {_ASK_FOR_RECEIVER}")
+    sent_mbit = sum(interval.mbit for interval in log.intervals)
+    if abs(sent_mbit - log.received.mbit) >= _MAX_ERROR * min(interval.mbit for interval in intervals):
+        raise ValueError(
+            f"this is the output of iperf3's sender, whose rates are not the link's: it sent {sent_mbit:.3g} "
+            f"Mbit, and {log.received.mbit:.3g} arrived; {_ASK_FOR_RECEIVER}"
+        )
+    return intervals
 
 
 def _drop_stub(intervals: list[Interval]) -> list[Interval]:

@@ -84,7 +84,6 @@ def _parse_report(report: _Object) -> list[Log]:
     settings = report["start"]["test_start"]
     is_client = "connecting_to" in report["start"]
     log.is_sender = is_client != bool(settings["reverse"])
-    log.is_udp = settings["protocol"] == "UDP"
     for interval in report["intervals"]:
         if len({stream.get("sender") for stream in interval["streams"]}) > 1:
             raise ValueError(TWO_DIRECTIONS)

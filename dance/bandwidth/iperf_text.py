@@ -133,7 +133,6 @@ class _Section:
             if not self._intervals:
                 self._streams.add(connection[1])
         elif "Datagrams" in line:
-            log.is_udp = True
             # Only a receiver has jitter, whose first digit would pass for a sender's column.
             self._has_known_role |= "Jitter" in line and not self._intervals
 

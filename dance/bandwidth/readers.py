@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
@@ -32,19 +31,14 @@ _JSON_LINES = 5  # lines that are searched for the start of JSON, which may foll
 _MAX_HEADER_LENGTH = 5000  # characters
 
 
-# A run reads its traces to validate them, and again to use them. Python's own record of the warnings that it
-# has shown does not last that long: any change of the filters, as by an import, clears it.
-_shown_warnings: set[str] = set()
-
-
 def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
     """Reads a file of one of four formats; empty lines and # comments are skipped.
 
-    - Lines 'seconds mbps'. It warns if the numbers suggest other units, which a header must name.
+    - Lines 'seconds mbps'. If the numbers suggest other units, a header must name them.
     - The text or JSON that iperf3 prints for one test; parallel streams count together. Only the receiver
-      knows the rates that arrived, so take its output, or the client's with ``--get-server-output``. Where a
-      sender's rates differ from the receiver's total, they are scaled to it, with a warning. An interrupted
-      test gives the intervals up to its end.
+      knows the rates that arrived, so take its output, or the client's with ``--get-server-output``. A
+      sender's rates are read only if they match the receiver's total. An interrupted test gives the
+      intervals up to its end.
     - Mahimahi (Netravali et al., USENIX ATC 2015): one number per line, the millisecond of an opportunity to
       deliver 1,500 bytes, in rising order; the trace repeats after the last one.
     - A table with a header: a column of times and one of rates, whose names end with their unit (seconds, ms,
@@ -112,25 +106,18 @@ def _read_any_format(path: str | Path, bin_s: float) -> Trace:
     # Without a header, spaces separate the columns, and the times themselves imply their unit.
     columns = Columns(separator=None, count=2, time_index=0, rate_index=1, unit_s=None, unit_mbps=1.0)
     trace = read_table(columns, all_blocks, has_header=False)
-    _warn_if_implausible(trace, path)
+    _check_plausible(trace)
     return trace
 
 
-def _warn_if_implausible(trace: Trace, path: str | Path) -> None:
-    """Warns, once, if a file without a header seems to have smaller units than seconds and Mbit/s."""
+def _check_plausible(trace: Trace) -> None:
+    """Raises FileError if a file without a header seems to have smaller units than seconds and Mbit/s."""
     mean_step_s = trace.period_s / len(trace.mbps)
-    if mean_step_s <= _MAX_PLAUSIBLE_STEP_S and trace.mbps.mean() <= _MAX_PLAUSIBLE_MBPS:
-        return
-    _warn_once(
-        f"trace {path} has no header and was read as seconds and Mbit/s: {trace}. Name its units in a "
-        "first line, such as 'ms kbps', or 'seconds mbps' if that is right"
-    )
-
-
-def _warn_once(message: str) -> None:
-    if message not in _shown_warnings:
-        warnings.warn(message, stacklevel=5)  # the caller of `read_trace`
-        _shown_warnings.add(message)
+    if mean_step_s > _MAX_PLAUSIBLE_STEP_S or trace.mbps.mean() > _MAX_PLAUSIBLE_MBPS:
+        raise FileError(
+            f": it has no header, and in seconds and Mbit/s it would be {trace}. Name its units in a first "
+            "line, such as 'ms kbps', or 'seconds mbps' if that is right"
+        )
 
 
 def _read_iperf(path: str | Path, blocks: Iterable[Rows], *, as_json: bool) -> Trace:
@@ -140,11 +127,9 @@ def _read_iperf(path: str | Path, blocks: Iterable[Rows], *, as_json: bool) -> T
         else:
             lines = chain.from_iterable(zip(rows.line_numbers, rows.texts, strict=True) for rows in blocks)
             logs = parse_text(lines)
-        intervals, warning = find_arrivals(logs)
+        intervals = find_arrivals(logs)
     except ValueError as error:
         raise FileError(f": {error}") from None
-    if warning:
-        _warn_once(f"trace {path}: {warning}")
     times_s = np.array([interval.start_s for interval in intervals])
     mbps = np.array([interval.mbps for interval in intervals])
     return make_trace(times_s, mbps)

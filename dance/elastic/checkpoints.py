@@ -227,14 +227,14 @@ class Checkpoints:
     def resume(self) -> int:
         """Loads the newest intact checkpoint. All ranks call it.
 
-        A damaged checkpoint is skipped with a warning. A part that it lacks keeps its state, with a warning.
+        A damaged checkpoint is skipped with a warning.
         A rank whose own state is missing, as after a full disk, takes that of another, with a warning.
 
         Returns:
             The number of steps done; 0 without a checkpoint.
 
         Raises:
-            ValueError: A state does not fit, such as that of another model, or was saved under another name.
+            ValueError: A state does not fit, such as that of another model, or the checkpoint lacks a part.
             DanceError: The folder cannot be created.
         """
         if self._has_delegate():
@@ -302,8 +302,8 @@ class Checkpoints:
         """
         rank, world = self._get_rank_and_world()
         manifest = choose_manifest(manifests, rank, world)
-        missing_names = self._find_missing_parts(manifest)
-        names = [name for name in self._parts if name not in missing_names]
+        self._check_has_all_parts(manifest)
+        names = list(self._parts)
         files: set[StateFile] = set()
         for name in names:
             sources = manifests if self._needs_all_states(name, manifest, manifests) else [manifest]
@@ -322,7 +322,7 @@ class Checkpoints:
                 )
             return False
         if rank == 0:
-            warn_of_gaps(manifests, missing_names)
+            warn_of_gaps(manifests)
         if self._elastic_part is not None:
             self._elastic_part.members.record_checkpoint(step)
         # The elastic part comes last: it may replace the model with that of another node.
@@ -374,8 +374,8 @@ class Checkpoints:
         else:
             _load_plain_state(part, state)
 
-    def _find_missing_parts(self, manifest: Manifest) -> list[str]:
-        """Returns the parts that a checkpoint lacks. Raises ValueError if it has others in their place."""
+    def _check_has_all_parts(self, manifest: Manifest) -> None:
+        """Raises ValueError if a checkpoint lacks a part, which would start anew beside the trained ones."""
         missing_names = [name for name in self._parts if name not in manifest["files"]]
         extra_names = [name for name in manifest["files"] if name not in self._parts]
         if missing_names and extra_names:
@@ -383,7 +383,12 @@ class Checkpoints:
                 f"Checkpoints: step {manifest['step']} has no {', '.join(missing_names)}, but "
                 f"{', '.join(extra_names)}; pass the parts under the names that they were saved with"
             )
-        return missing_names
+        if missing_names:
+            raise ValueError(
+                f"Checkpoints: step {manifest['step']} has no {', '.join(missing_names)}, which would start "
+                "anew; if that is intended, resume with a Checkpoints of the other parts, and save with a "
+                "second one that has all"
+            )
 
     def _has_delegate(self) -> bool:
         """Returns whether the first rank of this machine saves and resumes for this one."""

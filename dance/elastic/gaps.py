@@ -47,8 +47,8 @@ def lacks_shards(
     return False
 
 
-def warn_of_gaps(manifests: Sequence[Manifest], missing_names: Sequence[str]) -> None:
-    """Warns the caller of `resume` of the ranks and the parts that a checkpoint lacks."""
+def warn_of_gaps(manifests: Sequence[Manifest]) -> None:
+    """Warns the caller of `resume` of the ranks that a checkpoint lacks."""
     step = manifests[0]["step"]
     saved_ranks = {manifest["rank"] for manifest in manifests}
     lost_ranks = [str(rank) for rank in range(manifests[0]["world"]) if rank not in saved_ranks]
@@ -60,8 +60,4 @@ def warn_of_gaps(manifests: Sequence[Manifest], missing_names: Sequence[str]) ->
             f"here; resuming from the states of the others, without its residuals{loss}. To resume an "
             "earlier step instead, move the later ones out of all folders",
             stacklevel=4,
-        )
-    if missing_names:
-        warnings.warn(
-            f"Checkpoints: step {step} has no {', '.join(missing_names)}, which is not restored", stacklevel=4
         )

@@ -31,11 +31,11 @@ def written(tmp_path: Path, text: str) -> Path:
 
 
 @pytest.mark.filterwarnings("error")
-def test_implausible_units_warn_until_a_header_names_them(tmp_path: Path) -> None:
+def test_implausible_units_are_refused_until_a_header_names_them(tmp_path: Path) -> None:
     lines = "0 3000\n2000 4000\n"
-    with pytest.warns(UserWarning, match=r"over 4,000.0 s, on average 3,500.00 Mbit/s.*'ms kbps'"):
+    with pytest.raises(ValueError, match=r"over 4,000.0 s, on average 3,500.00 Mbit/s.*'ms kbps'"):
         read_trace(written(tmp_path, lines))
-    with pytest.warns(UserWarning, match="read as seconds and Mbit/s"):
+    with pytest.raises(ValueError, match="has no header"):
         read_trace(written(tmp_path, "0 3000000\n1 4000000\n"))
     assert read_trace(written(tmp_path, "0 3000\n60 4000\n")).period_s == 120
     assert read_trace(written(tmp_path, "seconds mbps\n" + lines)).period_s == 4000
@@ -414,10 +414,3 @@ def test_texts_that_name_no_trace(text: str, message: str) -> None:
 def test_an_unknown_generator_is_named() -> None:
     with pytest.raises(ValueError, match="unknown generator 'waves'; expected one of steps, markov, walk"):
         parse_trace("waves:1")
-
-
-def test_a_trace_that_is_read_twice_warns_once(tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
-    path = written(tmp_path, "0 3000000\n1 4000000\n")
-    read_trace(path)
-    parse_link(str(path))
-    assert len(recwarn) == 1

@@ -6,7 +6,6 @@ The link had 20 Mbit/s towards the server and 8 back; for tcp_large_buffer and t
 from __future__ import annotations
 
 import json
-import shutil
 import warnings
 from pathlib import Path
 
@@ -47,35 +46,22 @@ def test_a_receiver_gives_the_rate_of_the_link(name, link_mbps):
     assert trace.mbps.mean() == pytest.approx(link_mbps * PAYLOAD[name[:3]], rel=0.03)
 
 
-@pytest.mark.parametrize(
-    ("name", "link_mbps"),
-    [
-        ("udp_loss.client.txt", 20),
-        ("udp_loss.client.json", 20),
-        ("tcp_large_buffer.client.txt", 2),
-        ("tcp_large_buffer.client.json", 2),
-    ],
-)
-def test_a_sender_is_scaled_to_what_arrived(name, link_mbps, tmp_path):
-    with pytest.warns(UserWarning, match="scaled to .* --get-server-output") as caught:
-        trace = read_trace(shutil.copy(LOGS / name, tmp_path))  # a file is warned of only once
-    assert caught[0].filename == __file__
-    assert trace.mbps.mean() == pytest.approx(link_mbps * PAYLOAD[name[:3]], rel=0.03)
+@pytest.mark.parametrize("name", ["udp_loss", "tcp_large_buffer"])
+@pytest.mark.parametrize("suffix", ["txt", "json"])
+def test_a_sender_whose_data_has_not_arrived_is_refused(name, suffix):
+    with pytest.raises(ValueError, match=r"not the link's: it sent .* --get-server-output"):
+        read_trace(LOGS / f"{name}.client.{suffix}")
 
 
 def test_a_sender_whose_data_has_arrived_is_read_as_it_is():
     assert read_silently(LOGS / "tcp.client.txt").mbps.tolist() == [21.7, 18.8, 19.7, 18.8, 18.8]
 
 
-@pytest.mark.parametrize("name", ["tcp_reverse.server.txt", "tcp_reverse.server.json"])
-def test_a_server_that_sends_over_tcp_is_read_with_a_warning(name, tmp_path):
-    with pytest.warns(UserWarning, match="does not say what arrived"):
-        assert len(read_trace(shutil.copy(LOGS / name, tmp_path)).mbps) == 5
-
-
 @pytest.mark.parametrize(
     ("name", "cause"),
     [
+        ("tcp_reverse.server.txt", "does not say what arrived"),
+        ("tcp_reverse.server.json", "does not say what arrived"),
         ("udp_reverse.server.txt", "does not say what arrived"),
         ("udp_reverse.server.json", "does not say what arrived"),
         ("tcp_bidir.client.txt", "without --bidir"),

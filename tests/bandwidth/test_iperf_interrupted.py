@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import warnings
 from pathlib import Path
 
@@ -41,11 +40,12 @@ def test_a_receiver_gives_each_interval_once(name, mbps):
     assert trace.mbps.tolist() == pytest.approx(mbps, abs=0.07 if name.endswith("json") else 1e-9)
 
 
-def test_a_sender_names_the_line_and_the_cause(tmp_path):
-    with pytest.warns(UserWarning, match=r"control socket has closed unexpectedly \(line 8\)"):
-        trace = read_trace(shutil.copy(INTERRUPTED / "tcp_server_killed.client.txt", tmp_path))
-    assert trace.mbps.tolist() == [7.99, 8.07, 8.0]
-    for name in ("udp_server_stopped.client.txt", "udp_server_killed.client.json"):
+def test_a_sender_names_the_line_and_the_cause():
+    for name in (
+        "tcp_server_killed.client.txt",
+        "udp_server_stopped.client.txt",
+        "udp_server_killed.client.json",
+    ):
         with pytest.raises(ValueError, match="broke off") as caught:
             read_trace(INTERRUPTED / name)
         cause, number = re.search(r"broke off: (.*) \(line (\d+)\)", str(caught.value)).groups()
@@ -77,7 +77,6 @@ def test_a_log_that_is_cut_anywhere_gives_its_first_rates_or_its_last_line(path,
             assert found == rates[: len(found)]
 
 
-@pytest.mark.filterwarnings("ignore:.*does not say what arrived")
 def test_the_total_of_one_stream_is_not_that_of_all(tmp_path):
     lines = [
         f"[{stream}]   0.00-1.00   sec  1.19 MBytes  {mbps} Mbits/sec    0   {role}"
@@ -90,7 +89,8 @@ def test_the_total_of_one_stream_is_not_that_of_all(tmp_path):
         ]
     ]
     (tmp_path / "log").write_text("\n".join(lines))
-    assert read_trace(tmp_path / "log").mbps.tolist() == [20]
+    with pytest.raises(ValueError, match="does not say what arrived"):
+        read_trace(tmp_path / "log")
 
 
 def test_a_message_may_land_within_a_line(tmp_path):

@@ -59,8 +59,13 @@ def test_a_part_that_is_missing_is_named(tmp_path: Path) -> None:
     trained, model = _long_run(tmp_path), nn.Linear(3, 3)
     with pytest.raises(ValueError, match="has no net, but model"):
         Checkpoints(tmp_path, net=model).resume()
-    with pytest.warns(UserWarning, match="has no teacher"):
-        assert Checkpoints(tmp_path, model=model, teacher=nn.Linear(2, 2)).resume() == 9
+    extended = Checkpoints(tmp_path, model=model, teacher=nn.Linear(2, 2))
+    with pytest.raises(ValueError, match="has no teacher, which would start anew"):
+        extended.resume()
+    assert Checkpoints(tmp_path, model=model).resume() == 9  # the remedy
+    with pytest.warns(UserWarning, match="previous-"):
+        extended.save(10)
+    assert extended.resume() == 10
     assert torch.equal(model.weight, trained.weight)
 
 
