@@ -108,7 +108,7 @@ def _fit(case: Case, seed: int, root: Path, python: str) -> str:
 
 
 def _draw(run: Path, group: Group) -> Tensor:
-    generator = dance.gan.load_generator(run, site=group.site)
+    generator = dance.gan.load_generator(run, site=group.site, allow_copies=True)
     classes = [generator.class_names.index(f"class{group.label}")] if generator.class_names else []
     return generator.sample(_SAMPLES, classes=classes)
 
@@ -182,7 +182,7 @@ def main(
             samples = [_draw(root / "run", group) for group in case.groups]
             kids, coverages = score(samples, [group.test for group in case.groups])
             preview = encode_preview(samples[int(np.argmin(coverages))][:_PREVIEW_SAMPLES])
-            steps = dance.gan.load_generator(root / "run").round
+            steps = dance.gan.load_generator(root / "run", all_classes=False, allow_copies=True).round
             outcome = Outcome(
                 task.name, name, version, seed, steps, kids, coverages, has_warned, preview, cpu_name()
             )

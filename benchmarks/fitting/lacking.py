@@ -119,7 +119,7 @@ def _learn_at_sites(task: Task, seed: int, root: Path) -> list[nn.Module]:
     paths = [root / f"{folder.name}-seed{seed}.pt2" for folder in folders]
     for folder, path in zip(folders, paths, strict=True):
         if not path.exists():
-            dance.gan.learn(root / "run", folder, out=path, seed=seed, compare=False)
+            dance.gan.learn(root / "run", folder, out=path, seed=seed, compare=False, all_classes=True)
     return [load_model(path)[0] for path in paths]
 
 

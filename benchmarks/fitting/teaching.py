@@ -163,13 +163,13 @@ def _fit(task: Task, sites: Sequence[int], steps: int, seed: int, root: Path) ->
 def _draw(root: Path, count: int) -> Examples:
     path = root / "drawn.npz"
     path.unlink(missing_ok=True)
-    arguments = ["sample", str(root / "run"), "-n", str(count), "--out", str(path)]
+    arguments = ["sample", str(root / "run"), "-n", str(count), "--out", str(path), "--no-all-classes"]
     subprocess.run([sys.executable, "-m", "dance", *arguments], check=True)
     arrays = np.load(path)
     images = torch.from_numpy(arrays["images"]).view(*arrays["images"].shape[:3], -1).permute(0, 3, 1, 2)
     if "masks" in arrays:
         return Examples(images, torch.from_numpy(arrays["masks"]))
-    names = dance.gan.load_generator(root / "run").class_names
+    names = arrays["class_names"].tolist()
     classes = torch.tensor([int(name.removeprefix("class")) for name in names])
     return Examples(images, classes[arrays["labels"]])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +15,6 @@ from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.threads import limit_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.cli.parsing import merge_repeats, parse
-from dance.errors import DanceError
 
 if TYPE_CHECKING:
     import torch
@@ -42,9 +41,12 @@ class SampleConfig:
     equally."""
     site: str | None = None
     """Site whose images to draw, from a run of `dance fit`; None: all equally."""
-    all_classes: bool = False
-    """Draw each class in each style of a run of `dance fit --labels`, also where a site lacks the class.
-    FILE.png then has two samples of each pair, in labelled rows."""
+    all_classes: bool | None = None
+    """Draw each class in each style of a run of `dance fit --labels`, also where a site lacks the class. With
+    this flag FILE.png has two samples of each pair, in labelled rows. None: if the styles would otherwise
+    differ in their classes."""
+    allow_copies: bool = False
+    """Draw even if the run's scores have found training images among its samples."""
     masks: bool = True
     """Draw masks too, in nnU-Net's layout, if the run is one of `dance fit --masks`."""
     card_inside: bool = True
@@ -60,6 +62,7 @@ class _Drawn:
     count: int
     stopped: bool
     site_names: Sequence[str] = ()
+    all_classes: bool = False
     notes: Sequence[str] = ()
 
 
@@ -71,7 +74,6 @@ examples:
   dance sample runs/first -n 1000 --out digits
   dance sample runs/first -n 1000 --out digits.npz --seed 1
   dance sample run -n 100 --site raabin --out drawn
-  dance sample run -n 3000 --all-classes --out drawn    # where sites lack classes
   dance sample run -n 3000 --out Dataset001_Cells    # after dance fit --masks
   dance sample runs/first --out generator.pt2    # for torch.export.load, without dance"""
     config = parse(SampleConfig, "dance sample", description, merge_repeats(arguments, ("--classes",)))
@@ -93,14 +95,16 @@ examples:
         check_all_classes(run, info)
     is_class_grid = config.all_classes and out.suffix == ".png" and not (config.site or config.classes)
     if info is not None and is_class_grid:
-        _draw_class_grid(run, info, out)
+        _draw_class_grid(config, run, info, out)
         return 0
     if info is not None and config.masks and (run / PAIRS).exists() and out.suffix not in (".png", ".pt2"):
         drawn = _draw_pairs(config, run, info, out, device)
     else:
-        drawn = _draw_images(config, info, out, device)
+        drawn = _draw_images(config, run, info, out, device)
     if info is not None and drawn.count:
         _describe_files(config, run, info, drawn, out)
+    elif drawn.count and out.is_dir():
+        _mark_folder(run, drawn.generator, out)
     if drawn.stopped:
         content = f"stopped by Ctrl-C: {drawn.count:,} of {config.number:,} images"
     elif drawn.count:
@@ -111,12 +115,15 @@ examples:
     return EXIT_INTERRUPTED if drawn.stopped else 0
 
 
-def _draw_class_grid(run: Path, info: RunInfo, out: Path) -> None:
+def _draw_class_grid(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> None:
+    from dance.gan.fitting.known_copies import refuse_copies
     from dance.gan.fitting.outputs import draw_class_grid
     from dance.gan.styled.crossing import describe_unlinked_sites
     from dance.gan.styled.runs import load_network
 
     net, step = load_network(run, info)
+    if not config.allow_copies:
+        refuse_copies(run, info, step)
     write_file(out, draw_class_grid(net, info))
     if warning := describe_unlinked_sites(info.sites):
         print(escape_invisible(f"warning: {warning}"))
@@ -124,17 +131,17 @@ def _draw_class_grid(run: Path, info: RunInfo, out: Path) -> None:
     print(escape_invisible(f"the classes in all styles, after {step} rounds of training: {out}"))
 
 
-def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path, device: torch.device) -> _Drawn:
+def _draw_images(
+    config: SampleConfig, run: Path, info: RunInfo | None, out: Path, device: torch.device
+) -> _Drawn:
     from dance.gan.loading import load_generator
     from dance.gan.sampling import write_sample
-    from dance.gan.styled.runs import load_fitted
 
-    if info is None:
-        generator = load_generator(config.run, site=config.site)
-    else:
-        generator = load_fitted(
-            Path(config.run).expanduser(), info, config.site, all_classes=config.all_classes
-        )
+    names = [site.name for site in info.styles if config.site in (None, site.name)] if info else []
+    all_classes = info is not None and _choose_all_classes(config, info, names)
+    generator = load_generator(
+        run, site=config.site, all_classes=all_classes, allow_copies=config.allow_copies
+    )
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
     if out.suffix != ".pt2":  # an exported program must open without a GPU
         generator.to(device)
@@ -142,24 +149,35 @@ def _draw_images(config: SampleConfig, info: RunInfo | None, out: Path, device: 
         result = write_sample(
             generator, out, config.number, seed=config.seed, classes=classes, progress=progress
         )
-    names = [site.name for site in info.styles if config.site in (None, site.name)] if info else []
-    return _Drawn(generator.cpu(), result.count, result.stopped, names)
+    return _Drawn(generator.cpu(), result.count, result.stopped, names, all_classes)
+
+
+def _choose_all_classes(config: SampleConfig, info: RunInfo, site_names: Sequence[str]) -> bool:
+    from dance.gan.styled.crossing import choose_all_classes
+
+    class_names = [info.class_names[_parse_class(text, info.class_names)] for text in config.classes]
+    return choose_all_classes(info, site_names, class_names, config.all_classes)
 
 
 def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, device: torch.device) -> _Drawn:
+    from dance.gan.fitting.known_copies import refuse_copies
     from dance.gan.fitting.pair_files import write_pairs
     from dance.gan.sampling import check_fits_memory
     from dance.gan.styled.pairs import Pairs
     from dance.gan.styled.runs import load_fitted, wrap_generator
 
     pairs = Pairs.load(run, info)
-    generator = wrap_generator(pairs.net, info, pairs.step, config.site, all_classes=config.all_classes)
+    if not config.allow_copies:
+        refuse_copies(run, info, pairs.step)
+    site_names = [info.sites[number].name for number in pairs.list_sites(config.site, ())]
+    all_classes = _choose_all_classes(config, info, site_names)
+    generator = wrap_generator(pairs.net, info, pairs.step, config.site, all_classes=all_classes)
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
     check_fits_memory(generator, out, config.number)
-    sites = pairs.list_sites(config.site, classes, all_classes=config.all_classes)
+    sites = pairs.list_sites(config.site, classes, all_classes=all_classes)
     pairs.net.to(device)
     pairs.segmenter.to(device)
-    blocks = pairs.draw(config.number, sites, config.seed, classes, all_classes=config.all_classes)
+    blocks = pairs.draw(config.number, sites, config.seed, classes, all_classes=all_classes)
     with _show_progress(config.number) as progress:
         result = write_pairs(pairs, generator, blocks, out, progress)
     note = f"{result.num_from_sites:,} masks are from the sites' own segmenters"
@@ -168,29 +186,38 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, devic
     notes = [note, *pairs.legend.describe_values()]
     drawn_names = {name for number in sites for name in info.sites[number].class_names}
     missing_names = [name for name in info.class_names if name not in drawn_names]
-    if missing_names and not (config.all_classes or config.classes or config.site):
+    if missing_names and not (all_classes or config.classes or config.site):
         notes.append(
-            f"warning: no site with masks has the classes {', '.join(missing_names)}, so the pairs lack "
+            f"no site with masks has the classes {', '.join(missing_names)}, so the pairs lack "
             "them; --all-classes draws them"
         )
     if (step := load_fitted(run, info).round) != pairs.step:
         notes.append(f"the run is at step {step}; for its pairs, finish `dance fit --masks`")
-    return _Drawn(generator.cpu(), result.count, result.stopped, [info.sites[n].name for n in sites], notes)
+    site_names = [info.sites[number].name for number in sites]
+    return _Drawn(generator.cpu(), result.count, result.stopped, site_names, all_classes, notes)
+
+
+def _mark_folder(run: Path, generator: TrainedGenerator, out: Path) -> None:
+    """A folder from `dance train` holds only images, but `dance clear` must know it by a card."""
+    from dance.gan.fitting.card import locate_outer_card, write_plain_card
+
+    card = locate_outer_card(out)
+    if os.access(card.parent, os.W_OK):
+        write_plain_card(card, run, generator)
 
 
 def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:
-    from dance.gan.fitting.card import CARD, describe_crossing, describe_values, warn_of_copies, write_card
+    from dance.gan.fitting.card import CARD, describe_crossing, describe_values, locate_outer_card, write_card
     from dance.gan.fitting.failures import find_failures
     from dance.gan.fitting.history import History
+    from dance.gan.fitting.known_copies import describe_copies
     from dance.gan.styled import Generator
 
     net = drawn.generator.get_submodule("module.net")
     assert isinstance(net, Generator)
     names = drawn.generator.class_names
     class_names = [names[_parse_class(text, names)] for text in config.classes]
-    history = History()
-    with suppress(DanceError):  # only a card needs the scores
-        history = History.read(run, info)
+    history = History.read(run, info)
     failures = find_failures(
         net,
         info,
@@ -198,9 +225,9 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
         drawn.generator.round,
         drawn.site_names,
         class_names,
-        all_classes=config.all_classes,
+        all_classes=drawn.all_classes,
     )
-    for text in (*warn_of_copies(history, info, drawn.generator.round), *failures.describe(run)):
+    for text in (*describe_copies(history, info, drawn.generator.round), *failures.describe(run)):
         print(escape_invisible(f"warning: {text}"))
     values = describe_values(info, drawn.generator, drawn.site_names, out)
     notes = [*drawn.notes, *filter(None, [values])]
@@ -209,7 +236,7 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
             "the files have more than 8 bits, which the default loader of ImageFolder clips at 255; give it "
             "loader=PIL.Image.open"
         )
-    notes += describe_crossing(info, drawn.site_names, class_names, all_classes=config.all_classes)
+    notes += describe_crossing(info, drawn.site_names, class_names, all_classes=drawn.all_classes)
     for note in notes:
         print(escape_invisible(note))
     if out.is_dir():
@@ -217,7 +244,7 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
         path = out / CARD
         # Version 0.11 wrote only images into the folder, and no masks.
         if not config.card_inside or (info.is_of_0_11 and not (out / "dataset.json").exists()):
-            path = out.resolve().with_name(f"{out.resolve().name}.{CARD}")
+            path = locate_outer_card(out)
             if config.card_inside and not os.access(path.parent, os.W_OK):
                 return
         write_card(path, run, info, drawn.generator, drawn.site_names, notes)

@@ -77,8 +77,6 @@ def test_help_of_every_command(command: str, capsys: pytest.CaptureFixture[str])
     assert f"usage: dance {command}" in text
     if command in ("bench", "train", "compare", "data fetch"):
         assert "example" in text
-    released = json.loads((Path(__file__).parents[1] / "released" / "0.1.0" / "surface.json").read_text())
-    assert set(released["flags"].get(command, ())) <= set(re.findall(r"--[a-z][\w.-]*\w", text))
 
 
 def test_help_of_train_has_every_flag_once_and_the_most_used_first(

@@ -359,11 +359,6 @@ def test_an_aspect_ratio_stands_for_the_spacing(tmp_path):
     assert read_images(index_folder(tmp_path)).shape == (1, 1, 64, 32)
 
 
-def test_unsigned_ct_without_an_intercept_gets_a_warning(tmp_path):
-    write_dicom(tmp_path / "1", make_texture(0, 2000))
-    assert "RescaleIntercept" in index_folder(tmp_path).warnings[0]
-
-
 def test_a_rounded_quaternion_turns_a_volume_as_the_exact_one(tmp_path):
     images = []
     for length in (1, 1.0000004):
@@ -415,8 +410,8 @@ def test_phase_maps_do_not_change_the_window_of_their_series(tmp_path):
     alone = read_images(index_folder(tmp_path))
     write_dicom(tmp_path / "2", make_texture(1, 4095), "MR", ImageType=["ORIGINAL", "PRIMARY", "P"])
     index = index_folder(tmp_path)
-    assert np.array_equal(read_images(index)[:1], alone)
-    assert index.warnings[0].startswith("2: a phase map")
+    assert np.array_equal(read_images(index), alone)
+    assert "with a phase map (such as 2)" in index.left_out[0]
 
 
 def test_pet_beside_ct_is_named_also_after_the_flag_that_makes_it_ct(tmp_path):

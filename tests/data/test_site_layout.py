@@ -148,10 +148,10 @@ def test_a_large_val_is_preferred_to_a_poor_test_folder(tmp_path, test_folders):
     assert {Path(page.path).parts[-3] for page, _ in index_folder(tmp_path, labels=True).test} == {"val"}
 
 
-def test_an_index_sorts_its_classes_as_text_and_a_run_by_value(tmp_path):
-    fill(tmp_path, ["1", "2", "10"], 1)
-    names = index_folder(tmp_path, labels=True).class_names
-    assert (names, sort_classes(names)) == (["1", "10", "2"], ["1", "2", "10"])
+@pytest.mark.parametrize("names", [["1", "10", "2"], list(map(str, range(12))), list(map(str, range(1, 12)))])
+def test_an_index_sorts_its_classes_as_a_run_does(tmp_path, names):
+    fill(tmp_path, names, 1)
+    assert index_folder(tmp_path, labels=True).class_names == sort_classes(set(names)) == names
 
 
 @pytest.mark.parametrize(
@@ -237,7 +237,7 @@ def test_folders_within_numbered_classes_are_all_trained_on(tmp_path, inner):
 def test_classes_may_all_have_the_same_subfolders(tmp_path, classes):
     fill(tmp_path, [f"{name}/{side}" for name in classes for side in ("left", "right")], 1)
     index = index_folder(tmp_path, labels=True)
-    assert index.class_names == sorted(classes)
+    assert index.class_names == classes
     assert "--label-level 2" in index.warnings[0]
 
 

@@ -105,9 +105,9 @@ def test_rows_choose_slices_channels_classes_and_splits():
     assert [(page.number, name) for page, name in split.train] == [(n, "ill") for n in (0, 1, 2, 5)] + [
         (6, "well")
     ]
-    assert [page.number for page, _ in split.held_out] == list(range(10, 20))
-    assert [page.number for page, _ in index.test] == [29]
-    assert "row 4: the patient is also trained on" in index.warnings[0]
+    assert sorted(page.number for page, _ in index.set_aside) == [*range(10, 20), 29]
+    assert not [*split.held_out, *index.test]
+    assert "patients who are trained on" in index.left_out[0]
     assert np.corrcoef(read_images(index)[3].ravel(), voxels[::-1, ::-1, 5, 1].T.ravel())[0, 1] > 0.99
 
 

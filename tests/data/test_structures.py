@@ -229,7 +229,7 @@ def test_numbers_above_16_stay_classes_but_levels_of_grey_do_not(codes, has_pale
         ([(1, "", COLOUR + 9)], [(1, "", COLOUR + 2), (2, "", COLOUR + 9)], [2, 1, 2], False),
         ([(1, "", 1), (3, "", 3)], [(3, "", 3)], [1, 3, 3], False),
         ([(1, "", 255)], [(1, "", 1)], [1, 1], False),
-        ([(1, "", 255)], [(1, "", 100)], [1, 1], True),
+        ([(1, "", 255)], [(1, "", 100)], [1, 1], False),
         ([(1, "liver", 1), (2, "lung", 2)], [(1, "Lung", 1)], [1, 2, 2], False),
         ([(1, "liver", 1)], [(1, "lung", 1)], [1, 2], False),
         ([(1, "liver", 1), (2, "lung", 2)], [(2, "", 2)], [1, 2, 2], False),
@@ -238,6 +238,12 @@ def test_numbers_above_16_stay_classes_but_levels_of_grey_do_not(codes, has_pale
 )
 def test_sites_match_classes_by_name_or_by_value(first, second, numbers, warns):
     sites = {"a": [MaskClass(*x) for x in first], "b": [MaskClass(*x) for x in second]}
-    legend, warnings = join_classes(sites)
+    legend, warnings = join_classes(sites, joins=True)
     assert [legend.find(x) for classes in sites.values() for x in classes] == numbers
     assert bool(warnings) == warns
+
+
+@pytest.mark.parametrize("first", [MaskClass(1, "", 1), MaskClass(1, "liver", None)])
+def test_single_classes_of_different_values_are_not_joined_unasked(first):
+    with pytest.raises(ValueError, match="--binary-masks"):
+        join_classes({"a": [first], "b": [MaskClass(2, "", 2)]})

@@ -26,6 +26,8 @@ def write_dicom(path, pixels, modality="CT", patient="P1", photometric="MONOCHRO
     dataset.PatientID = patient
     dataset.SeriesInstanceUID = uid.generate_uid(entropy_srcs=[patient])
     dataset.set_pixel_data(pixels, photometric, 8 * pixels.itemsize)
+    if modality == "CT":
+        dataset.RescaleIntercept = 0
     for name, value in tags.items():
         setattr(dataset, name, value)
     Path(path).parent.mkdir(parents=True, exist_ok=True)

@@ -28,10 +28,18 @@ def clean_class_name(name: str) -> str:
 
 
 def sort_classes(names: Collection[str]) -> list[str]:
-    """Sorts numbers by value, so that the labels 0 to 11 keep their numbers."""
-    if all(re.fullmatch(r"-?[0-9]{1,18}", name) for name in names):
-        return sorted(names, key=lambda name: (int(name), name))
+    """Sorts as text, as ImageFolder does. Consecutive numbers go by value, so the labels 0 to 11 stay."""
+    if names and all(re.fullmatch(r"-?[0-9]{1,18}", name) for name in names):
+        values = set(map(int, names))
+        if max(values) - min(values) == len(values) - 1:
+            return sorted(names, key=lambda name: (int(name), name))
     return sorted(names)
+
+
+def order_classes(names: Collection[str], first_names: Sequence[str]) -> list[str]:
+    """Returns those of ``first_names`` in that order, and then the others, sorted."""
+    first = dict.fromkeys(match_spellings(map(clean_class_name, first_names), names).values())
+    return [*first, *sort_classes([name for name in names if name not in first])]
 
 
 def join_spellings(sites: Sequence[Sequence[str]]) -> list[list[str]]:

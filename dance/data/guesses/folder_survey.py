@@ -19,7 +19,7 @@ from dance.data.guesses.outline_files import (
     pair_coco,
     pair_dicom_structures,
 )
-from dance.data.guesses.side_files import count_stacked_pages, find_icons, find_overlays, warn_of_previews
+from dance.data.guesses.side_files import count_stacked_pages, find_icons, find_overlays, find_previews
 from dance.data.guesses.site_layout import SiteFiles, arrange_files
 from dance.data.scans.formats import ignore_flaws, is_volume
 from dance.data.scans.slices import Scan
@@ -29,10 +29,14 @@ from dance.data.sites.layout import NO_MASKS, Layout, match_files
 from dance.data.sites.mask_survey import MaskSurvey
 from dance.data.sites.notes import TABLE, Notes
 from dance.data.sites.picture_survey import PictureSurvey
+from dance.data.sites.screening import separate_patients, set_aside
 from dance.data.sites.structures import Outline
 from dance.errors import DanceError
 
 _MANY_PICTURES = 10  # fewer among scans are screenshots
+_TAKE_IN = f"to take one in, change its split in {TABLE}"
+_BURNED_IN = f"with burned-in text by its tag BurnedInAnnotation, which a generator can learn; {_TAKE_IN}"
+_PHASE_MAP = f"with a phase map; {_TAKE_IN}"
 
 
 class FolderSurvey:
@@ -66,7 +70,10 @@ class FolderSurvey:
     def damaged(self) -> Sequence[str]:
         return self._notes.damaged
 
-    def make_index(self, has_labels: bool, known_classes: Collection[str] = ()) -> FolderIndex:
+    def make_index(
+        self, has_labels: bool, known_classes: Collection[str] = (), *, screens: bool = True
+    ) -> FolderIndex:
+        """Without ``screens`` it sets no image aside, which suits images that nothing is trained on."""
         notes = Notes(self._notes.root)  # of this arrangement alone
         patients = find_patients(self._scans, notes)
         files = arrange_files(self._tree, self._layout, has_labels, patients, notes, known_classes)
@@ -75,30 +82,57 @@ class FolderSurvey:
             train, test = self._list_images(files.train), self._list_images(files.test)
             if not train:
                 raise DanceError(f"{notes.root}: no image can be read; {self._notes.damaged[0]}")
-            paths = {image.page.path for image in (*train, *test)}
-            masks = self.masks.read(paths, are_scans=bool(self._scans))
-            index = build_index(self._scans, self.pictures, self._value_range, masks)
-        files = _join_contrasts(files, masks.masks, notes)
-        warn_of_previews(list(files.train), notes)
+        index = self._build_index(train, test)
+        files = _join_contrasts(files, index.masks, notes)
+        index = replace(index, patients=files.patients)
+        if screens:
+            index = self._screen(index, notes)
         if self._layout.channel and not self._has_channels:
             notes.warnings.append(
                 f"--channel has no effect, since no file has several; choose among files with --skip-files, "
                 f"or in {TABLE}"
             )
-        _check_patients_are_apart(files, notes)
-        _check_folders_have_masks(files, masks.masks, notes)
+        _check_folders_have_masks(dict.fromkeys(x.page.path for x in index.train), index.masks, notes)
         self._last_notes = notes
-        return index(
-            train=train,
-            test=test,
+        return replace(
+            index,
             left_out=(*files.left_out, *notes.list_left_out(), *self._notes.list_left_out()),
             warnings=tuple(dict.fromkeys([*self._notes.warnings, *notes.warnings])),
-            patients=files.patients,
         )
+
+    def _build_index(self, train: Sequence[IndexedImage], test: Sequence[IndexedImage]) -> FolderIndex:
+        paths = {image.page.path for image in (*train, *test)}
+        scans = {path: scan for path, scan in self._scans.items() if path in paths}
+        with allow_large_images(), ignore_flaws():
+            masks = self.masks.read(paths, are_scans=bool(scans))
+            return build_index(scans, self.pictures, self._value_range, masks)(
+                train=train, test=test, left_out=()
+            )
+
+    def _screen(self, index: FolderIndex, notes: Notes) -> FolderIndex:
+        """Sets images aside, and builds the index again from the others."""
+        scans = self._scans.values()
+        has_magnitudes = any(not scan.is_phase for scan in scans)
+        reasons = {scan.path: _PHASE_MAP for scan in scans if scan.is_phase and has_magnitudes}
+        reasons |= {scan.path: _BURNED_IN for scan in scans if scan.declares_text}
+        images = (*index.train, *index.test)
+        index = set_aside(index, {x: reasons[x.page.path] for x in images if x.page.path in reasons})
+        if not index.train:
+            raise DanceError(
+                f"{notes.root}: the training images declare burned-in text, from which a generator can learn "
+                "names; erase it and set BurnedInAnnotation to NO, or list the harmless files in a table "
+                "with the column `path`, and give that in place of the folder"
+            )
+        index = separate_patients(index)
+        if not index.set_aside:
+            return index
+        notes.skip_all({image.page.path: reason for image, reason in index.set_aside.items()})
+        rest = self._build_index(index.train, index.test)
+        return replace(rest, patients=index.patients, set_aside=index.set_aside)
 
     def explain_others(self, index: FolderIndex) -> dict[str, str]:
         """Returns the reason for each picture or scan that the last index has not used."""
-        used = {image.page.path for image in (*index.train, *index.test)}
+        used = {image.page.path for image in (*index.train, *index.test, *index.set_aside)}
         used.update(index.masks.values(), (file.path for files in index.outlines.values() for file in files))
         return {
             path: self._last_notes.explain(path, "") or self._notes.explain(path)
@@ -129,6 +163,9 @@ class FolderSurvey:
                 others, overlays, f"with an overlay, which --mask-files {NO_MASKS} keeps"
             )
         images = self._choose_kind(others, scans)
+        if self._layout.mask_files != NO_MASKS:
+            reason = f"named like a preview with painted outlines, which --mask-files {NO_MASKS} keeps"
+            images = self._leave_out(images, find_previews(images, self._notes), reason)
         has_channel_files = bool(find_channels(images))
         images = self._choose_channel(images)
         if not scans.isdisjoint(images):
@@ -235,18 +272,10 @@ def _join_contrasts(files: SiteFiles, masks: Mapping[str, str], notes: Notes) ->
     return replace(files, patients={path: notes.shorten(masks[path]) for path in contrasts})
 
 
-def _check_patients_are_apart(files: SiteFiles, notes: Notes) -> None:
-    trained = {files.patients.get(path) for path in files.train} - {None}
-    shared = [path for path in files.test if files.patients.get(path) in trained]
-    if shared:
-        text = "the patient also has training images, so the scores will be too good; move them to one side"
-        notes.warnings.append(f"{notes.name_files(shared)}: {text}")
-
-
-def _check_folders_have_masks(files: SiteFiles, masks: Collection[str], notes: Notes) -> None:
+def _check_folders_have_masks(paths: Collection[str], masks: Collection[str], notes: Notes) -> None:
     """Such a folder often holds overlays of the masks."""
     folders = {os.path.dirname(path) for path in masks}
-    others = [path for path in files.train if os.path.dirname(path) not in folders]
+    others = [path for path in paths if os.path.dirname(path) not in folders]
     if masks and others:
         text = "their folders have no masks, but are trained on; --skip-files leaves files out"
         notes.warnings.append(f"{notes.name_files(others)}: {text}")

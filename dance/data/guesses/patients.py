@@ -59,6 +59,10 @@ def may_be_patients(folder_names: Collection[str], num_images: int) -> bool:
     return len(folder_names) > _MAX_CLASSES or (num_numbered >= _MIN_PATIENTS and are_small)
 
 
+def is_record_name(name: str) -> bool:
+    return bool(_RECORD_NAME.fullmatch(name) or _SERIAL_NAME.fullmatch(name))
+
+
 def check_classes_are_no_patients(
     classes: Mapping[str, str],
     patients: Mapping[str, str],

@@ -64,13 +64,9 @@ def _show_the_same(*paths: str) -> bool:
     return bool(agreements.sum() >= _MIN_AGREEMENT * np.count_nonzero(agreements))
 
 
-def warn_of_previews(paths: Sequence[str], notes: Notes) -> None:
+def find_previews(paths: Sequence[str], notes: Notes) -> list[str]:
     previews = [path for path in paths if not _PREVIEW_WORDS.isdisjoint(split_words(notes.shorten(path)))]
-    if 0 < len(previews) < len(paths):
-        notes.warnings.append(
-            f"{notes.name_files(previews)}: named like previews with painted outlines, but trained on; "
-            f"leave them out with --skip-files, or in {TABLE}"
-        )
+    return previews if len(previews) < len(paths) else []
 
 
 def find_icons(paths: Sequence[str], scans: Collection[str], notes: Notes) -> list[str]:

@@ -55,8 +55,7 @@ _SCREENSHOT = re.compile(r"SCREEN ?SAVE|DOSE|PROTOCOL")
 _SECONDARY_CAPTURE = "1.2.840.10008.5.1.4.1.1.7"
 _LOSSLESS_JPEG = (uid.JPEGLossless, uid.JPEGLosslessSV1, uid.JPEGLSLossless, uid.JPEGLSNearLossless)
 _BURNED_IN = "a generator can learn burned-in text, such as names; look for it, and erase it first"
-_NO_INTERCEPT = "this CT lacks RescaleIntercept, so its values may be no Hounsfield units; export it again"
-_PHASE_MAP = "a phase map is trained on like an image; --skip-files leaves files out"
+_NO_INTERCEPT = "of CT without RescaleIntercept, whose values are no Hounsfield units; export them again"
 _MIXED_FRAMES = "only the magnitudes are read, and not the phases"
 _OTHER_CT_UNITS = ("MGML", "Z_EFF", "ED", "EDW", "PCT", "OD")  # of PS3.3 C.11.1.1.2
 _LIMBS = ("EXTREMITY", "HAND", "FINGER", "THUMB", "WRIST", "FOREARM", "FOOT", "TOE")
@@ -81,17 +80,18 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
     numbers: Sequence[int] = range(num_frames)
     if own_modality in _CINE_MODALITIES and num_frames > _MAX_CINE_FRAMES:
         numbers = [index * num_frames // _MAX_CINE_FRAMES for index in range(_MAX_CINE_FRAMES)]
+    declaration = str(header.get("BurnedInAnnotation") or "").strip().upper()
     # Ultrasound often shows names without declaring it.
-    may_show_text = is_capture or own_modality == "US" or header.get("BurnedInAnnotation") == "YES"
+    may_show_text = (is_capture or own_modality == "US") and declaration != "YES"
     warnings = [_BURNED_IN] if may_show_text else []
     has_units = header.get("PixelRepresentation") or parse_numbers(header, "RescaleIntercept")
     if own_modality == CT and num_frames == 1 and not has_units:
-        warnings.append(_NO_INTERCEPT)
+        doubt = doubt or _NO_INTERCEPT
     is_decoded = _has_all_pixels(path, header, num_pixels * num_frames)
     series = str(header.get("SeriesInstanceUID") or os.path.dirname(path))
-    if own_modality == "MR" and _PHASE.search(str(header.get("ImageType", ""))):
+    is_phase = own_modality == "MR" and bool(_PHASE.search(str(header.get("ImageType", ""))))
+    if is_phase:
         series += " phase"  # its values have another scale than the magnitudes
-        warnings.append(_PHASE_MAP)
     if header.get("ComplexImageComponent") == "MIXED":
         numbers = _list_magnitudes(path, numbers)
         warnings.append(_MIXED_FRAMES)
@@ -109,6 +109,8 @@ def describe(path: str, channel: int | None, modality: str | None) -> Scan:
         may_be_mask=_may_be_mask(path, header, num_pixels * num_frames, is_decoded),
         is_decoded=is_decoded,
         warnings=tuple(warnings),
+        declares_text=declaration == "YES",
+        is_phase=is_phase,
         doubt=doubt,
     )
 

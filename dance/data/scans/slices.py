@@ -62,6 +62,8 @@ class Scan:
     may_be_mask: bool = False  # by a cheap test, which spares the others their decoding
     is_decoded: bool = True  # if not, its pixels may yet prove to be damaged
     warnings: tuple[str, ...] = ()
+    declares_text: bool = False  # burned into its pixels
+    is_phase: bool = False
     doubt: str = ""  # why it is left out of a folder, as for `SkippedScanError`; a table may take it in
 
 

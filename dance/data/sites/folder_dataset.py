@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dance.data.common.class_names import match_spellings
 from dance.data.common.pages import Page, PageFailure, allow_large_images
 from dance.data.common.picture import Fit, FittedImage
 from dance.data.common.reading import reading
@@ -39,7 +40,11 @@ class FolderDataset:
     Args:
         images: A split of a `FolderIndex`, or a part of one.
         fit: The size and the channels to convert to, and the index's ``value_range``.
-        class_names: The classes in the order of their numbers. Images of other classes, or of none, get 0.
+        class_names: The classes in the order of their numbers. To give real images the labels of
+            samples, pass the generator's ``class_names``. Without any, all images get 0.
+
+    Raises:
+        ValueError: An image has none of these classes.
 
     Example::
 
@@ -51,7 +56,7 @@ class FolderDataset:
         self._images = images
         self._reader = ImageReader([page for page, _ in images], fit)
         self._channels = fit.channels or -1
-        self._labels = {name: label for label, name in enumerate(class_names)}
+        self._labels = _number_classes({image.class_name for image in images}, class_names)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "_fit" in state:  # a pickle of version 0.11
@@ -67,6 +72,21 @@ class FolderDataset:
         page, class_name = self._images[index]
         tensor = torch.from_numpy(self._reader.read(page)).permute(2, 0, 1)
         return tensor.expand(self._channels, -1, -1), self._labels.get(class_name, 0)
+
+
+def _number_classes(own_names: set[str], class_names: Sequence[str]) -> dict[str, int]:
+    """Matches spellings as a run does."""
+    if not class_names:
+        return {}
+    spellings = match_spellings(own_names, class_names)
+    if unknown_names := own_names - spellings.keys():
+        kind = f"of the class {max(unknown_names)!r}" if any(unknown_names) else "without a class"
+        raise ValueError(
+            f"class_names: {list(class_names)!r:.200} gives no label to images {kind}; add their class, "
+            "leave them out, or pass no class_names"
+        )
+    numbers = {name: number for number, name in enumerate(class_names)}
+    return {name: numbers[spelling] for name, spelling in spellings.items()}
 
 
 class ImageReader:

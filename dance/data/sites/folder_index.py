@@ -8,6 +8,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, NamedTuple
 
+from dance.data.common.class_names import sort_classes
 from dance.data.common.pages import Page
 from dance.data.scans.slices import CT, CT_WINDOW, Scan, Slice
 from dance.data.sites.mask_classes import MaskClass, list_classes
@@ -42,6 +43,9 @@ class FolderIndex:
         outlines: For masks whose structures have names, all files of each image.
         earlier_mask_classes: The ``mask_classes`` of version 0.12, which its runs keep.
         held_out: The training images that a table holds out; None leaves the choice to `dance fit`.
+        trained_paths: The files on which a resumed run has trained, and which it must not hold out.
+        set_aside: The readable images that are in neither split, with the reasons: those that declare
+            burned-in text, for example, and the test images of patients who are trained on.
         is_table: Whether a table has said all this, so that no names of folders are interpreted.
     """
 
@@ -60,16 +64,18 @@ class FolderIndex:
     outlines: Mapping[str, tuple[Outline, ...]] = field(default_factory=dict)
     earlier_mask_classes: Mapping[int, int] = field(default_factory=dict)
     held_out: frozenset[IndexedImage] | None = None
+    trained_paths: frozenset[str] = frozenset()
+    set_aside: Mapping[IndexedImage, str] = field(default_factory=dict)
     is_table: bool = False
 
     def __setstate__(self, state: dict[str, object]) -> None:
         names = ("patients", "masks", "mask_classes", "mask_names", "outlines", "earlier_mask_classes")
-        vars(self).update({name: {} for name in names} | state)  # for older pickles
+        vars(self).update({name: {} for name in (*names, "set_aside")} | state)  # for older pickles
 
     @property
     def class_names(self) -> list[str]:
-        """The classes that have training images, sorted as text."""
-        return sorted({image.class_name for image in self.train} - {""})
+        """The classes with training images, sorted as in a run: as text, or consecutive numbers by value."""
+        return sort_classes({image.class_name for image in self.train} - {""})
 
     def list_mask_classes(self) -> list[MaskClass]:
         """Returns the ``number``, the ``name`` and the original ``value`` of each class of the masks."""

@@ -48,6 +48,8 @@ def hold_out(index: FolderIndex) -> Split:
     counts = Counter(image.class_name for image in index.train)
     held_out: list[IndexedImage] = []
     for name in sorted(groups, key=lambda name: hashlib.sha256(os.fsencode(name)).digest()):
+        if any(image.page.path in index.trained_paths for image in groups[name]):
+            continue
         own_counts = Counter(image.class_name for image in groups[name])
         keeps_half = 2 * (len(held_out) + len(groups[name])) < len(index.train)
         if keeps_half and all(counts[class_name] > count for class_name, count in own_counts.items()):

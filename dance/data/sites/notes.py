@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from dance.data.common.images import format_count
 
@@ -24,6 +24,10 @@ class Notes:
         """``reason`` continues "3 files", as "with a localizer" does. A remedy follows a semicolon."""
         self._paths_by_reason[reason].append(path)
         self._reasons[path] = reason
+
+    def skip_all(self, reasons: Mapping[str, str]) -> None:
+        for path, reason in reasons.items():
+            self.skip(path, reason)
 
     def take_back(self, paths: Collection[str]) -> None:
         """These files have found a use."""

@@ -33,12 +33,14 @@ def _describe_images(index: FolderIndex) -> Iterator[Row]:
 
     splits = {image: TRAIN if image in trained else HELD_OUT for image in index.train}
     splits |= dict.fromkeys(index.test, TEST)
+    splits |= dict.fromkeys(index.set_aside, SKIP)
 
     def describe(image: IndexedImage) -> tuple[str, str, str]:
         return image.page.path, image.class_name, splits[image]
 
     for (path, class_name, split), images in groupby(splits, lambda x: (x[0].path, x[1], splits[x])):
         first, *others = (image.page for image in images)
+        reason = index.set_aside.get(IndexedImage(first, class_name))
         volume = first if isinstance(first, Slice) and is_volume(path) else None
         yield Row(
             path=path,
@@ -49,6 +51,7 @@ def _describe_images(index: FolderIndex) -> Iterator[Row]:
             class_name=class_name,
             patient=patients.get(path, ""),
             masks=index.outlines.get(path) or ((Outline(index.masks[path]),) if path in index.masks else ()),
+            note=f"a file {reason}" if reason else "",
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import NoReturn
 
 from dance.data.common.case_files import remove_extension
@@ -18,6 +19,7 @@ from dance.data.sites.layout import FOLDER_OPTIONS, Layout
 from dance.data.sites.mask_survey import MaskSurvey
 from dance.data.sites.notes import Notes
 from dance.data.sites.picture_survey import PictureSurvey
+from dance.data.sites.screening import separate_patients
 from dance.data.sites.site_table import HELD_OUT, SKIP, TEST, Row, parse_table
 from dance.data.sites.structures import Outline, find_format
 from dance.errors import DanceError
@@ -55,7 +57,9 @@ class TableSurvey:
     def describe_unread_masks(self) -> list[str]:
         return ["name them in the column `masks`"]
 
-    def make_index(self, has_labels: bool, known_classes: Collection[str] = ()) -> FolderIndex:
+    def make_index(
+        self, has_labels: bool, known_classes: Collection[str] = (), *, screens: bool = True
+    ) -> FolderIndex:
         """``known_classes`` matter only to the guesses about a folder."""
         splits: dict[IndexedImage, str] = {}
         rows_by_page: dict[Page | Slice, Row] = {}
@@ -73,9 +77,9 @@ class TableSurvey:
             masks = self.masks.read(self._first_rows.keys(), are_scans=bool(self._scans))
             for image, text in self.masks.failures.items():
                 self._refuse(self._first_rows[image], text)
-            index = build_index(self._scans, self.pictures, self._value_range, masks)
+            make = build_index(self._scans, self.pictures, self._value_range, masks)
         held_out = frozenset(image for image, split in splits.items() if split == HELD_OUT)
-        return index(
+        index = make(
             train=[image for image, split in splits.items() if split != TEST],
             test=[image for image, split in splits.items() if split == TEST],
             left_out=(f"{self._num_skipped:,} rows with the split `skip`",) * bool(self._num_skipped),
@@ -84,6 +88,12 @@ class TableSurvey:
             held_out=held_out if self._rows[0].split else None,
             is_table=True,
         )
+        if not screens:
+            return index
+        index = separate_patients(index)
+        notes = Notes(self.root)
+        notes.skip_all({image.page.path: reason for image, reason in index.set_aside.items()})
+        return replace(index, left_out=(*index.left_out, *notes.list_left_out()))
 
     def _refuse(self, row: Row, text: str) -> NoReturn:
         raise DanceError(f"{self._path}, row {row.number}: {text}")
@@ -198,13 +208,8 @@ class TableSurvey:
         texts = []
         if has_labels and (twins := find_twin_spellings(sorted({row.class_name for row in self._rows}))):
             texts.append(f"{twins[0]!r} and {twins[1]!r} are two classes; if they are one, spell it one way")
-        trained = {row.patient or row.path for row in self._rows if row.split not in (HELD_OUT, TEST)}
-        for row in self._rows:
-            if row.split in (HELD_OUT, TEST) and (row.patient or row.path) in trained:
-                return [
-                    *texts,
-                    f"row {row.number}: the patient is also trained on, so scores will be too good",
-                ]
+        if declaring := [self._first_rows[x.path] for x in self._scans.values() if x.declares_text]:
+            texts.append(f"row {declaring[0].number} takes in a file that declares burned-in text")
         return texts
 
 

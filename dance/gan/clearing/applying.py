@@ -11,9 +11,11 @@ from pathlib import Path
 from dance.base.interrupts import defer_interrupt
 from dance.base.transcript import say
 from dance.data.common.reading import reading
+from dance.errors import DanceError
 from dance.gan.clearing.drawn_set import DrawnSet
 from dance.gan.clearing.verdict import Verdict, parse_verdict, read_verdict, store_verdict
-from dance.gan.fitting.card import CARD, read_origin, read_section, renew_checks
+from dance.gan.fitting.card import CARD, Origin, find_card, read_origin, read_section, renew_checks
+from dance.gan.fitting.config import PRIVATE
 
 _STATE = "For dance clear: "
 
@@ -27,18 +29,22 @@ class _State:
 
 
 def clear(drawn: str | Path, verdicts: Sequence[str | Path]) -> list[str]:
-    """Deletes the samples that the sites' verdicts name, and renews the card, as `dance clear` does.
+    """Takes the samples that the sites' verdicts name out of a set and renews its card, like `dance clear`.
+
+    The samples are moved into the folder `private` beside the set. No file is deleted.
 
     Args:
         drawn: The folder that the sites have checked.
         verdicts: Their files from `check`. Further ones may follow in a later call.
 
     Returns:
-        The paths of the deleted samples within the folder.
+        The paths that the removed samples had within the folder.
 
     Raises:
-        ValueError: A verdict is of another set, or would leave no sample. Nothing has changed then.
-        DanceError: A file cannot be read or deleted.
+        ValueError: `dance sample` has not written the folder, or a verdict is of another set, or would leave
+            no sample. Nothing has changed then.
+        DanceError: The set has failed a site's test of membership, and must not be published; the verdicts
+            are applied then. Or a file cannot be read or moved.
 
     Example::
 
@@ -48,8 +54,14 @@ def clear(drawn: str | Path, verdicts: Sequence[str | Path]) -> list[str]:
     if not paths:
         raise ValueError("no verdicts; give the sites' files, as in: dance clear drawn lab-a.json lab-b.json")
     drawn_set = DrawnSet.read(Path(drawn).expanduser())
+    card = find_card(drawn_set.root)
+    if card is None:
+        raise ValueError(
+            f"{drawn} has no {CARD} from `dance sample`, so it may hold real images; give the drawn folder. "
+            "If this is one, restore its card, or draw it again with the same flags"
+        )
     origin = read_origin(drawn_set.root)
-    state = _read_state(drawn_set)
+    state = _read_state(drawn_set, card)
     names = set()
     for path in paths:
         verdict = read_verdict(Path(path).expanduser())
@@ -61,27 +73,44 @@ def clear(drawn: str | Path, verdicts: Sequence[str | Path]) -> list[str]:
             raise ValueError(
                 f"{path} names {min(strays)!r}, which is no sample of {drawn}; correct that name"
             )
+        _check_has_seen_card(verdict, origin)
         state.verdicts[verdict.site] = verdict
         names.update(verdict.remove)
     removed = sorted(names.intersection(drawn_set.samples))
     if len(removed) == len(drawn_set.samples):
         raise ValueError(f"all samples of {drawn} are near copies; publish none, and train on more images")
+    root = drawn_set.root.resolve()
+    aside = root.parent / PRIVATE / f"{root.name}-{state.digests[0][:8]}"
     with defer_interrupt():
-        rest = drawn_set.remove(removed)
+        rest = drawn_set.move(removed, aside)
         state.digests = list(dict.fromkeys([*state.digests, rest.digest]))
         lines = _describe(state, rest, [site.name for site in origin.sites] if origin else None)
         stored = {"digests": state.digests, "verdicts": list(map(store_verdict, state.verdicts.values()))}
-        renew_checks(rest.root, lines, _STATE + json.dumps(stored))
+        renew_checks(card, lines, _STATE + json.dumps(stored))
         _remove_empty_folders(rest.root, removed)
     for line in lines:
         say(line)
-    say(f"removed {len(removed):,} samples, and renewed {rest.root / CARD}")
+    if removed:
+        say(f"the removed samples resemble real images, so do not pass them on: {aside}")
+    say(f"removed {len(removed):,} samples, and renewed {card}")
+    for verdict in state.verdicts.values():
+        if verdict.membership.outcome == "failed":
+            raise DanceError(verdict.describe_failure())
     return removed
 
 
-def _read_state(drawn_set: DrawnSet) -> _State:
-    if (text := read_section(drawn_set.root, _STATE)) is not None:
-        with reading(drawn_set.root / CARD, f"remove its line that begins with {_STATE!r}"):
+def _check_has_seen_card(verdict: Verdict, origin: Origin | None) -> None:
+    """Without the card, a site does not know whether the run has padded its images, or held some out."""
+    if origin is not None and not verdict.knows_run:
+        raise ValueError(
+            f"{verdict.site} has checked the set without its card, and may have read its images unlike the "
+            "run; send it the card too, and let it check again"
+        )
+
+
+def _read_state(drawn_set: DrawnSet, card: Path) -> _State:
+    if (text := read_section(card, _STATE)) is not None:
+        with reading(card, f"remove its line that begins with {_STATE!r}"):
             stored = json.loads(text)
             if stored["digests"][-1] == drawn_set.digest:
                 verdicts = map(parse_verdict, stored["verdicts"])

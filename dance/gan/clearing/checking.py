@@ -26,6 +26,7 @@ from dance.gan.common.copies import MIN_RELIABLE_IMAGES
 from dance.gan.common.pretrained import resnet18
 from dance.gan.common.rows import join_rows
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.fitting.card import find_card
 from dance.gan.fitting.config import PRIVATE
 
 
@@ -40,10 +41,11 @@ def check(drawn: str | Path, folder: str | Path, **settings: Any) -> Verdict:
         settings: The other fields of `CheckConfig`, such as ``run``, ``site`` and ``out``.
 
     Returns:
-        The verdict that it has written to ``out``.
+        The verdict that it has written to ``out``. If its test of membership has failed, `clear` raises.
 
     Raises:
-        ValueError: A setting is invalid, the set has other files than pictures, or the images are too few.
+        ValueError: A setting is invalid, the folders are swapped, the set has other files than pictures, or
+            the images are too few.
         DanceError: A file or the pretrained network cannot be read.
 
     Example::
@@ -83,6 +85,7 @@ def check(drawn: str | Path, folder: str | Path, **settings: Any) -> Verdict:
         num_planted=copies.num_planted,
         num_planted_found=copies.num_planted_found,
         membership=measure_membership(real, resnet, details, features),
+        knows_run=origin is not None,
     )
     name = make_unique_file_name(site.name)
     page_path, verdict_path = Path(config.out, PRIVATE, f"{name}.html"), Path(config.out, f"{name}.json")
@@ -109,4 +112,9 @@ def _make_config(drawn: str | Path, folder: str | Path, **settings: Any) -> Chec
             raise ValueError(f"--out: {config.out} lies within {path}, but gets real images; choose another")
     if Path(config.drawn).resolve().is_relative_to(Path(config.folder).resolve()):
         raise ValueError(f"{config.drawn} lies among the real images of {config.folder}; move it")
+    if card := find_card(Path(config.folder)):
+        raise ValueError(
+            f"{config.folder} holds samples, as {card} says; give the drawn set first, and the real images "
+            "second"
+        )
     return config

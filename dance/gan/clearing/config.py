@@ -28,6 +28,6 @@ class CheckConfig(Layout):
 @dataclass(frozen=True, kw_only=True)
 class ClearConfig:
     drawn: str
-    """Folder that the sites have checked. Files are deleted from it."""
+    """Folder that the sites have checked. Samples are moved out of it, into `private` beside it."""
     verdicts: tuple[str, ...]
     """The sites' files from `dance check`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import shutil
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -58,15 +59,19 @@ class DrawnSet:
     def digest(self) -> str:
         return hashlib.sha256(json.dumps(self.digests, sort_keys=True).encode()).hexdigest()
 
-    def remove(self, samples: Collection[str]) -> DrawnSet:
-        """Deletes samples with their masks, and returns the rest."""
+    def move(self, samples: Collection[str], target: Path) -> DrawnSet:
+        """Moves samples with their masks into a folder whose parent is private, and returns the rest."""
         names = {*samples, *map(_name_mask, samples)} & self.digests.keys()
         rest = DrawnSet(self.root, {name: x for name, x in self.digests.items() if name not in names})
+        for name in names:
+            with explain_write_errors(target / name):
+                target.parent.mkdir(0o700, exist_ok=True)
+                (target / name).parent.mkdir(parents=True, exist_ok=True)
         if (self.root / _DATASET).exists():
             rest._renew_tables()
         for name in names:
             with explain_write_errors(self.root / name):
-                (self.root / name).unlink()
+                shutil.move(self.root / name, target / name)
         return rest
 
     def _renew_tables(self) -> None:

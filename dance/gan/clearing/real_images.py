@@ -13,7 +13,7 @@ from dance.data.sites.held_out import group_by_patient, hold_out
 from dance.data.sites.layout import Layout, copy_layout, is_table, locate_site, override_layout
 from dance.gan.clearing.config import CheckConfig
 from dance.gan.fitting.card import Origin, OriginSite, read_origin
-from dance.gan.fitting.records import read_settings
+from dance.gan.fitting.records import keep_training_side, read_settings
 from dance.gan.styled.crossing import join_names
 from dance.gan.styled.runs import read_info
 
@@ -54,11 +54,15 @@ def find_site(config: CheckConfig, origin: Origin | None) -> OriginSite:
         recorded = [x for n, x in enumerate(sites) if read_settings(Path(config.run), origin.run, n)]
         if len(recorded) == 1:
             return recorded[0]
-    name = config.site or path.name
-    if sites:
+    if sites and config.site is None:
         names = join_names([site.name for site in sites])
-        say(f"warning: {name} is no site of the run; if it is one of {names}, say which with --site")
-    return OriginSite(name, any(site.has_labels for site in sites), True, None)
+        raise ValueError(
+            f"--site: {config.folder} is named like no site of the run; choose from {names}, or give another "
+            "name if this site has not taken part"
+        )
+    if sites:
+        say(f"{config.site} is no site of the run")
+    return OriginSite(config.site or path.name, any(site.has_labels for site in sites), True, None)
 
 
 def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSite, side: int) -> RealImages:
@@ -71,7 +75,9 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
         *map("warning: {}".format, index.warnings),
     ):
         say(f"{config.folder}: {text}")
-    images = sorted([*index.train, *index.test])
+    if origin is not None and config.run is not None and site in origin.sites:
+        index = keep_training_side(index, Path(config.run), origin.run, origin.sites.index(site))
+    images = sorted([*index.train, *index.test, *index.set_aside])
     if len(images) > MAX_IMAGES:
         raise ValueError(
             f"{config.folder} has {len(images):,} images, and a check takes {MAX_IMAGES:,}; check each part "
@@ -80,7 +86,8 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
     trained = set(hold_out(index).train if site.holds_out else index.train)
     patients: dict[IndexedImage, str] = {}
     unit = ""
-    for part, part_images in (("test", index.test), ("train", index.train)):  # as `hold_out` groups them
+    parts = {"aside": list(index.set_aside), "test": index.test, "train": index.train}
+    for part, part_images in parts.items():  # as `hold_out` groups them
         if part_images:
             groups, unit = group_by_patient(part_images, index)
             prefix = "" if index.patients else part
@@ -93,20 +100,27 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
         [patients[image] for image in images],
         unit.partition(",")[0],  # the rest names a folder
         [row for row, image in enumerate(images) if image in trained],
-        [row for row, image in enumerate(images) if patients[image] not in trained_patients],
+        [
+            row
+            for row, image in enumerate(images)
+            if patients[image] not in trained_patients and image not in index.set_aside
+        ],
     )
 
 
 def _find_layout(config: CheckConfig, origin: Origin | None, site: OriginSite) -> Layout:
     if origin is None:
         say(
-            f"warning: {config.drawn} has no card that tells its run; without --run, the check assumes that "
-            "the run has cropped its images and has held some out"
+            f"no card tells the run of {config.drawn}, so real images are cropped, and some count as held out"
         )
     if origin is None or site not in origin.sites:
         return copy_layout(config)
     if config.run is None:
-        say("if the run had flags for this folder, such as --patient-column, repeat them or pass --run")
+        if site.has_layout and copy_layout(config) == Layout() and not is_table(config.folder):
+            raise ValueError(
+                f"the run has read {site.name} by a table or by flags such as --patient-column; give that "
+                "table, or pass --run with the site's --out folder of `dance fit`"
+            )
         return copy_layout(config)
     settings = read_settings(Path(config.run), origin.run, origin.sites.index(site))
     if not settings:

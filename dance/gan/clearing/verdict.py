@@ -71,6 +71,7 @@ class Verdict:
         num_planted, num_planted_found: The changed copies of the control, and how many the test has found.
         membership: Its ``outcome`` is "passed", "failed" or "undecided". ``pixels`` and ``features`` are
             None, or an AUC with its ``value``, ``low`` and ``high``.
+        knows_run: Whether the card or the run's folder has told how the run read the site's images.
     """
 
     site: str
@@ -81,6 +82,13 @@ class Verdict:
     num_planted: int
     num_planted_found: int
     membership: Membership
+    knows_run: bool = True
+
+    def describe_failure(self) -> str:
+        return (
+            f"do not publish this set: it has failed the test of membership at {self.site}; train a new run "
+            "for fewer steps, or on more patients"
+        )
 
     def describe(self) -> list[str]:
         """Returns a line for each test."""

@@ -16,6 +16,7 @@ Rank 0 is the hub, and rank n + 1 has the folder of site n. **Begin with `traini
     disclosures, sent         what may leave a site, and its record of what has
     progress, report          what the hub prints and writes
     history, failures         the stored scores, and whether the run has failed
+    known_copies              whether those scores have found training images, and the refusal to draw then
     outputs                   the generator's files and pictures
     card, pair_files          the files of `dance sample` beside the images
     sharing, consents         the copy of the run that each site takes home

@@ -165,7 +165,8 @@ def annotate_at_hub(gan: AttachedGan, config: FitConfig, info: RunInfo, average:
             case [list() as areas, list() as rows] if _describes_classes(areas, rows):
                 result.real_areas[rank - 1] = areas
                 result.classes[rank - 1] = [MaskClass(*row) for row in rows]
-    result.legend, warnings = join_classes({info.sites[n].name: x for n, x in result.classes.items()})
+    classes_by_site = {info.sites[number].name: x for number, x in result.classes.items()}
+    result.legend, warnings = join_classes(classes_by_site, joins=config.binary_masks)
     for text in (*map("warning: {}".format, warnings), *result.legend.describe_values()):
         say(text)
     count = BLOCK * _count_blocks(config)

@@ -14,13 +14,15 @@ from dance.base.write_text import escape_invisible
 from dance.data.common.reading import reading
 from dance.gan.common.trained import TrainedGenerator, fits_16_bits
 from dance.gan.fitting.history import History
-from dance.gan.fitting.report import format_scores, has_copies, list_copy_warnings
+from dance.gan.fitting.known_copies import describe_copies
+from dance.gan.fitting.report import format_scores
 from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
 from dance.gan.styled.runs import RunInfo
 
 CARD = "README.txt"
+_MARK = "These images are generated"
 _HEAD = (
-    "These images are generated, and are not fit for diagnosis.",
+    f"{_MARK}, and are not fit for diagnosis.",
     "They may resemble or copy training images; there is no privacy guarantee.",
 )
 _CHECKS = "Checks of these files by the sites; a passed test is no guarantee:"
@@ -33,6 +35,7 @@ class OriginSite:
     has_labels: bool
     holds_out: bool
     value_range: list[float] | None
+    has_layout: bool = False
 
 
 @dataclass(frozen=True)
@@ -45,7 +48,10 @@ class Origin:
 
     @staticmethod
     def describe(info: RunInfo) -> Origin:
-        sites = [OriginSite(x.name, bool(x.class_names), x.holds_out, x.value_range) for x in info.sites]
+        sites = [
+            OriginSite(x.name, bool(x.class_names), x.holds_out, x.value_range, x.has_layout)
+            for x in info.sites
+        ]
         return Origin(info.number, info.pad, sites)
 
 
@@ -71,19 +77,12 @@ def describe_crossing(
 ) -> list[str]:
     """Returns the notes on classes that the drawn sites lack. No ``class_names`` stand for all."""
     lacking = list_lacking_classes(info, site_names, class_names)
-    class_sets = {tuple(lacking.get(name, ())) for name in site_names}
-    num_classes = len(set(class_names or info.class_names))
-    notes = []
-    if all_classes and lacking:
-        notes.append("these sites never trained on these classes, so nobody could check those samples:")
-        notes += [f"  {site}: {', '.join(names)}" for site, names in lacking.items()]
-    elif not all_classes and sum(len(names) < num_classes for names in class_sets) > 1:
-        notes.append(
-            "warning: the classes differ by site, so a network may learn to recognize the site instead of "
-            "the class; --all-classes draws each class in each style"
-        )
-    if notes and (warning := describe_unlinked_sites(info.sites)):
-        notes.append(f"warning: {warning}")
+    if not (all_classes and lacking):
+        return []
+    notes = ["these sites never trained on these classes, so nobody could check those samples:"]
+    notes += [f"  {site}: {', '.join(names)}" for site, names in lacking.items()]
+    if problem := describe_unlinked_sites(info.sites):
+        notes.append(f"warning: {problem}")
     return notes
 
 
@@ -100,7 +99,7 @@ def write_card(
     lines = [
         *_HEAD,
         "",
-        *(f"Warning: {text}." for text in warn_of_copies(history, info, generator.round)),
+        *(f"Warning: {text}." for text in describe_copies(history, info, generator.round)),
         f"Generator: run {info.number:08x} ({run.resolve().name}) of dance fit, at step {generator.round:,}.",
         f"Drawn by dance {dance.__version__}, in the style of: {', '.join(names)}.",
     ]
@@ -112,51 +111,55 @@ def write_card(
     _write_lines(path, [*lines, "", _ORIGIN + json.dumps(asdict(Origin.describe(info)))])
 
 
-def warn_of_copies(history: History, info: RunInfo, step: int) -> list[str]:
-    """Returns what the sites have found in other samples, at their last scores up to this step."""
-    scored_step = max((scored_step for scored_step in history.scores if scored_step <= step), default=None)
-    if scored_step is None:
-        return []
-    texts = [
-        f"{row.copies:.0%} of {info.sites[rank - 1].name}'s samples copy its training images"
-        for rank, row in history.scores[scored_step].sites.items()
-        if has_copies(row)
-    ]
-    if scored_step == max(history.scores):
-        texts += list_copy_warnings(history.findings.class_copies)
-    return [f"at step {scored_step:,}, {text}; `dance check` finds them in this set" for text in texts]
+def write_plain_card(path: Path, run: Path, generator: TrainedGenerator) -> None:
+    """Describes the samples of a run of `dance train`."""
+    origin = f"Generator: {run.resolve().name} of dance train, at round {generator.round:,}."
+    _write_lines(path, [*_HEAD, "", origin, f"Drawn by dance {dance.__version__}."])
+
+
+def locate_outer_card(folder: Path) -> Path:
+    folder = folder.resolve()
+    return folder.with_name(f"{folder.name}.{CARD}")
+
+
+def find_card(folder: Path) -> Path | None:
+    """Returns the card within a set or beside it. Only a folder that `dance sample` has written has one."""
+    for path in (folder / CARD, locate_outer_card(folder)):
+        if path.is_file():
+            with reading(path, "get it from the hub again"):
+                if _MARK.encode() in path.read_bytes().replace(b"\0", b""):  # also in UTF-16
+                    return path
+    return None
 
 
 def read_origin(folder: Path) -> Origin | None:
-    """Returns None without a card, and for one of version 0.12."""
-    text = read_section(folder, _ORIGIN)
-    if text is None:
+    """Returns None without a card, and for one of `dance train` or of version 0.12."""
+    card = find_card(folder)
+    if card is None or (text := read_section(card, _ORIGIN)) is None:
         return None
-    with reading(folder / CARD, "get it from the hub again"):
+    with reading(card, "get it from the hub again"):
         stored = json.loads(text)
         return Origin(int(stored["run"]), stored["pad"], [OriginSite(**site) for site in stored["sites"]])
 
 
-def read_section(folder: Path, prefix: str) -> str | None:
-    """Returns the rest of the card's line that begins so."""
-    return next((x.removeprefix(prefix) for x in _read_lines(folder) if x.startswith(prefix)), None)
+def read_section(card: Path, prefix: str) -> str | None:
+    """Returns the rest of the line that begins so."""
+    return next((x.removeprefix(prefix) for x in _read_lines(card) if x.startswith(prefix)), None)
 
 
-def renew_checks(folder: Path, checks: Sequence[str], last_line: str) -> None:
+def renew_checks(card: Path, checks: Sequence[str], last_line: str) -> None:
     """Replaces the card's checks, and the head of version 0.12, which claimed too much."""
-    lines = _read_lines(folder)
+    lines = _read_lines(card)
     origin = [line for line in lines if line.startswith(_ORIGIN)]
-    start = len(_HEAD) if lines[:1] and lines[0].startswith("These images are generated") else 0
+    start = len(_HEAD) if lines[0].startswith(_MARK) else 0
     body = lines[start : lines.index(_CHECKS) if _CHECKS in lines else None]
     gap = [] if body[-1:] == [""] else [""]
-    _write_lines(folder / CARD, [*_HEAD, *body, *gap, _CHECKS, *checks, "", *origin, last_line])
+    _write_lines(card, [*_HEAD, *body, *gap, _CHECKS, *checks, "", *origin, last_line])
 
 
-def _read_lines(folder: Path) -> list[str]:
-    if not (folder / CARD).exists():
-        return []
-    with reading(folder / CARD, "get it from the hub again"):
-        return read_text(folder / CARD).splitlines()
+def _read_lines(card: Path) -> list[str]:
+    with reading(card, "get it from the hub again"):
+        return read_text(card).splitlines()
 
 
 def _write_lines(path: Path, lines: Sequence[str]) -> None:

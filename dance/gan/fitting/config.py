@@ -42,7 +42,8 @@ class FitConfig(Layout):
     ct_window: tuple[float, float] = CT_WINDOW
     """Hounsfield units of black and white in DICOM and NIfTI files of CT, at all sites."""
     labels: bool = False
-    """Learn the classes that subfolders or a table give. Sites match them by name."""
+    """Learn the classes that subfolders or a table give. Sites match them by name. An invited site needs it
+    too, since all sites learn the names."""
     masks: bool = False
     """Also give samples masks, from a segmenter at each site that has some. An invited site needs it too."""
     mirror: bool = False
@@ -62,11 +63,14 @@ class FitConfig(Layout):
     share_generator: bool = False
     """At the hub, send each invited site the generator and the report. At a site, give others its style."""
     new_images: bool = False
-    """Resume a run from another folder with other images."""
+    """Resume a run although most of its images have been replaced."""
     start_from: str | None = None
     """At the hub, an earlier run whose generator a new one inherits. Sites and classes may come and go."""
     site_names: tuple[str, ...] = ()
     """Names of the sites, in the order of their folders; if not given, those of the folders."""
+    class_names: tuple[str, ...] = ()
+    """At the hub, the classes of a new run in the order of their numbers; if not given, as Datasets number
+    them, or sorted."""
 
     help_groups: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "what to learn": ("labels", "masks", "mirror", "turn", "image_size", "pad"),
@@ -96,6 +100,8 @@ class FitConfig(Layout):
             raise ValueError(f"--site-names: expected a different name for each folder, got {names!r:.200}")
         if self.names_classes and not self.labels:
             raise ValueError("--label-column and --label-level need --labels; add it")
+        if self.class_names and not self.labels:
+            raise ValueError("--class-names needs --labels; add it")
         if self.dry_run and not self.folders:
             raise ValueError("--dry-run: give the folder to read, as in: dance fit clinic-a --dry-run")
         if self.invitation is None and not self.folders:

@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from dance.base.files import write_file
+from dance.base.files import write_private_file
 from dance.data.common.reading import reading
 from dance.gan.fitting.config import PRIVATE
 from dance.gan.styled.runs import RunInfo
@@ -28,7 +28,7 @@ class Consents:
             return Consents(**json.loads(path.read_bytes()))
 
     def write(self, run: Path, info: RunInfo) -> None:
-        write_file(_locate(run, info), json.dumps(asdict(self)).encode())
+        write_private_file(_locate(run, info), json.dumps(asdict(self)).encode())
 
     def list_unserved(self, info: RunInfo, step: int) -> list[str]:
         """Returns the sites that lack the generator of this step or a later one."""

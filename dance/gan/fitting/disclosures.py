@@ -10,8 +10,8 @@ from dance.gan.fitting.config import FitConfig
 # "What others see" in docs/own_gan.md names the same kinds.
 KINDS: Mapping[str, str] = {
     "description": "The site's name, the names of its classes, whether its images have colours, their range "
-    "and unit, whether it holds any out, and digests of its pretrained networks. If it shares scores, also "
-    "the number of images that give them.",
+    "and unit, whether it holds any out, whether a table or flags describe them, and digests of its "
+    "pretrained networks. If it shares scores, also the number of images that give them.",
     "feedback": "The gradient at each sample, with the noise and the class for the next samples. It is "
     "computed from real images, so a hub that has an image can tell whether this site trains on it. It shows "
     "how far apart the images are on average, and with --masks the areas and contrasts of their objects.",

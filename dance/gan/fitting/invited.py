@@ -11,7 +11,6 @@ from pathlib import Path
 from dance.base.files import lock_folder, make_folder
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.transcript import say
-from dance.data.guesses.patients import may_be_patients
 from dance.errors import DanceError
 from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
 from dance.gan.fitting.consents import Consents
@@ -79,20 +78,7 @@ class _FitJob(Job):
 
     def check(self, plan: Plan) -> None:
         config = self._adopt_settings(plan)
-        folders = [folder.adopt(config) for folder in self._folders]
-        for index in (folder.index for folder in folders):
-            if not self._config.labels and may_be_patients(index.class_names, len(index.train)):
-                raise ValueError(
-                    f"the hub's run has --labels, so others would learn names such as "
-                    f"{index.class_names[0]!r}; pass --labels here too if these are classes, and not patients"
-                )
-        for old, new in zip(self._folders, folders, strict=True):
-            if new.index.class_names != old.index.class_names:
-                say(
-                    "warning: the hub's run has --labels, so all sites will learn these names of classes: "
-                    f"{', '.join(new.index.class_names)}; --no-labels refuses that, and --labels agrees"
-                )
-        self._folders = folders
+        self._folders = [folder.adopt(config) for folder in self._folders]
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         config = self._adopt_settings(plan)
@@ -127,6 +113,11 @@ class _FitJob(Job):
         if set(settings) != set(HUB_SETTINGS):
             raise ValueError("the hub has sent unknown settings; install the same version at all sites")
         settings = {name: tuple(x) if isinstance(x, list) else x for name, x in settings.items()}
+        if settings["labels"] and not self._config.labels:
+            raise ValueError(
+                "the hub's run has --labels, so all sites would learn the names of this site's classes; look "
+                "at them with --labels --dry-run, and pass --labels here too if they are no patients"
+            )
         for name, value in settings.items():
             own_value = getattr(self._config, name)
             is_own_choice = name in ("evaluate", "share_generator") or (name == "masks" and not own_value)

@@ -25,6 +25,7 @@ from dance.gan.fitting.preparing import (
     resume_site,
 )
 from dance.gan.fitting.preview import view_site, write_page
+from dance.gan.styled.legend import join_classes
 from dance.gan.styled.runs import RunInfo
 
 _PROCESS_NBYTES = 250e6  # at least
@@ -49,6 +50,8 @@ def run_locally(config: FitConfig, open_log: Callable[[], None]) -> bool:
         )
     folders = read_folders(config, names, earlier_run)
     shown_folders = [_resume(config, earlier_run, folder) if earlier_run else folder for folder in folders]
+    if config.masks and earlier_run is None:  # the hub would refuse them only after the training
+        join_classes({x.name: x.index.list_mask_classes() for x in folders}, joins=config.binary_masks)
     networks = prepare_machine(config)
     indexes = {folder.name: folder.index for folder in folders}
     work = Work(config, run_names, indexes, config.evaluate, config.masks, networks)
@@ -70,8 +73,11 @@ def run_locally(config: FitConfig, open_log: Callable[[], None]) -> bool:
 def _resume(config: FitConfig, info: RunInfo, folder: SiteFolder) -> SiteFolder:
     """Refuses other images before any process starts. A run of version 0.11 knows only their folder."""
     index, warnings = resume_site(config, info, folder.name, folder.index)
-    if info.folders and not any(Path(config.out, PRIVATE).glob("*.json")):
+    if info.folders and not config.new_images and not any(Path(config.out, PRIVATE).glob("*.json")):
         earlier_path = info.folders[info.find_site(folder.name)]
         if os.path.isdir(earlier_path) and not os.path.samefile(earlier_path, folder.survey.root):
-            say(f"warning: the run began with another folder, {earlier_path}; for a new one, change --out")
+            raise ValueError(
+                f"the run in {config.out} began with another folder, {earlier_path}; choose another --out "
+                "for a new generator, or pass --new-images to continue this one"
+            )
     return replace(folder, index=replace(index, warnings=(*index.warnings, *warnings)))

@@ -11,8 +11,9 @@ from pathlib import Path
 from dance.base.transcript import TRANSCRIPT
 from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
+from dance.gan.fitting.config import PRIVATE
 
-LOG_FILE = "fit.log"
+LOG_FILE = Path(PRIVATE, "fit.log")  # messages name real files
 # Matches "node 2", "sites 1, 2" and "nodes [1, 2]", unless an invitation has added the names already.
 _RANKS = re.compile(r"\b(?:(?:node|site|rank) \d+|(?:nodes|sites) \[?\d+(?:, \d+)*\]?)(?!\d|,? \(|, \d|\])")
 
@@ -43,6 +44,10 @@ class _LateFile(logging.Handler):
         self._is_open = False
 
     def open(self) -> None:
+        with suppress(OSError):
+            self._path.parent.mkdir(0o700, exist_ok=True)
+            if not self._path.exists():  # runs up to version 0.13 have it beside the generator
+                self._path.parent.with_name(self._path.name).rename(self._path)
         self._is_open = True
         self._write()
 

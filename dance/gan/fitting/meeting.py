@@ -15,7 +15,7 @@ from pathlib import Path
 from dance.base.files import write_file
 from dance.base.outbox import note_sent
 from dance.base.transcript import say
-from dance.data.common.class_names import find_similar_classes, join_spellings, sort_classes
+from dance.data.common.class_names import find_similar_classes, join_spellings, order_classes
 from dance.data.sites.layout import copy_layout
 from dance.distributed.members import Members
 from dance.errors import PeerError
@@ -69,7 +69,7 @@ def _begin_run(work: Work, members: Members) -> RunInfo:
         sites=sites,
         folders=folders,
         average_steps=_AVERAGE_STEPS,
-        classes=sort_classes({name for site in sites for name in site.class_names}),
+        classes=order_classes({name for site in sites for name in site.class_names}, config.class_names),
         teaches_classes=config.labels,
         keeps_variety=True,
         matches_masks=True,
@@ -77,11 +77,8 @@ def _begin_run(work: Work, members: Members) -> RunInfo:
         parent=describe_parent(config),
     )
     write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
-    if info.class_names != sorted(info.class_names):
-        say(
-            "warning: the classes are numbered by their values, and not in the order of text; "
-            "take their numbers from the generator's class_names"
-        )
+    if info.class_names:
+        say(f"classes: {', '.join(info.class_names)}")
     return info
 
 
@@ -162,8 +159,6 @@ def _join_classes(sites: list[SiteInfo]) -> list[SiteInfo]:
                 say(f"{site.name}: its class {own_name!r} is the run's {name!r}")
     for first, second in find_similar_classes(spellings):
         say(f"warning: {first!r} and {second!r} are two classes; if they are one, rename it and start anew")
-    if any(spellings):
-        say(f"classes: {', '.join(sort_classes({name for names in spellings for name in names}))}")
     return [replace(site, class_names=names) for site, names in zip(sites, spellings, strict=True)]
 
 

@@ -8,8 +8,10 @@ import torch
 from torch import Tensor
 
 from dance.base.files import write_file
+from dance.base.transcript import say
 from dance.gan.common.pictures import rows_png
-from dance.gan.common.trained import PROGRAM, export_parameters
+from dance.gan.common.trained import PROGRAM, export, export_parameters
+from dance.gan.loading import load_generator
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, wrap_generator
 
@@ -34,6 +36,22 @@ def save_generator(folder: Path, net: Generator, info: RunInfo, step: int) -> No
         title = f"{site.name}: {', '.join(names)}" if names else site.name
         rows[title] = _draw_row(net, info.find_site(site.name), labels)
     write_file(folder / PICTURE, rows_png(rows))
+
+
+def remove_samples(folder: Path) -> None:
+    """Leaves only the weights, from which dance draws nothing if they copy training images."""
+    for name in (PICTURE, PROGRAM):
+        (folder / name).unlink(missing_ok=True)
+
+
+def export_generator(run: Path) -> None:
+    """Exports what `load_generator` gives without options, or says why it gives nothing."""
+    try:
+        generator = load_generator(run)
+    except ValueError as error:
+        say(f"no {PROGRAM} is written, but `dance sample --out FILE.pt2` exports one: {error}")
+        return
+    export(generator, run)
 
 
 def draw_class_grid(net: Generator, info: RunInfo) -> bytes:

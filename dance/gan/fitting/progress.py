@@ -11,16 +11,15 @@ from dance.base.transcript import say
 from dance.distributed.members import Members, Notes
 from dance.errors import PeerError
 from dance.gan.attached import AttachedGan
-from dance.gan.common.trained import export
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.outputs import save_generator
+from dance.gan.fitting.outputs import export_generator, remove_samples, save_generator
 from dance.gan.fitting.report import Traffic, format_ending
 from dance.gan.fitting.scoring import HubScoring, SiteScoring
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.status import describe_sites, format_status
 from dance.gan.styled import Generator
-from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo, load_fitted
+from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo
 
 _EVALUATION_STEPS = 400
 _SILENCE_S = 60.0
@@ -75,10 +74,15 @@ class Progress:
             self._finish_at_site()
 
     def _finish_at_hub(self) -> None:
-        export(load_fitted(self._out, self._info), self._out)
-        self._scoring.finish()
-        assert isinstance(self._scoring, HubScoring)
-        say(format_ending(self._out, self._gan.step, self._scoring.failures, self._config.evaluate))
+        scoring = self._scoring
+        assert isinstance(scoring, HubScoring)
+        scoring.finish()
+        export_generator(self._out)
+        say(
+            format_ending(
+                self._out, self._gan.step, scoring.failures, self._config.evaluate, scoring.has_copies
+            )
+        )
 
     def _finish_at_site(self) -> None:
         notes = self._members.notes()  # at the hub's present store, which may be a restarted one
@@ -121,6 +125,9 @@ class Progress:
 
     def _save(self, folder: Path) -> None:
         save_generator(folder, copy.deepcopy(self._average).cpu(), self._info, self._gan.step)
+        assert isinstance(self._scoring, HubScoring)
+        if self._scoring.has_copies:
+            remove_samples(folder)
 
 
 def _is_reachable(notes: Notes) -> bool:

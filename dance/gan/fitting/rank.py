@@ -17,6 +17,7 @@ from dance.base.threads import count_usable_cores, limit_torch_threads, use_torc
 from dance.base.transcript import say
 from dance.data.common.class_names import sort_classes
 from dance.data.sites.held_out import Split, hold_out
+from dance.data.sites.layout import Layout, copy_layout
 from dance.distributed.members import Members
 from dance.errors import DanceError, PeerError
 from dance.gan.common.devices import choose_device
@@ -25,7 +26,7 @@ from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.logs import route_messages
 from dance.gan.fitting.meeting import describe_run, join_run
 from dance.gan.fitting.preparing import Work, resume_site
-from dance.gan.fitting.records import digest_files, write_record
+from dance.gan.fitting.records import keep_training_side, write_record
 from dance.gan.fitting.sent import SentRecord
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.training import train
@@ -91,16 +92,20 @@ def _describe_site(work: Work, name: str) -> SiteInfo:
         holds_out=num_held_out > 0,
         unit=index.unit,
         networks=work.networks,
+        has_layout=index.is_table or copy_layout(work.config) != Layout(),
         num_scored=num_held_out if num_held_out and work.config.share_scores else None,
     )
 
 
 def _open_site(work: Work, info: RunInfo, name: str, device: torch.device, record: SentRecord) -> Site:
-    split = hold_out(work.indexes[name])  # by the site's own spellings, which name its folders
-    index, warnings = resume_site(work.config, info, name, work.indexes[name])
+    own_index = keep_training_side(
+        work.indexes[name], Path(work.config.out), info.number, info.find_site(name)
+    )
+    split = hold_out(own_index)  # by the site's own spellings, which name its folders
+    index, warnings = resume_site(work.config, info, name, own_index)
     for text in warnings:
         say(f"{name}: warning: {text}")
-    write_record(work.config, info, name, digest_files(index))
+    write_record(work.config, info, name, own_index)
     images = {image.page: image for image in (*index.train, *index.test)}
     train, held_out = ([images[image.page] for image in part] for part in (split.train, split.held_out))
     split = Split(train, held_out, split.description)

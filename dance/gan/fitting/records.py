@@ -5,17 +5,17 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
-from dance.base.files import write_file
+from dance.base.files import write_private_file
 from dance.data.common.reading import reading
-from dance.data.sites.folder_index import FolderIndex
+from dance.data.sites.folder_index import FolderIndex, IndexedImage
+from dance.data.sites.held_out import group_by_patient, hold_out
 from dance.data.sites.layout import copy_layout
 from dance.gan.fitting.config import PRIVATE, FitConfig, name_flag
-from dance.gan.fitting.folders import name_sites
 from dance.gan.styled.runs import RunInfo
 
 _SETTINGS = ("mirror", "turn", "batch_size", "masks")
@@ -28,32 +28,35 @@ class _Record:
     num_files: int
     digests: list[str]
     settings: dict[str, object]
-    folder: str = ""
+    trained: list[str] = field(default_factory=list)  # the digests of all files that the run has trained on
 
 
 def digest_files(index: FolderIndex) -> frozenset[str]:
+    return frozenset(_digest(index.train).values())
+
+
+def _digest(images: Iterable[IndexedImage]) -> dict[str, str]:
     """Digests the start and the middle of each file, so that moving or renaming it changes nothing."""
-    digests = set()
-    for path in {image.page.path for image in index.train}:
+    digests = {}
+    for path in {image.page.path for image in images}:
         with suppress(OSError), open(path, "rb", buffering=0) as file:
             nbytes = os.fstat(file.fileno()).st_size
             parts = [os.pread(file.fileno(), _READ_NBYTES, offset) for offset in (0, nbytes // 2)]
-            digests.add(hashlib.blake2b(b"".join(parts), digest_size=8).hexdigest())
-    return frozenset(digests)
+            digests[path] = hashlib.blake2b(b"".join(parts), digest_size=8).hexdigest()
+    return digests
 
 
 def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Collection[str]) -> list[str]:
-    """Returns warnings of what has changed. Raises ValueError for another folder with other images."""
+    """Returns warnings of what has changed. Raises ValueError for other images."""
     path = _locate(Path(config.out), info.number, info.find_site(name))
     if not path.exists():
         return []
-    with reading(path, "remove it"):
-        record = _Record(**json.loads(path.read_bytes()))
+    record = _read_record(path)
     num_kept = sum(digest in digests for digest in record.digests)
     last_digest = max(record.digests, default="")
     num_sampled = sum(digest <= last_digest for digest in digests)
     are_others = 2 * num_kept < max(1, min(len(record.digests), num_sampled))  # a part of them is not
-    if are_others and record.folder != _find_folder(config, name) and not config.new_images:
+    if are_others and not config.new_images:
         raise ValueError(
             f"the run in {config.out} was trained on other images of {name}; choose another --out for a new "
             "generator, or pass --new-images to continue this one with them"
@@ -63,37 +66,69 @@ def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Co
         for setting, value in _list_settings(config).items()
         if record.settings.get(setting, value) != value
     ]
-    if are_others and not config.new_images:
-        warnings.append("the run was trained on other images in this folder; for a new one, change --out")
-    elif num_kept < len(record.digests) or record.num_files != len(digests):
-        warnings.append(
-            f"the images have changed, from {record.num_files:,} files to {len(digests):,}; without a test "
-            "folder, the scores may now use former training images"
-        )
+    if num_kept < len(record.digests) or record.num_files != len(digests):
+        warnings.append(f"the images have changed, from {record.num_files:,} files to {len(digests):,}")
     return warnings
 
 
-def write_record(config: FitConfig, info: RunInfo, name: str, digests: Collection[str]) -> None:
+def write_record(config: FitConfig, info: RunInfo, name: str, index: FolderIndex) -> None:
+    number = info.find_site(name)
+    digests = _digest(index.train)
+    train = set(hold_out(index).train if info.sites[number].holds_out else index.train)
+    # A file may have a twin among the held-out ones, whose patient would then count as trained on.
+    trained = {digests.get(image.page.path) for image in train}
+    trained -= {digests.get(image.page.path) for image in index.train if image not in train}
+    trained -= set(_digest(index.test).values())
+    earlier = _find_record(Path(config.out), info.number, number)
+    distinct_digests = sorted(set(digests.values()))
     record = _Record(
-        len(digests), sorted(digests)[:_KEPT_DIGESTS], _list_settings(config), _find_folder(config, name)
+        len(distinct_digests),
+        distinct_digests[:_KEPT_DIGESTS],
+        _list_settings(config),
+        sorted(filter(None, trained.union(earlier.trained if earlier else ()))),
     )
-    path = _locate(Path(config.out), info.number, info.find_site(name))
-    write_file(path, json.dumps(asdict(record)).encode())
+    write_private_file(_locate(Path(config.out), info.number, number), json.dumps(asdict(record)).encode())
+
+
+def keep_training_side(index: FolderIndex, run: Path, run_number: int, site_number: int) -> FolderIndex:
+    """Holds no patient out on whom the run has trained, before images were added, removed or moved."""
+    record = _find_record(run, run_number, site_number)
+    if record is None or not record.trained:
+        return index
+    images = [*index.train, *index.test]
+    digests = set(record.trained)
+    paths = frozenset(path for path, digest in _digest(images).items() if digest in digests)
+    trained: set[IndexedImage] = set()
+    for part in filter(None, (index.train, index.test)):
+        for group in group_by_patient(part, index)[0].values():
+            if any(image.page.path in paths for image in group):
+                trained.update(group)
+    return replace(
+        index,
+        train=[*index.train, *(image for image in index.test if image in trained)],
+        test=[image for image in index.test if image not in trained],
+        held_out=index.held_out and index.held_out - trained,
+        trained_paths=paths,
+    )
 
 
 def read_settings(run: Path, run_number: int, site_number: int) -> dict[str, object]:
     """Returns a site's flags, if it has trained with this folder or with the one above its `best`."""
+    record = _find_record(run, run_number, site_number)
+    return record.settings if record else {}
+
+
+def _find_record(run: Path, run_number: int, site_number: int) -> _Record | None:
     for path in (_locate(folder, run_number, site_number) for folder in (run, run.parent)):
         if os.path.exists(path):  # another user may not enter the folder
-            with reading(path, "remove it"):
-                return _Record(**json.loads(path.read_bytes())).settings
-    return {}
+            return _read_record(path)
+    return None
 
 
-def _find_folder(config: FitConfig, name: str) -> str:
-    """An invited site has one folder, and takes its name from the invitation."""
-    row = name_sites(config).index(name) if len(config.folders) > 1 else 0
-    return os.path.abspath(config.folders[row])
+def _read_record(path: Path) -> _Record:
+    with reading(path, "remove it"):
+        stored = json.loads(path.read_bytes())
+        return _Record(stored["num_files"], stored["digests"], stored["settings"], stored.get("trained", []))
 
 
 def _list_settings(config: FitConfig) -> dict[str, object]:

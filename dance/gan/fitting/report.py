@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,20 +19,19 @@ from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
-from dance.gan.common.copies import estimate_share_error
 from dance.gan.common.page import assign_css_classes, load_template
 from dance.gan.fitting.failures import Failures, find_failures
-from dance.gan.fitting.findings import ClassCopies, Findings
+from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.history import HISTORY, History, is_sound
-from dance.gan.fitting.outputs import MAX_GRID_SIDE, PICTURE, draw_class_grid
+from dance.gan.fitting.known_copies import describe_class_copies, describe_copies, has_copies
+from dance.gan.fitting.outputs import MAX_GRID_SIDE, PICTURE, draw_class_grid, remove_samples
 from dance.gan.fitting.status import MIN_STEP_SHARE
 from dance.gan.styled import Generator
 from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
-from dance.gan.styled.runs import RunInfo, SiteInfo
+from dance.gan.styled.runs import BEST, RunInfo, SiteInfo
 
 PAGE = "report.html"
 _FULL_STEPS = 4000  # shorter runs give a first look
-_MAX_COPIES = 0.05
 _MAX_COLOUR = 0.06  # 15 real images reach about half of this
 _MIN_SCORED_IMAGES = 50
 _MAX_KID_RATIO = 2.0  # of a site to the median of the others
@@ -74,8 +73,10 @@ def format_scores(site: SiteInfo, scores: SiteScores) -> str:
     return text + ("; warning: samples copy its training images" if has_copies(scores) else "")
 
 
-def format_ending(run: Path, step: int, failures: Failures, has_scores: bool) -> str:
+def format_ending(run: Path, step: int, failures: Failures, has_scores: bool, copies: bool = False) -> str:
     """Returns the last line of a run."""
+    if copies:
+        return f"done, but samples copy training images, so none are drawn; look at {run / PAGE}"
     names = ", ".join(failures.failed_sites)
     text = f"done, but the samples of {names} have failed" if names else "done"
     text += f"; look at {run / (PAGE if has_scores or names else PICTURE)}"
@@ -85,18 +86,6 @@ def format_ending(run: Path, step: int, failures: Failures, has_scores: bool) ->
         return f"{text}; {failures.remedy}"
     text += f", and draw images with: dance sample {quote_for_shell(run)}"
     return f"{text}; to train on, repeat this command with --steps {max(_FULL_STEPS, 2 * step)}"
-
-
-def list_copy_warnings(rows: Sequence[ClassCopies]) -> list[str]:
-    return [
-        f"{row.share:.0%} of {row.site}'s samples of the class {row.class_name!r} copy its training images"
-        for row in rows
-        if row.share - 2 * estimate_share_error(row.share, row.count) > _MAX_COPIES
-    ]
-
-
-def has_copies(scores: SiteScores) -> bool:
-    return (scores.copies or 0) - 2 * (scores.copies_error or 0) > _MAX_COPIES
 
 
 class Report:
@@ -116,8 +105,11 @@ class Report:
         if list_lacking_classes(self._info, [site.name for site in self._info.styles]):
             self._class_grid = draw_class_grid(net, self._info)
 
-    def add(self, scores: Scores) -> bool:
-        """Returns whether their mean KID is the best so far, at the sites that have scored both."""
+    def add(self, scores: Scores, findings: Findings | None = None) -> bool:
+        """Returns whether their mean KID is the best so far, at the sites that have scored both.
+
+        A generator that copies training images is never the best.
+        """
         for rank, row in scores.sites.items():
             if not is_sound(row):
                 say(f"warning: {self._names[rank]} has scores that are not finite or absurd; left out")
@@ -129,26 +121,37 @@ class Report:
         gains = [best_sites[rank].kid - scores.sites[rank].kid for rank in judges or ranks]
         is_best = sum(gains) >= 0 if gains else bool(scores.sites) and not best_sites
         self.history.scores[scores.step] = scores
+        self.history.findings = findings or Findings()
+        is_best = is_best and not self.has_copies(scores.step)
         if is_best:
             self.history.best_step = scores.step
         return is_best
+
+    def has_copies(self, step: int) -> bool:
+        return bool(describe_copies(self.history, self._info, step))
 
     def print_scores(self, step_shares: Mapping[int, float], findings: Findings) -> None:
         """Prints the latest scores and their warnings."""
         latest = self.history.scores[max(self.history.scores)]
         for rank, row in latest.sites.items():
             say(format_scores(self._info.sites[rank - 1], row))
-        copies = list_copy_warnings(findings.class_copies)
+        copies = describe_class_copies(findings.class_copies)
         for text in (*copies, *self._list_flaws(latest, step_shares), *self.failures.describe(self._folder)):
             say(f"warning: {text}")
 
     def write(self, traffic: Traffic, step_shares: Mapping[int, float], findings: Findings) -> None:
-        """Writes the scores and the page."""
+        """Writes the scores and the page. A generator that copies training images loses its pictures."""
         latest = self.history.scores[max(self.history.scores)]
         self.history.findings = findings
         counts = {name: traffic.fetch(rank) for rank, name in self._names.items()}
         stored = self.history.store(self._info) | {"traffic": counts}
         write_file(self._folder / HISTORY, json.dumps(stored, indent=2).encode())
+        if self.history.best_step and self.has_copies(self.history.best_step):
+            remove_samples(self._folder / BEST)
+        if self.has_copies(latest.step):
+            remove_samples(self._folder)
+        picture_path = self._folder / PICTURE
+        picture = picture_path.read_bytes() if picture_path.exists() else b""
         page = load_template(Path(__file__).with_name("report.html.jinja")).render(
             stored,
             title=f"dance fit: {self._folder.resolve().name}",
@@ -156,7 +159,7 @@ class Report:
             sites=self._info.sites,
             latest=latest,
             findings=findings,
-            class_copies=list_copy_warnings(findings.class_copies),
+            class_copies=describe_class_copies(findings.class_copies),
             failures=self.failures.describe(Path(self._folder.resolve().name)),
             flaws=self._list_flaws(latest, step_shares),
             rough_sites=[
@@ -165,7 +168,7 @@ class Report:
             copied=[self._names[rank] for rank, row in latest.sites.items() if has_copies(row)],
             step_shares=step_shares,
             colours=assign_css_classes(self._names.values()),
-            picture=base64.b64encode((self._folder / PICTURE).read_bytes()).decode(),
+            picture=base64.b64encode(picture).decode(),
             class_grid=base64.b64encode(self._class_grid).decode(),
             max_grid_side=MAX_GRID_SIDE,
             unlinked_sites=describe_unlinked_sites(self._info.sites),

@@ -24,8 +24,9 @@ from dance.gan.fitting.class_copies import CopyTest, add_copies, draw_thumbnails
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.failures import Failures
 from dance.gan.fitting.findings import Findings
+from dance.gan.fitting.known_copies import describe_class_copies
 from dance.gan.fitting.questions import Respondent
-from dance.gan.fitting.report import PAGE, Report, Traffic, format_scores, list_copy_warnings
+from dance.gan.fitting.report import PAGE, Report, Traffic, format_scores
 from dance.gan.fitting.site import Site
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo
@@ -76,6 +77,10 @@ class HubScoring:
     def failures(self) -> Failures:
         return self._report.failures
 
+    @property
+    def has_copies(self) -> bool:
+        return self._report.has_copies(self._gan.step)
+
     def score(self) -> None:
         """Without scores, the hub can still see a collapse."""
         report = self._report
@@ -85,7 +90,7 @@ class HubScoring:
         sites = dict(report.history.scores.get(step, Scores(step, {})).sites)  # if a finished run is repeated
         if self._config.evaluate:
             sites |= self._ask_for_scores().sites
-        if report.add(Scores(step, sites)) and self._config.evaluate:
+        if report.add(Scores(step, sites), self._findings) and self._config.evaluate:
             self._save_best()
         report.inspect(self._average, step, is_final=step >= self._config.steps)
         report.print_scores(self._gan.stats()["step_shares"], self._findings)
@@ -195,7 +200,7 @@ class SiteScoring:
             site_info = self._info.sites[self._site.number]
             rows = read_copies(self._info, {self._gan.rank: self._copies})
             say(format_scores(site_info, add_copies(scores, site_info, rows)))
-            for text in list_copy_warnings(rows):
+            for text in describe_class_copies(rows):
                 say(f"warning: {text}")
 
     def _evaluate(self) -> SiteScores | None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 
-from dance.base.files import write_file
+from dance.base.files import write_private_file
 from dance.base.outbox import Amount, Route, take_sent
 from dance.base.write_text import make_unique_file_name
 from dance.data.common.reading import reading
@@ -64,7 +64,7 @@ class SentRecord:
             "kinds": KINDS,
             "not counted": _UNCOUNTED,
         }
-        write_file(self._path, json.dumps(record, indent=1).encode())
+        write_private_file(self._path, json.dumps(record, indent=1).encode())
 
 
 def _list_flags(work: Work) -> dict[str, object]:

@@ -19,11 +19,11 @@ from dance.base.transcript import say
 from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError
 from dance.gan.attached import AttachedGan
-from dance.gan.common.trained import export
 from dance.gan.fitting.annotating import MAX_MASK_CLASSES
 from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.history import History
-from dance.gan.fitting.outputs import save_generator
+from dance.gan.fitting.known_copies import describe_copies
+from dance.gan.fitting.outputs import export_generator, save_generator
 from dance.gan.fitting.questions import Respondent
 from dance.gan.fitting.report import PAGE, Report, Traffic
 from dance.gan.fitting.site import Site
@@ -31,17 +31,20 @@ from dance.gan.styled import Generator
 from dance.gan.styled.generator import transfer_weights
 from dance.gan.styled.legend import Legend
 from dance.gan.styled.pairs import PAIRS, Pairs
-from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo, load_fitted, load_network, read_info
+from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo, load_network, read_info
 from dance.gan.styled.students import Student
 
 _Weights = dict[str, Tensor]
+_COPIES = (
+    "no site gets the generator, since it copies training images; train for fewer steps, or on more images"
+)
 
 
 class _Parcel(NamedTuple):
     withheld_styles: list[str]
     step: int
     weights: _Weights
-    best_weights: _Weights  # empty if the run has no scores
+    best_weights: _Weights  # empty if the run has no scores, or if these weights copy
     history: str  # in JSON
     masks: dict[int, Tensor]
     num_mask_classes: int  # 0 without masks
@@ -64,6 +67,10 @@ class Sender:
         consents.write(self.out, self.info)
 
     def deliver(self, history: History) -> None:
+        if describe_copies(history, self.info, self.gan.step):
+            self.gan.ask(lambda rank: None)
+            say(_COPIES)
+            return
         consents = Consents.read(self.out, self.info)
         names = [site.name for site in self.info.sites]
         withheld = [name for name in names if not consents.shares_style.get(name)]
@@ -86,7 +93,8 @@ class Sender:
         withheld = [name for name in withheld if name != recipient]
         numbers = [None if site.name in withheld else n for n, site in enumerate(self.info.sites)]
         weights, step = self._load_styles(self.out, numbers)
-        best_weights = self._load_styles(self.out / BEST, numbers)[0] if history.best_step else {}
+        shares_best = history.best_step and not describe_copies(history, self.info, history.best_step)
+        best_weights = self._load_styles(self.out / BEST, numbers)[0] if shares_best else {}
         history = replace(history, findings=history.findings.leave_out(withheld))
         parcel = _Parcel(
             withheld, step, weights, best_weights, json.dumps(history.store(self.info)), {}, 0, {}, {}
@@ -127,7 +135,10 @@ class Receiver:
     def deliver(self) -> None:
         self.respondent.answer("status", self._receive)
 
-    def _receive(self, fields: list[object]) -> bool:
+    def _receive(self, fields: list[object] | None) -> bool:
+        if fields is None:
+            say(_COPIES)
+            return False
         name = self.info.sites[self.site.number].name
         try:
             earlier_info = read_info(self.out)
@@ -162,7 +173,6 @@ class Receiver:
         if read_info(self.out / BEST) is not None:
             shutil.rmtree(self.out / BEST)
         save_generator(self.out, net, info, step)
-        export(load_fitted(self.out, info), self.out)
         if best_net is not None:
             save_generator(self.out / BEST, best_net, info, int(history.best_step or 0))
         if pairs is not None:
@@ -170,6 +180,7 @@ class Receiver:
         report = Report(self.out, info, history)
         report.inspect(net, step, is_final=True)
         report.write(self.traffic, self.gan.stats()["step_shares"], history.findings)
+        export_generator(self.out)
         for text in report.failures.describe(self.out):
             say(f"warning: {text}")
 

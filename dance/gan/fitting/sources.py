@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -30,9 +30,12 @@ def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
     if all(isinstance(site, str | os.PathLike) for site in sites):
         yield replace(config, folders=tuple(map(os.path.expanduser, sites)))
         return
-    from dance.data.sites.dataset_files import write_dataset  # most runs have only folders
+    from dance.data.sets.dataset import find_class_names  # most runs have only folders
+    from dance.data.sites.dataset_files import write_dataset
 
     replace(config, folders=("",) * len(sites)).check()
+    if config.labels and not config.class_names:
+        config = replace(config, class_names=_join_orders(list(map(find_class_names, sites))))
     with ExitStack() as stack:
         paths = []
         needs_range = False
@@ -46,6 +49,12 @@ def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
                 paths.append(str(folder / "table.csv"))
         image_range = config.image_range if needs_range else None
         yield replace(config, folders=tuple(paths), site_names=names, image_range=image_range)
+
+
+def _join_orders(orders: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
+    """Returns the Datasets' names of their labels, unless they give one label different names."""
+    longest = max(orders, key=len)
+    return longest if all(order == longest[: len(order)] for order in orders) else ()
 
 
 def _holds_paths(sources: object) -> TypeGuard[Iterable[object]]:

@@ -28,7 +28,7 @@ from dance.gan.learning.model import About, SiteModel, load_model, save_model
 from dance.gan.learning.own_images import find_layout, find_style, index_like_run
 from dance.gan.learning.predicting import locate_predictions, write_predictions
 from dance.gan.learning.recipe import Recipe, has_masks, open_run
-from dance.gan.styled.crossing import describe_unlinked_sites, join_names
+from dance.gan.styled.crossing import join_names
 from dance.gan.styled.runs import RunInfo, SiteInfo, load_network
 from dance.gan.styled.students import (
     Batch,
@@ -125,7 +125,11 @@ def _index_new_images(config: LearnConfig, info: RunInfo, site: SiteInfo) -> Fol
         raise ValueError(f"--predict: {path} exists; remove it first")
     layout = find_layout(config, info, site)
     return index_like_run(
-        config.predict, site, Layout(modality=layout.modality, channel=layout.channel), labels=False
+        config.predict,
+        site,
+        Layout(modality=layout.modality, channel=layout.channel),
+        labels=False,
+        screens=False,
     )
 
 
@@ -164,8 +168,7 @@ def _train_and_score(
 def _announce(config: LearnConfig, info: RunInfo, recipe: Recipe) -> None:
     run = Path(config.run)
     net, step = load_network(run, info)
-    warnings = find_failures(net, info, History.read(run, info), step).describe(run)
-    for text in filter(None, [*warnings, not recipe.segments and describe_unlinked_sites(info.sites)]):
+    for text in find_failures(net, info, History.read(run, info), step).describe(run):
         say(f"warning: {text}")
     if recipe.own.train is None:
         say(f"warning: {config.folder} has no masks, so only samples teach; --mask-files names masks")

@@ -34,6 +34,10 @@ class LearnConfig(Layout):
     """Also train on mirrored images; None: as the run did."""
     turn: bool | None = None
     """Also train on mirrored images, turned by any angle; None: as the run did."""
+    all_classes: bool = False
+    """Train a classifier on each class in each style even if no shared classes link the sites."""
+    allow_copies: bool = False
+    """Train even if the run's scores have found training images among its samples."""
     compare: bool = True
     """Train a second network without samples for comparison, which takes as long as the first."""
     seed: int = 0

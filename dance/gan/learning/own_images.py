@@ -16,11 +16,11 @@ from dance.data.common.class_names import match_spellings
 from dance.data.common.reading import thin_out, track_progress
 from dance.data.sites.folder_dataset import MaskReader
 from dance.data.sites.folder_index import IndexedImage
-from dance.data.sites.held_out import hold_out
+from dance.data.sites.held_out import Split, hold_out
 from dance.data.sites.layout import Layout, is_table, locate_site, override_layout
 from dance.data.sites.mask_classes import IGNORED, format_code
 from dance.data.surveys import open_survey
-from dance.gan.fitting.records import read_settings
+from dance.gan.fitting.records import keep_training_side, read_settings
 from dance.gan.fitting.site import share_out
 from dance.gan.learning.config import LearnConfig
 from dance.gan.styled.crossing import join_names
@@ -71,10 +71,10 @@ def find_layout(config: LearnConfig, info: RunInfo, site: SiteInfo) -> Layout:
 
 
 def index_like_run(
-    folder: str, site: SiteInfo, layout: Layout, *, labels: bool, masks: bool = False
+    folder: str, site: SiteInfo, layout: Layout, *, labels: bool, masks: bool = False, screens: bool = True
 ) -> FolderIndex:
     value_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
-    index = open_survey(folder, value_range, layout, wants_masks=masks).make_index(labels)
+    index = open_survey(folder, value_range, layout, wants_masks=masks).make_index(labels, screens=screens)
     for text in index.left_out:
         say(f"{folder}: left out: {text}")
     for text in index.warnings:
@@ -94,18 +94,17 @@ def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, pairs: P
     index = index_like_run(config.folder, site, layout, labels=bool(site.class_names), masks=segments)
     if pairs is not None:
         index = _number_like_run(config.folder, adopt_numbers(index, info), pairs)
-    split = hold_out(index)
+    index = keep_training_side(index, Path(config.run), info.number, info.find_site(site.name))
+    split = hold_out(index) if site.holds_out else Split(index.train, [], "the run has trained on all")
     train = split.train
     held_out = sorted({*split.held_out, *thin_out(index.test, _MAX_TEST_IMAGES)})  # also of other classes
-    if not site.holds_out and len(train) < len(index.train):
-        say("warning: the generator has trained on the held-out images, so the scores may be too good")
     if not segments:
         train, held_out = _spell_classes(config.folder, info, train, held_out)
     fit = Fit(size=info.image_size, channels=info.channels, value_range=index.value_range, pad=info.pad)
 
     def read(images: Sequence[IndexedImage], *, masks: bool) -> Examples | None:
         images = [image for image in images if not masks or image.page.path in index.masks]
-        return Examples.collect(_read_batches(images, index, fit, info, masks)) if images else None
+        return Examples.collect(_read_batches(images, index, fit, info, masks, segments)) if images else None
 
     train_examples = read(_limit(train, index), masks=segments)
     any_examples = train_examples or read(thin_out(train, _MAX_TEST_IMAGES), masks=False)
@@ -152,9 +151,9 @@ def _limit(images: Sequence[IndexedImage], index: FolderIndex) -> list[IndexedIm
 
 
 def _read_batches(
-    images: Sequence[IndexedImage], index: FolderIndex, fit: Fit, info: RunInfo, masks: bool
+    images: Sequence[IndexedImage], index: FolderIndex, fit: Fit, info: RunInfo, masks: bool, segments: bool
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    dataset = FolderDataset(images, fit, info.class_names)
+    dataset = FolderDataset(images, fit, () if segments else info.class_names)
     reader = MaskReader([image.page for image in images], index, fit, IGNORED)
     starts = range(0, len(images), _READ_ROWS)
     for start in track_progress(starts, len(starts), "reading images", logs=True):

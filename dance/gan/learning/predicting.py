@@ -7,8 +7,10 @@ import io
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from PIL import Image, ImageOps
@@ -44,7 +46,11 @@ def write_predictions(
     images = sorted([*index.train, *index.test])
     pages = [image.page for image in images]
     batch_size = count_rows(len(about.class_names), side, about.segments)
-    results = zip(pages, _compute_logits(model, FolderDataset(images, fit), batch_size), strict=True)
+    if about.segments and not pad:
+        all_logits = _scan_images(model, FolderDataset(images, replace(fit, size=None)), side, batch_size)
+    else:
+        all_logits = _compute_logits(model, FolderDataset(images, fit), batch_size)
+    results = zip(pages, all_logits, strict=True)
     if about.segments:
         names = dict(zip(pages, _name_masks(pages, root), strict=True))
         for page, logits in results:
@@ -71,6 +77,35 @@ def _compute_logits(model: nn.Module, dataset: FolderDataset, batch_size: int) -
         yield from model(torch.stack([dataset[row][0] for row in rows]))
 
 
+@torch.no_grad()
+def _scan_images(model: nn.Module, dataset: FolderDataset, side: int, batch_size: int) -> Iterator[Tensor]:
+    """Yields the logits of each whole image, whose short edge gets ``side`` pixels.
+
+    The network has learned from square crops, so it sees overlapping squares along the long edge.
+    """
+    for row in track_progress(range(len(dataset)), len(dataset), "predicting", logs=True):
+        image = _shrink(dataset[row][0], side)
+        axis = 1 if image.shape[1] > side else 2
+        last_start = image.shape[axis] - side
+        starts = [*range(0, last_start, side // 2), last_start]
+        squares = torch.stack([image.narrow(axis, start, side) for start in starts])
+        logits = torch.cat([model(batch) for batch in torch.split(squares, batch_size)])
+        sums = torch.zeros(logits.shape[1], *image.shape[1:])
+        counts = torch.zeros(1, *image.shape[1:])
+        for start, square_logits in zip(starts, logits, strict=True):
+            sums.narrow(axis, start, side).add_(square_logits)
+            counts.narrow(axis, start, side).add_(1)
+        yield sums / counts
+
+
+def _shrink(image: Tensor, side: int) -> Tensor:
+    """Resamples as the training did."""
+    height, width = (round(length * side / min(image.shape[1:])) for length in image.shape[1:])
+    planes = [Image.fromarray(plane.contiguous().numpy()) for plane in image]
+    resized = [np.asarray(plane.resize((width, height), Image.Resampling.LANCZOS)) for plane in planes]
+    return torch.from_numpy(np.stack(resized)).clamp(-1, 1)
+
+
 def _name_masks(pages: Sequence[Page | Slice], root: Path) -> list[str]:
     """A mask is named like its image, with the format and the slice where names would otherwise be equal."""
     paths = [os.path.relpath(page.path, root) for page in pages]
@@ -83,7 +118,7 @@ def _name_masks(pages: Sequence[Page | Slice], root: Path) -> list[str]:
 
 
 def _draw_mask(logits: Tensor, page: Page | Slice, pad: bool) -> Image.Image:
-    """A picture's mask has its size, with background where it was cropped. A slice's is as it was read."""
+    """A picture's mask has its size. A slice's is as it was read."""
     side = logits.shape[1]
     if isinstance(page, Slice):
         return Image.fromarray(logits.argmax(0).byte().numpy())
@@ -93,10 +128,6 @@ def _draw_mask(logits: Tensor, page: Page | Slice, pad: bool) -> Image.Image:
     if pad:
         width, height = contain(size, side)
         logits = logits.narrow(1, (side - height) // 2, height).narrow(2, (side - width) // 2, width)
-    seen_size = size if pad else (min(size), min(size))
-    fine_shape = [min(length, _MAX_LOGIT_SIDE) for length in reversed(seen_size)]
+    fine_shape = [min(length, _MAX_LOGIT_SIDE) for length in reversed(size)]
     classes = F.interpolate(logits[None], fine_shape, mode="bilinear")[0].argmax(0)
-    seen_mask = Image.fromarray(classes.byte().numpy()).resize(seen_size, Image.Resampling.NEAREST)
-    mask = Image.new("L", size)
-    mask.paste(seen_mask, ((size[0] - seen_size[0]) // 2, (size[1] - seen_size[1]) // 2))
-    return mask
+    return Image.fromarray(classes.byte().numpy()).resize(size, Image.Resampling.NEAREST)

@@ -12,10 +12,12 @@ from torch import Tensor
 
 from dance.data.common.reading import track_progress
 from dance.gan.common.torch_defaults import seeded
+from dance.gan.fitting.known_copies import refuse_copies
 from dance.gan.learning.colours import Colours
 from dance.gan.learning.config import LearnConfig
 from dance.gan.learning.own_images import find_style, find_symmetry, read_own_images
 from dance.gan.learning.pools import EXCLUDED, Pool, join_batches, measure_colours, pool_site
+from dance.gan.styled.crossing import describe_unlinked_sites
 from dance.gan.styled.generator import exaggerate_classes
 from dance.gan.styled.pairs import PAIRS, Pairs
 from dance.gan.styled.runs import RunInfo, draw_for_site, load_network, read_info
@@ -51,6 +53,14 @@ class Recipe:
         if pairs is None and len(info.class_names) < 2:
             raise ValueError(
                 f"{config.run} has neither two classes nor masks; finish `dance fit` with --labels or --masks"
+            )
+        if not config.allow_copies:
+            refuse_copies(
+                Path(config.run), info, pairs.step if pairs else load_network(Path(config.run), info)[1]
+            )
+        if pairs is None and not config.all_classes and (problem := describe_unlinked_sites(info.sites)):
+            raise ValueError(
+                f"{problem}, or pass --all-classes (all_classes=True) if their images look alike"
             )
         self.segments = pairs is not None
         self.class_names = list(info.class_names)

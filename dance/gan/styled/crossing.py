@@ -15,6 +15,31 @@ def check_all_classes(run: Path, info: RunInfo | None) -> None:
         raise ValueError(f"--all-classes: {run} is no run of `dance fit --labels`; drop it")
 
 
+def choose_all_classes(
+    info: RunInfo, site_names: Collection[str], class_names: Collection[str], choice: bool | None
+) -> bool:
+    """Returns whether to draw each class in each of these styles, so that no style gives a class away.
+
+    No ``class_names`` stand for all. Raises ValueError if that is in doubt, and the user has made no choice.
+    """
+    if choice is not None:
+        return choice
+    wanted = frozenset(class_names or info.class_names)
+    class_sets = {wanted.intersection(site.class_names) for site in info.sites if site.name in site_names}
+    if len(class_sets) < 2:
+        return False
+    problem = describe_unlinked_sites(info.sites)
+    if problem is None:
+        return True
+    if len(class_sets - {frozenset()}) < 2:
+        return False
+    raise ValueError(
+        f"{problem}. Or choose: --site NAME draws one style, --all-classes each class in each style, and "
+        "--no-all-classes only each site's own classes, which its style then gives away (in Python, site= "
+        "and all_classes=)"
+    )
+
+
 def list_lacking_classes(
     info: RunInfo, site_names: Collection[str], class_names: Collection[str] = ()
 ) -> dict[str, list[str]]:
@@ -29,7 +54,7 @@ def list_lacking_classes(
 
 
 def describe_unlinked_sites(sites: Sequence[SiteInfo]) -> str | None:
-    """Returns a warning unless a chain of shared classes leads from each site to each other."""
+    """Returns the problem unless a chain of shared classes leads from each site to each other."""
     groups: list[tuple[set[str], set[str]]] = []  # of sites, with their classes
     for site in (site for site in sites if site.class_names):
         linked = [group for group in groups if not group[1].isdisjoint(site.class_names)]

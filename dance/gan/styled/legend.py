@@ -77,8 +77,13 @@ def list_mask_classes(index: FolderIndex, info: RunInfo) -> list[MaskClass]:
     return [x._replace(value=x.number) for x in classes] if _keeps_old_numbers(index, info) else classes
 
 
-def join_classes(sites: Mapping[str, Sequence[MaskClass]]) -> tuple[Legend, list[str]]:
-    """Returns the legend, and warnings. Classes keep their numbers if the sites agree on them."""
+def join_classes(
+    sites: Mapping[str, Sequence[MaskClass]], *, joins: bool = False
+) -> tuple[Legend, list[str]]:
+    """Returns the legend, and warnings. Classes keep their numbers if the sites agree on them.
+
+    If each site has one class, but by another value, it raises ValueError unless it ``joins`` them.
+    """
     classes = [mask_class for site_classes in sites.values() for mask_class in site_classes]
     identities = _identify(sites)
     warnings = []
@@ -87,9 +92,11 @@ def join_classes(sites: Mapping[str, Sequence[MaskClass]]) -> tuple[Legend, list
         listing = ", ".join(
             f"{_describe(x)} at {site}" for site, site_classes in sites.items() for x in site_classes
         )
-        warnings.append(
-            f"these masks are taken for one class: {listing}; if they differ, name them in a table"
-        )
+        if not joins:
+            raise ValueError(
+                f"these masks may show one class or several: {listing}; pass --binary-masks at the hub if "
+                "it is one, and otherwise name them in the column `mask values` of the sites' tables"
+            )
         identities = dict.fromkeys(identities, min(names, default=1))
     pairs = {(identities[x], x.number) for x in classes}
     numbers = dict(pairs)

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from dance.base.files import write_file
+from dance.base.files import write_private_file
 from dance.base.read_text import read_text
 from dance.data.common.reading import reading
 from dance.data.sites.layout import Layout
@@ -25,7 +25,7 @@ DESCRIPTION = "fit.json"
 WEIGHTS = "generator.safetensors"
 MAX_CLASSES = 10_000
 _MAX_NAME_LENGTH = 4096
-_FOLDERS = "private/folders"  # in JSON; paths name users and patients, so they are not in the description
+_FOLDERS = "private/folders"  # in JSON, with the layout; both may name patients, unlike the description
 _VERSION = 1
 
 
@@ -41,6 +41,7 @@ class SiteInfo:
     unit: str = ""  # of the range
     num_scored: int | None = None  # the images that give its scores, if it shares these
     networks: dict[str, str] = field(default_factory=dict)  # the SHA-256 of its pretrained weights, by name
+    has_layout: bool = False  # whether a table or flags say how its images are read
 
     def check(self) -> None:
         """Raises ValueError for a description that no folder gives."""
@@ -118,7 +119,9 @@ class RunInfo:
         return self.sites[self.find_site(name)]
 
     def to_json(self) -> str:
-        return json.dumps({"version": _VERSION, **asdict(self), "folders": []}, indent=2) + "\n"
+        return (
+            json.dumps({"version": _VERSION, **asdict(self), "folders": [], "layout": None}, indent=2) + "\n"
+        )
 
     @staticmethod
     def parse(text: str) -> RunInfo:
@@ -140,13 +143,19 @@ def read_info(folder: Path) -> RunInfo | None:
         for path in (folder / _FOLDERS, folder.parent / _FOLDERS):  # the second is for the folder `best`
             is_readable = os.path.isfile(path)  # another user may not enter the folder
             if is_readable and (stored := json.loads(path.read_bytes()))["number"] == info.number:
-                return replace(info, folders=stored["folders"])
+                layout = Layout(**stored["layout"]) if stored.get("layout") else info.layout
+                return replace(info, folders=stored["folders"], layout=layout)
         return info
 
 
 def write_folders(folder: Path, info: RunInfo) -> None:
     if info.folders:
-        write_file(folder / _FOLDERS, json.dumps({"number": info.number, "folders": info.folders}).encode())
+        stored = {
+            "number": info.number,
+            "folders": info.folders,
+            "layout": info.layout and asdict(info.layout),
+        }
+        write_private_file(folder / _FOLDERS, json.dumps(stored).encode())
 
 
 class SiteMixture(ClassLearner):

@@ -61,6 +61,10 @@ def draw_card(sites, **fields):
     return info
 
 
+def mark(folder="drawn"):
+    Path(folder, "README.txt").write_text("These images are generated.\nThey may resemble others.\n")
+
+
 def write_verdict(site, remove, membership=PASSED):
     drawn = DrawnSet.read(Path("drawn"))
     counts = {"num_samples": len(drawn.samples), "num_real": 120, "num_planted": 9, "num_planted_found": 9}
@@ -77,6 +81,7 @@ def read_files(folder):
 def test_changed_copies_are_removed_and_nothing_real_is_in_the_verdict():
     fill("clinic/<b>smith", 40, 0, "jones{}.png")
     fill("drawn", 60, 1)
+    mark()
     changes = {
         "shifted.png": lambda x: x.transform(x.size, Image.Transform.AFFINE, (1, 0, 5, 0, 1, -3)),
         "turned.png": lambda x: x.transpose(Image.Transpose.TRANSVERSE),
@@ -105,8 +110,9 @@ def test_blurred_training_images_fail_where_the_run_has_held_patients_out(holds_
     info = draw_card({"a": [], "b": []}, holds_out=holds_out)
     for patient in range(30):
         fill("photos", 2, patient, f"P{patient}_{{}}.png")
-    write_record(FitConfig(folders=("photos",), out="at-b", patient_pattern="P[0-9]+"), info, "b", [])
-    trained = hold_out(index_folder("photos", layout=Layout(patient_pattern="P[0-9]+"))).train
+    index = index_folder("photos", layout=Layout(patient_pattern="P[0-9]+"))
+    write_record(FitConfig(folders=("photos",), out="at-b", patient_pattern="P[0-9]+"), info, "b", index)
+    trained = hold_out(index).train
     noise = np.random.default_rng(0).normal(0, 15, (len(trained), 64, 64, 3))
     for number, image in enumerate(trained):
         blurred = np.asarray(Image.open(image.page.path).filter(ImageFilter.GaussianBlur(2)))
@@ -144,7 +150,7 @@ def test_unrelated_samples_pass_with_enough_patients():
     fill("clinic/train", 30, 0)
     fill("clinic/test", 20, 1)
     info = draw_card({"clinic": []}, holds_out=False)
-    write_record(FitConfig(folders=("clinic",), out="run"), info, "clinic", [])
+    write_record(FitConfig(folders=("clinic",), out="run"), info, "clinic", index_folder("clinic"))
     Path("drawn/README.txt").unlink()  # then the run tells what the card would
     fill("drawn", 30, 2)
     verdict = check("drawn", "clinic", run="run")
@@ -213,7 +219,7 @@ def test_verdicts_arrive_one_by_one_and_the_set_stays_one_of_nnunet():
     assert main(["clear", "drawn", first]) == 0
     assert "Checked by: a.\nNot checked by: b, c." in card.read_text()
     card.write_bytes(card.read_text().replace("\n", "\r\n").encode("utf-8-sig"))  # as Notepad saves it
-    assert main(["clear", "drawn", second]) == 0
+    assert main(["clear", "drawn", second]) == 1
     assert Path("a.json").exists()
     assert sorted(os.listdir("drawn/labelsTr")) == ["case1.png", "case3.png"]
     assert sorted(os.listdir("drawn/imagesTr")) == ["case1_0000.png", "case3_0000.png"]
@@ -227,7 +233,8 @@ def test_verdicts_arrive_one_by_one_and_the_set_stays_one_of_nnunet():
         "are generated",
     ):
         assert text.count(words) == 1
-    assert clear("drawn", [first]) == []
+    with pytest.raises(DanceError, match="do not publish"):
+        clear("drawn", [first])
     assert card.read_text() == text
 
     fill("drawn/imagesTr", 1, 5, "case9_0000.png")
@@ -252,10 +259,11 @@ def test_a_card_of_version_0_12_loses_its_claim_and_an_empty_class_its_folder():
 
 def test_ctrl_c_during_the_removal_leaves_a_set_that_fits_its_card(monkeypatch):
     fill("drawn", 3, 0)
+    mark()
     verdict = write_verdict("a", ["0.png", "1.png"])
-    unlink = Path.unlink
+    move = shutil.move
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "unlink", lambda path: (unlink(path), signal.raise_signal(signal.SIGINT)))
+        patch.setattr(shutil, "move", lambda *paths: (move(*paths), signal.raise_signal(signal.SIGINT)))
         with pytest.raises(KeyboardInterrupt):
             clear("drawn", [verdict])
     assert DrawnSet.read(Path("drawn")).digest in Path("drawn/README.txt").read_text()
@@ -271,11 +279,14 @@ def test_ctrl_c_during_the_removal_leaves_a_set_that_fits_its_card(monkeypatch):
         (lambda: write_verdict("b", [3]), "b.json: damaged"),
         (lambda: Path("b.json").write_text("[]"), "b.json: damaged"),
         (lambda: Path("b.json").write_text('{"version": 2}'), "upgrade"),
+        (lambda: Path("drawn/README.txt").unlink(), "may hold real images"),
+        (lambda: Path("drawn/README.txt").write_text("Scans of ward 3.\n"), "may hold real images"),
         (lambda: Path("drawn/scan.dcm").touch(), "scan.dcm is no picture"),
     ],
 )
 def test_a_refused_verdict_changes_nothing(spoil, words):
     fill("drawn", 3, 0)
+    mark()
     verdicts = [write_verdict("a", ["0.png"]), write_verdict("b", [])]
     spoil()
     before = read_files("drawn")
@@ -289,7 +300,9 @@ def test_a_refused_verdict_changes_nothing(spoil, words):
     [
         ("drawn clinic --out drawn/check", "gets real images"),
         ("drawn/0.png clinic", "is a file; give a folder"),
-        ("drawn few", "needs 20"),
+        ("drawn few --site clinic", "needs 20"),
+        ("drawn few", "named like no site of the run; choose from clinic"),
+        ("clinic drawn", "give the drawn set first"),
         ("drawn clinic --run few", "no record of clinic"),
         ("broken clinic", "cut.png: not a readable"),
     ],
@@ -303,13 +316,57 @@ def test_a_refused_check_names_the_remedy(arguments, words, capsys):
     assert words in capsys.readouterr().err
 
 
-def test_the_card_and_the_terminal_warn_of_copies_and_name_sites_without_scores(capsys):
+def test_the_card_and_the_terminal_tell_of_allowed_copies_and_name_sites_without_scores(capsys):
     info = describe_run({"a": [], "b": []})
     errors = {"kid_error": 0.1, "coverage_error": 0.1, "copies_error": 0.01}
     scores = SiteScores(kid=0.1, coverage=0.9, colour=0.01, copies=1.0, **errors)
     write_run(Path("run"), info, info.build_generator(), {800: scores})
-    assert main(["sample", "run", "-n", "2", "--out", "drawn"]) == 0
+    assert main(["sample", "run", "-n", "2", "--out", "drawn", "--allow-copies"]) == 0
     lines = Path("drawn/README.txt").read_text().splitlines()
     assert "100% of a's samples copy" in lines[3]
     assert "100% of a's samples copy" in capsys.readouterr().out
     assert "  b: no scores" in lines
+
+
+@pytest.mark.parametrize("flags", [[], ["--no-card-inside"]])
+def test_removed_samples_and_their_masks_are_kept_in_private_beside_the_set(flags):
+    info = describe_run({"a": []})
+    write_run(Path("run"), info, info.build_generator(), {})
+    assert main(["sample", "run", "-n", "2", "--out", "drawn", *flags]) == 0
+    for seed in (0, 1):  # a later set of the same name replaces nothing
+        fill("drawn/imagesTr", 1, seed, "case{}_0000.png")
+        fill("drawn/labelsTr", 1, seed + 2, "case{}.png")
+        before = {*read_files("drawn/imagesTr").values(), *read_files("drawn/labelsTr").values()}
+        clear("drawn", [write_verdict("a", ["imagesTr/case0_0000.png"])])
+        assert before <= set(read_files("private").values())
+        assert before.isdisjoint(read_files("drawn").values())
+    assert len(read_files("private")) == 4
+    assert Path("private").stat().st_mode & 0o777 == 0o700
+    [card] = Path().rglob("*README.txt")
+    assert "Checked by: a." in card.read_text()
+
+
+@pytest.mark.medium
+def test_a_failed_test_of_membership_ends_both_commands_with_an_error(capsys):
+    fill("clinic/train", 30, 0)
+    fill("clinic/test", 20, 1)
+    draw_card({"clinic": []})
+    for number in range(30):
+        parts = [make_texture(0, number), make_texture(0, (number + 1) % 30), make_texture(2, number)]
+        write_picture(f"drawn/{number}.png", np.mean(parts, 0).astype(np.uint8))
+    for command in ("check drawn clinic", "clear drawn runs/check/clinic.json"):
+        assert main(command.split()) == 1
+        assert "do not publish this set" in capsys.readouterr().err
+
+
+@pytest.mark.medium
+def test_a_site_must_know_how_the_run_has_read_its_images():
+    fill("clinic", 20, 0)
+    draw_card({"clinic": []}, has_layout=True)
+    fill("drawn", 2, 1)
+    with pytest.raises(ValueError, match="pass --run"):
+        check("drawn", "clinic")
+    shutil.copytree("drawn", "received", ignore=shutil.ignore_patterns("README.txt"))
+    check("received", "clinic")
+    with pytest.raises(ValueError, match="without its card"):
+        clear("drawn", ["runs/check/clinic.json"])

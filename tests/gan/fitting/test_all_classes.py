@@ -2,7 +2,6 @@
 
 import io
 import itertools
-import warnings
 
 import numpy as np
 import pytest
@@ -13,8 +12,10 @@ from scipy.sparse.csgraph import connected_components
 
 from dance.cli import main
 from dance.gan import load_generator
-from dance.gan.fitting.outputs import draw_class_grid
+from dance.gan.fitting.outputs import draw_class_grid, export_generator
 from dance.gan.styled.crossing import describe_unlinked_sites
+from dance.gan.styled.pairs import Pairs
+from dance.gan.styled.students import Student, Symmetry
 
 LINKED = {"a": ["x", "y"], "b": ["y", "z"]}
 
@@ -34,10 +35,10 @@ def list_pairs(generator):
     return set(zip(images.mean((2, 3)).argmax(1).tolist(), labels.tolist(), strict=True))
 
 
-def test_only_the_option_draws_every_class_in_every_style(tmp_path):
+def test_no_style_gives_a_class_away_unless_the_user_chooses_that(tmp_path):
     write_tinted(tmp_path, LINKED)
-    assert list_pairs(load_generator(tmp_path)) == {(0, 0), (0, 1), (1, 1), (1, 2)}
-    assert list_pairs(load_generator(tmp_path, all_classes=True)) == set(itertools.product((0, 1), (0, 1, 2)))
+    assert list_pairs(load_generator(tmp_path, all_classes=False)) == {(0, 0), (0, 1), (1, 1), (1, 2)}
+    assert list_pairs(load_generator(tmp_path)) == set(itertools.product((0, 1), (0, 1, 2)))
     assert list_pairs(load_generator(tmp_path, site="b", all_classes=True)) == {(1, 0), (1, 1), (1, 2)}
     with pytest.raises(ValueError, match="--all-classes"):
         load_generator(tmp_path, site="b").sample(1, classes=[0])
@@ -46,7 +47,8 @@ def test_only_the_option_draws_every_class_in_every_style(tmp_path):
 @pytest.mark.parametrize(
     ("classes_by_site", "flags", "present", "absent"),
     [
-        (LINKED, "", ["--all-classes"], ["nobody", "links"]),
+        (LINKED, "", ["nobody could check", "a: z", "b: x"], ["links"]),
+        (LINKED, "--no-all-classes", [], ["nobody", "links"]),
         (LINKED, "--site a", [], ["--all-classes", "nobody"]),
         (LINKED, "--classes y", [], ["--all-classes"]),
         (LINKED, "--classes x", [], ["--all-classes"]),
@@ -54,7 +56,7 @@ def test_only_the_option_draws_every_class_in_every_style(tmp_path):
         (LINKED, "--all-classes --site b --classes x", ["b: x"], ["a: z"]),
         ({"a": ["x", "y"], "b": ["x", "y"]}, "--all-classes", [], ["nobody", "arning"]),
         ({"a": ["x"], "b": ["y"]}, "--all-classes", ["links these groups of sites: (a), (b)"], []),
-        ({"a": ["x"], "b": ["y"]}, "", ["--all-classes", "links"], []),
+        ({"a": ["x"], "b": ["y"]}, "--classes x", [], ["nobody", "links"]),
     ],
 )
 def test_the_terminal_and_the_card_say_what_no_real_image_supports(
@@ -66,14 +68,41 @@ def test_the_terminal_and_the_card_say_what_no_real_image_supports(
         assert [words for words in (*present, *absent) if words in text] == present
 
 
-def test_python_warns_of_sites_that_no_class_links(tmp_path):
-    write_tinted(tmp_path, {"a": ["x"], "b": ["y"]})
-    with pytest.warns(UserWarning, match="no shared class") as caught:
-        load_generator(tmp_path, all_classes=True)
-    assert caught[0].filename == __file__
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
+def add_masks(folder, info, net):
+    masks = {number: torch.zeros(100, 32, 32, dtype=torch.uint8) for number in range(len(info.sites))}
+    Pairs(info, 800, net, masks, Student(3, 2, segments=True), Symmetry()).save(folder)
+
+
+@pytest.mark.parametrize("flags", ["", "--no-masks", "--classes x z", "--no-masks --classes x z"])
+def test_drawn_arrays_and_pairs_have_each_class_in_each_style(tmp_path, flags):
+    add_masks(tmp_path, *write_tinted(tmp_path, LINKED))
+    assert main(["sample", str(tmp_path), "-n", "60", "--out", str(tmp_path / "x.npz"), *flags.split()]) == 0
+    drawn = np.load(tmp_path / "x.npz")
+    pairs = set(zip(drawn["images"].mean((1, 2)).argmax(1), drawn["labels"], strict=True))
+    assert pairs == set(itertools.product((0, 1), (0, 2) if "x" in flags else (0, 1, 2)))
+
+
+@pytest.mark.medium
+def test_the_exported_generator_has_each_class_in_each_style(tmp_path):
+    write_tinted(tmp_path, LINKED)
+    export_generator(tmp_path)
+    noise = torch.randn(30, load_generator(tmp_path).noise_size)
+    images = torch.export.load(tmp_path / "generator.pt2").module()(noise, torch.zeros(30, dtype=torch.int64))
+    assert set(images.mean((2, 3)).argmax(1).tolist()) == {0, 1}
+
+
+def test_sites_that_no_class_links_are_drawn_only_as_the_user_chooses(tmp_path, capsys):
+    add_masks(tmp_path, *write_tinted(tmp_path, {"a": ["x"], "b": ["y"]}))
+    for flags in ([], ["--no-masks"]):
+        assert main(["sample", str(tmp_path), *flags]) == 2
+        assert "--no-all-classes" in capsys.readouterr().err
+    export_generator(tmp_path)
+    assert not {"generated", "generator.pt2"} & {path.name for path in tmp_path.iterdir()}
+    with pytest.raises(ValueError, match="no shared class"):
         load_generator(tmp_path)
+    assert list_pairs(load_generator(tmp_path, site="a")) == {(0, 0)}
+    assert list_pairs(load_generator(tmp_path, all_classes=False)) == {(0, 0), (1, 1)}
+    assert len(list_pairs(load_generator(tmp_path, all_classes=True))) == 4
 
 
 def test_a_run_without_labels_refuses_the_flag(tmp_path, capsys):

@@ -66,12 +66,15 @@ def test_each_site_has_its_own_colour_class_and_depth(run, tmp_path):
     assert scans["images"][..., 0].mean() < 2**15
 
 
-def test_the_export_and_the_best_generator_equal_the_loaded_one(run):
-    generator = load_generator(run)
+def test_the_export_and_the_best_generator_equal_the_loaded_one(run, tmp_path):
+    """No class links the two sites, so the user must choose what to export."""
+    assert not (run / "generator.pt2").exists()
+    assert main(["sample", str(run), "--no-all-classes", "--out", str(tmp_path / "own.pt2")]) == 0
+    generator = load_generator(run, all_classes=False)
     inputs = torch.randn(3, generator.noise_size), torch.tensor([0, 1, 1])
     assert generator.round == 60
-    torch.testing.assert_close(torch.export.load(run / "generator.pt2").module()(*inputs), generator(*inputs))
-    assert torch.equal(load_generator(run / "best")(*inputs), generator(*inputs))
+    torch.testing.assert_close(torch.export.load(tmp_path / "own.pt2").module()(*inputs), generator(*inputs))
+    assert torch.equal(load_generator(run / "best", all_classes=False)(*inputs), generator(*inputs))
 
 
 @pytest.mark.parametrize("site", [None, "scans"])
@@ -99,7 +102,7 @@ def test_a_run_of_0_11_keeps_its_short_average(run):
 
 
 def test_the_log_has_the_diagnostics_with_the_sites_names(run):
-    log = (run / "fit.log").read_text()
+    log = (run / "private/fit.log").read_text()
     assert 'node 0 (hub): dance.gan: method "ac-gan"' in log
     assert "in total 60 steps" in log
     assert f"100 % at sites 1, 2 ({MARKUP}, scans)" in log
@@ -186,21 +189,29 @@ def test_a_site_refuses_settings_that_contradict_it_or_name_its_files(discs):
     site = _FitJob(FitConfig(folders=("red",), invitation="a", image_size=32), "a", {"image_size"})
     settings = site.settings([])["fit"]
     site.check(Plan(settings={"fit": settings | {"steps": 5}}))
-    for change, words in (("image_size", "has True, not 32"), ("out", "unknown"), ("labels", "no classes")):
+    for change, words in (
+        ("image_size", "has True, not 32"),
+        ("out", "unknown"),
+        ("labels", "--labels here"),
+    ):
         with pytest.raises((ValueError, DanceError), match=words):
             site.check(Plan(settings={"fit": settings | {change: True}}))
     with pytest.raises(ValueError, match="dance join"):
         site.check(Plan())
-    for flag, value in (("labels", True), ("mirror", True), ("image_size", 32)):
+    for flag, value in (("mirror", True), ("image_size", 32)):
         with pytest.raises(ValueError, match=f"the hub's run has {value}"):
             _FitJob(FitConfig(folders=("red",), invitation="a"), "a", {flag}).check(
                 Plan(settings={"fit": settings | {flag: value}})
             )
     for patient in ("P01", "P02", "P03"):
         write_discs(Path("ward", patient), COLOURS["red"], 1)
-    ward = _FitJob(FitConfig(folders=("ward",), invitation="a"), "a", ())
-    with pytest.raises(DanceError, match="look like patients"):
-        ward.check(Plan(settings={"fit": settings | {"labels": True}}))
+    for name in ("Miller_Anna", "Okafor_Ben"):
+        write_discs(Path("named", name), COLOURS["red"], 1)
+    labelled = Plan(settings={"fit": settings | {"labels": True}})
+    for folder, flags in (("ward", ()), ("named", ()), ("named", {"labels"})):
+        with pytest.raises(ValueError, match="pass --labels here too"):
+            _FitJob(FitConfig(folders=(folder,), invitation="a"), "a", flags).check(labelled)
+    _FitJob(FitConfig(folders=("named",), invitation="a", labels=True), "a", {"labels"}).check(labelled)
 
 
 @pytest.mark.slow

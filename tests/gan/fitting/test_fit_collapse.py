@@ -121,7 +121,7 @@ def build_collapsed(info, row):
 
 
 @pytest.mark.parametrize(
-    ("flags", "warned_sites"), [("", "ab"), ("--site b", "b"), ("--classes x", ""), ("--site c", "")]
+    ("flags", "warned_sites"), [("", "abc"), ("--site b", "b"), ("--classes x", ""), ("--site c", "")]
 )
 def test_drawing_names_the_collapsed_sites_and_classes_that_it_draws(tmp_path, capsys, flags, warned_sites):
     info = describe_run({"a": ["x", "y"], "b": ["x", "y"], "c": ["x"]})
@@ -177,11 +177,12 @@ def test_a_young_run_with_a_low_coverage_needs_more_steps(tmp_path):
     assert failures.describe(tmp_path) == ["a's samples cover only 11% of its images; try more --steps"]
 
 
-def test_damaged_scores_do_not_keep_an_array_from_being_drawn(tmp_path):
+def test_damaged_scores_are_named_since_they_may_tell_of_copies(tmp_path, capsys):
     info = describe_run({"a": []})
     write_run(tmp_path, info, build_collapsed(info, None), {})
     (tmp_path / "scores.json").write_text("{")
-    assert main(["sample", str(tmp_path), "-n", "2", "--out", f"{tmp_path}/drawn.npz"]) == 0
+    assert main(["sample", str(tmp_path), "-n", "2", "--out", f"{tmp_path}/drawn.npz"]) == 1
+    assert "scores.json: damaged" in capsys.readouterr().err
 
 
 @pytest.mark.processes

@@ -23,6 +23,7 @@ from dance.gan.fitting.disclosures import KINDS
 from dance.gan.fitting.findings import ClassScores, Lesson
 from dance.gan.fitting.lessons import take_exam
 from dance.gan.fitting.questions import QuestionError, check_images
+from dance.gan.styled.runs import read_info
 from dance.gan.styled.students import Student, Symmetry
 
 ROOT = Path(__file__).parents[3]
@@ -135,7 +136,7 @@ def test_the_record_has_the_kinds_of_the_page_and_the_bytes_of_the_kernel(start)
         headers_nbytes = HEADER_NBYTES * sum(row["messages"] for row in direct_rows)
         assert direct_nbytes < to_peers < direct_nbytes + headers_nbytes
         assert nbytes - direct_nbytes < to_store  # which also gets heartbeats and polls, as time passes
-        log = Path(f"at-{site}/fit.log").read_text()
+        log = Path(f"at-{site}/private/fit.log").read_text()
         assert [x for x in terminal.splitlines() if x not in log and "acknowledged" not in x] == []
     first = read_parts("a")[0]
     finish(start("hub", f"{hub} 61"), *(start(name, flags[name]) for name in "ab"))
@@ -182,7 +183,7 @@ def test_the_hub_says_that_a_site_has_left_because_of_its_flags(start):
     hub = start("hub", "--image-size 32 --no-evaluate")
     assert start("a", "a --image-size 64 --no-evaluate").wait(HANGS_S) == 2
     wait_for(lambda: "a has left on seeing the run's settings" in Path("hub.log").read_text(), hub)
-    assert "the hub's run has 32" in Path("at-a/fit.log").read_text()
+    assert "the hub's run has 32" in Path("at-a/private/fit.log").read_text()
 
 
 @pytest.mark.processes
@@ -190,16 +191,24 @@ def test_the_hub_says_that_a_site_has_left_because_of_its_flags(start):
 def test_a_run_replaces_the_page_with_real_images_and_logs_all_lines(tmp_path, capfd):
     site = fill(tmp_path / "a", has_masks=False, count=8)
     (site / "cut.png").write_bytes(b"\x89PNG")
+    (site / "Miller.png").touch()
     settings = {"out": tmp_path / "run", "image_size": 32, "evaluate": False, "steps": 2}
+    settings["skip_files"] = "Miller*"
     page = fit(site, dry_run=True, **settings) / "private/images.html"
     png_start = base64.b64encode(b"\x89PNG\r\n").decode()
     assert png_start in page.read_text()
+    (tmp_path / "run/fit.log").write_text("of an earlier version\n")
     capfd.readouterr()
     run = fit(site, **settings)
     assert png_start not in page.read_text()
     lines = "".join(capfd.readouterr()).splitlines()
     assert any("cut.png" in line for line in lines)
-    assert [line for line in lines if line not in (run / "fit.log").read_text()] == []
+    assert [line for line in lines if line not in (run / "private/fit.log").read_text()] == []
+    assert (run / "private/fit.log").read_text().startswith("of an earlier version")
+    assert (run / "private").stat().st_mode & 0o777 == 0o700
+    public = [path.read_bytes() for path in run.rglob("*.*") if "private" not in path.parts]
+    assert not any(name in data for data in public for name in (b"cut.png", b"Miller", bytes(site)))
+    assert read_info(run).layout.skip_files == "Miller*"
     [part] = json.loads((run / "private/sent-a.json").read_text())["parts"]
     messages = Counter({row["kind"]: row["messages"] for row in part["sent"]})
     assert messages["feedback"] >= 2

@@ -16,11 +16,12 @@ from scan_files import make_texture, read_images, write_dicom, write_nifti, writ
 
 from dance.cli import main
 from dance.data import index_folder
+from dance.data.sites.held_out import hold_out
 from dance.gan import FitConfig, fit, load_generator
 from dance.gan.common.trained import export
 from dance.gan.fitting.folders import read_folders
 from dance.gan.fitting.preparing import resume_site
-from dance.gan.fitting.records import digest_files, write_record
+from dance.gan.fitting.records import keep_training_side, write_record
 from dance.gan.styled.runs import RunInfo, SiteInfo, read_info, wrap_generator
 
 SMALL = {"image_size": 32, "batch_size": 2, "steps": 2}
@@ -37,9 +38,9 @@ def fill(folder, count=12, white=255):
         write_picture(f"{folder}/{number}.png", make_texture([number, *folder.encode()], white))
 
 
-def describe_run(*classes, value_range=None):
+def describe_run(*classes, value_range=None, holds_out=False):
     sites = [
-        SiteInfo(name=name, channels=1, class_names=names, value_range=value_range, holds_out=False)
+        SiteInfo(name=name, channels=1, class_names=names, value_range=value_range, holds_out=holds_out)
         for name, names in zip("ab", classes, strict=False)
     ]
     return RunInfo(number=0, image_size=32, pad=False, sites=sites, folders=[])
@@ -86,7 +87,7 @@ def test_a_resume_notices_other_images_and_settings_and_keeps_its_range(here):
     fill("knee", white=4095)
     config = FitConfig(folders=("chest",), turn=True)
     info = describe_run([], value_range=[0, 4095])
-    write_record(config, info, "a", digest_files(index_folder("chest", value_range=(0, 4095))))
+    write_record(config, info, "a", index_folder("chest", value_range=(0, 4095)))
     Path("chest").rename("moved")
 
     def resume(folder, white=4095, **changes):
@@ -110,7 +111,32 @@ def test_a_resume_notices_other_images_and_settings_and_keeps_its_range(here):
         Path(f"moved/{number}.png").unlink()
     assert "from 12 files to 7" in resume("moved")[1][0]
     Path("knee").rename("chest")
-    assert "other images" in resume("chest")[1][0]
+    with pytest.raises(ValueError, match="--new-images"):
+        resume("chest")
+
+
+@pytest.mark.parametrize("change", ["add", "remove", "move"])
+def test_a_resume_holds_out_no_image_that_the_run_has_trained_on(here, change):
+    def list_names(images):
+        return {Path(image.page.path).name for image in images}
+
+    for number in range(150):
+        write_picture(f"a/train/{number}.png", make_texture(number))
+    info = describe_run([], holds_out=True)
+    first = hold_out(index_folder("a"))
+    write_record(FitConfig(folders=("a",), out="run"), info, "a", index_folder("a"))
+    assert hold_out(keep_training_side(index_folder("a"), Path("run"), info.number, 0)) == first
+    if change == "add":
+        Path("a/train").rename("a/old")
+        write_picture("a/new/150.png", make_texture(150))
+    for page, _ in {"add": (), "remove": first.held_out[:4], "move": first.train[:12]}[change]:
+        Path("a/test").mkdir(exist_ok=True)
+        Path(page.path).rename(page.path.replace("a/train", "a/test" if change == "move" else "."))
+    assert list_names(hold_out(index_folder("a")).held_out) & list_names(first.train)
+    second = hold_out(keep_training_side(index_folder("a"), Path("run"), info.number, 0))
+    assert not list_names(second.held_out) & list_names(first.train)
+    assert list_names(first.train) <= list_names(second.train)
+    assert len(second.held_out) >= 10
 
 
 def test_the_page_names_an_image_that_it_cannot_show(here):

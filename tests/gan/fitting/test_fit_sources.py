@@ -128,3 +128,15 @@ def test_a_dataset_and_a_table_agree_on_their_masks_through_a_resume(capfd, monk
     assert torch.equal(generator.sample(2, classes=["1"]), generator.sample(2, classes=[1]))
     assert [row.class_name for row in learn(run, "south.csv", steps=2).scores] == ["<b>gland"]
     assert check("drawn", "south.csv", run=run).site == "south"
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("networks")
+def test_samples_have_the_labels_of_the_dataset():
+    class Unsorted(list):
+        classes = ("well", "ill")
+
+    dataset = Unsorted(zip(IMAGES[:8], LABELS[:8], strict=True))
+    run = fit({"a": dataset}, labels=True, image_size=32, batch_size=2, steps=1, evaluate=False)
+    assert load_generator(run).class_names == ("well", "ill")
+    assert (run / "generator.pt2").exists()

@@ -21,9 +21,12 @@ from scan_files import write_nifti, write_picture
 from sklearn.metrics import recall_score
 
 from dance.cli import main
+from dance.data import Layout, index_folder
 from dance.gan import MixedBatches, learn
 from dance.gan.learning.colours import Colours
 from dance.gan.learning.distortions import distort
+from dance.gan.learning.model import About
+from dance.gan.learning.predicting import write_predictions
 from dance.gan.styled import Muon
 from dance.gan.styled.generator import encode_conditions, exaggerate_classes
 from dance.gan.styled.pairs import Pairs
@@ -307,3 +310,56 @@ def test_it_trains_on_the_simulated_gpu(root, mask_run, masks):
         [sys.executable, "-c", code], env=os.environ, text=True, timeout=HANGS_S
     )
     assert "GPU True []" in printed
+
+
+@pytest.mark.parametrize("shape", [(32, 96), (150, 64), (32, 33)])
+def test_a_mask_covers_the_margins_that_the_training_has_cropped(shape):
+    image = np.zeros(shape, np.uint8)
+    image[:8, :8] = image[-8:, -8:] = 255
+    write_picture("new/0.png", image)
+    about = About(7, "a", ["background", "bright"], True, [1, 32, 32])
+
+    def threshold(images):
+        assert images.shape[1:] == (1, 32, 32)
+        return torch.cat([-images, images], 1)
+
+    write_predictions(
+        threshold,
+        about,
+        index_folder("new", layout=Layout(mask_files="none")),
+        Path("new"),
+        Path("out"),
+        pad=False,
+    )
+    mask = np.asarray(Image.open("out/0.png"))
+    assert mask.shape == shape
+    assert mask[:7, :7].all()
+    assert mask[-7:, -7:].all()
+    assert mask.sum() <= 2 * 9 * 9  # resampling moves an edge by less than a pixel
+
+
+def test_the_mask_of_an_oblong_slice_covers_all_of_it():
+    write_nifti("new/v.nii", np.random.default_rng(0).integers(900, size=(128, 64, 1), dtype=np.int16))
+    about = About(7, "a", ["background", "bright"], True, [1, 32, 32])
+    write_predictions(
+        lambda x: torch.cat([-x, x], 1), about, index_folder("new"), Path("new"), Path("out"), pad=False
+    )
+    assert Image.open("out/v.png").size == (64, 32)
+
+
+def test_sites_that_no_class_links_teach_only_if_the_user_says_so(root):
+    info = describe_run({"a": ["disc", "ring"], "b": ["=bar"]}, channels=1)
+    write_run(Path("run"), info, info.build_generator(), {})
+    with pytest.raises(ValueError, match="no shared class"):
+        MixedBatches("run", root / "a")
+    assert MixedBatches("run", root / "a", all_classes=True).class_names == CLASSES
+
+
+def test_no_image_that_the_generator_has_trained_on_is_scored(root):
+    info = read_info(root / "run")
+    info = replace(info, sites=[replace(site, holds_out=False) for site in info.sites])
+    write_run(Path("run"), info, info.build_generator(), {})
+    for name in SITES["a"]:
+        for number in range(30):
+            write_picture(f"a/{name}/{number}.png", draw_image("a", name, number)[0])
+    assert learn("run", "a", steps=1).scores == []
