@@ -78,7 +78,7 @@ def futures_polling_and_a_barrier(rank: int, world: int) -> Any:
 
 @case("sums")
 def coalesced_sums(rank: int, world: int) -> Any:
-    xs, outs = [own(N // 4, seed=k) for k in range(4)], [empty(N // world), empty(6 // world)]
+    xs, outs = [own(N, seed=k) for k in range(4)], [empty(N // world), empty(6 // world)]
     with dist._coalescing_manager():
         for x in xs:
             dist.all_reduce(x)
@@ -462,6 +462,21 @@ def an_unknown_deepspeed_warns_and_stays_exact(rank: int) -> None:
         assert torch.equal(shard, 2 * grads.chunk(2)[rank])
 
 
+def coalesced_tensors_do_not_erase_each_other(rank: int) -> None:
+    weight, bias, tokens = own(200, 100).float(), torch.full((200,), 1e-3), torch.tensor([4096.0])
+    shards = [torch.empty(size) for size in (N // 2, 100, 1)]
+    with compress_all(sums="int8"):
+        with dist._coalescing_manager():
+            for shard, value in zip(shards, (1.0, 1e-3, 4096.0), strict=True):
+                dist.reduce_scatter_tensor(shard, torch.full((2 * len(shard),), value))
+        with dist._coalescing_manager():
+            for tensor in (weight, bias, tokens):
+                dist.all_reduce(tensor)
+    assert torch.equal(bias, torch.full((200,), 2e-3))
+    assert torch.equal(shards[1], torch.full((100,), 2e-3))
+    assert tokens == shards[2] == 8192
+
+
 def nested_calls_count_for_the_rate_of_the_link(rank: int) -> None:
     with compress_all() as outer, compress_all(sums="int8") as inner:
         dist.all_reduce(own(16 * N))
@@ -470,6 +485,7 @@ def nested_calls_count_for_the_rate_of_the_link(rank: int) -> None:
 
 
 SCENES = [
+    coalesced_tensors_do_not_erase_each_other,
     nested_calls_count_for_the_rate_of_the_link,
     a_rank_without_rules_gives_errors,
     different_rules_fail_an_asynchronous_call,

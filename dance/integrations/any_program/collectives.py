@@ -14,7 +14,7 @@ from dance.codecs import Codec, Uncompressed
 from dance.distributed import Work
 from dance.distributed.execution import submit
 from dance.distributed.pieces import Pieces, divide_exactly
-from dance.distributed.request import MIN_BYTES, Bundle, Request
+from dance.distributed.request import MIN_BYTES, Bundle, Request, make_bundle
 from dance.distributed.streams import record_event
 from dance.integrations.any_program.background import Task
 from dance.integrations.any_program.calls import Call, Tensors
@@ -56,7 +56,8 @@ def start_collective(
     if _is_lossy(codec) and call.collective == "reduce_scatter":
         # DeepSpeed pads its input with uninitialized memory, which would spoil a lossy codec's blocks.
         is_cleared = clear_padding(call.inputs[0].data, group.size())
-        if not is_cleared:
+        # The tensors of a coalesced call would share blocks, in which large values erase small ones.
+        if not is_cleared or len(call.destinations) > 1:
             codec = LOSSLESS
     collective = _Collective(call, codec, group, route, counter)
     if over_gloo:
@@ -170,9 +171,15 @@ def _submit(call: Call, codec: Codec | Auto, group: dist.ProcessGroup) -> Work:
     outputs = None if call.outputs is None else [tensor.data for tensor in call.outputs]
     # A single key: ranks compare their keys, and may hold the vector in different numbers of views.
     shape = torch.Size([sum(tensor.numel() for tensor in inputs)])
+    bundles = [Bundle(codec, inputs, keys=(None,), shapes=(shape,))]
+    is_coalesced = call.collective == "all_reduce" and len(inputs) > 1 and _is_lossy(codec)
+    if is_coalesced:
+        bundles = [make_bundle(tensor, codec, None) for tensor in inputs]
     request = Request(
         collective=call.collective,
-        inputs=[Bundle(codec, inputs, keys=(None,), shapes=(shape,))],
+        inputs=bundles,
+        is_coalesced=is_coalesced,
+        min_bytes=MIN_BYTES if is_coalesced else 0,
         outputs=outputs,
         op=call.op,
         source=call.source,
