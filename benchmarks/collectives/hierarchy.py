@@ -200,9 +200,9 @@ def check(device: torch.device) -> int:
         )
         works = [
             dd.all_reduce(total, group=sites, async_op=True),
-            dd.broadcast(copy, world - 1, sites, async_op=True),
+            dd.broadcast(copy, world - 1, sites, async_op=True, codec="int8"),
             dd.reduce_scatter_tensor(part, rows[rank], group=sites, async_op=True),
-            dd.all_gather_into_tensor(whole.zero_(), rows[rank], sites, async_op=True),
+            dd.all_gather_into_tensor(whole.zero_(), rows[rank], sites, async_op=True, codec="int8"),
         ]
         exact = rows.sum(0), rows[-1], rows.sum(0).chunk(world)[rank], rows
         for work, found, expected in zip(works, (total, copy, part, whole), exact, strict=True):

@@ -128,7 +128,7 @@ class ErrorFeedback(HasRankState):
         for slots in (self._residuals, self._velocities, self._steps):
             name_unnamed(slots)
 
-    def codec_of(self, key: str | None = None) -> Codec:
+    def codec_of(self, key: str | None = "") -> Codec:
         """Returns the codec of the next encode of ``key``: `codec`, or one of the warm-up."""
         if not self._warmup:
             return self.codec
@@ -377,11 +377,11 @@ class ErrorFeedback(HasRankState):
         self._empty.discard(key)
         self._get_slots(name)[key] = array
 
-    def residual(self, key: str | None = None) -> Array:
+    def residual(self, key: str | None = "") -> Array:
         """Returns the residual, not a copy; None for an unknown key."""
         return self._residuals.get(key)
 
-    def velocity(self, key: str | None = None) -> Array:
+    def velocity(self, key: str | None = "") -> Array:
         """Returns the velocity, not a copy; None for an unknown key or without momentum."""
         return self._velocities.get(key)
 

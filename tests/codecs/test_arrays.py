@@ -345,8 +345,8 @@ def test_why_an_array_is_not_handed_out_is_said() -> None:
 def test_momentum_changes_the_states_of_every_library_in_place(wrap: Any) -> None:
     feedback, expected = (dance.ErrorFeedback("topk:ratio=0.1", momentum=0.9) for _ in range(2))
     for step in range(3):
-        p = feedback.encode(wrap(wave() + step))
-        assert p.to_bytes() == expected.encode(wave() + step).to_bytes()
+        p = feedback.encode(wrap(wave() + step), "")
+        assert p.to_bytes() == expected.encode(wave() + step, "").to_bytes()
         if step == 0:
             held = feedback.residual(), feedback.velocity()
     assert held[0] is feedback.residual()
@@ -355,7 +355,7 @@ def test_momentum_changes_the_states_of_every_library_in_place(wrap: Any) -> Non
     assert np.array_equal(np.from_dlpack(held[1]), expected.velocity())
     scalar = dance.ErrorFeedback("topk:ratio=0.1", momentum=0.5)
     for _ in range(2):
-        assert dance.decode(scalar.encode(np.array(1.0, np.float32))).shape == ()
+        assert dance.decode(scalar.encode(np.array(1.0, np.float32), "")).shape == ()
 
 
 class Narrow:
@@ -412,7 +412,7 @@ def test_states_of_bfloat16_through_dlpack_are_those_of_torch(momentum: float) -
     feedback, expected = (dance.ErrorFeedback("topk:ratio=0.1", **options) for _ in range(2))
     for step in range(3):
         x = (torch.from_numpy(wave()) + step).bfloat16()
-        assert feedback.encode(Narrow(x)).to_bytes() == expected.encode(x).to_bytes()
+        assert feedback.encode(Narrow(x), "").to_bytes() == expected.encode(x, "").to_bytes()
     again = dance.ErrorFeedback("topk:ratio=0.1", **options)
     again.load_state_dict(feedback.state_dict())
     assert torch.equal(again.residual().tensor, expected.residual())
@@ -435,7 +435,7 @@ def test_arrays_that_never_change_have_their_states_in_numpy(momentum: float) ->
     feedback, expected = (dance.ErrorFeedback("topk:ratio=0.1", momentum=momentum) for _ in range(2))
     for step in range(3):
         x = (torch.from_numpy(wave()) + step).bfloat16()
-        assert feedback.encode(Constant(x)).to_bytes() == expected.encode(x).to_bytes()
+        assert feedback.encode(Constant(x), "").to_bytes() == expected.encode(x, "").to_bytes()
     assert type(feedback.residual()) is np.ndarray
 
 

@@ -40,7 +40,7 @@ def test_what_was_sent_and_what_is_left_add_up(codec: dance.Codec) -> None:
     for step in range(50):
         x = rng.standard_normal(300).astype(np.float32)
         total += x
-        decoded = dance.decode(feedback.encode(x, seed=step))
+        decoded = dance.decode(feedback.encode(x, "", seed=step))
         sent += decoded
         largest = max(largest, float(np.abs(decoded).max() + np.abs(feedback.residual()).max()))
     # Each step rounds v = x + residual and v - decoded once, both of at most that magnitude.
@@ -55,7 +55,7 @@ def test_residuals_stay_bounded(codec: dance.Codec) -> None:
     numel, largest = 256, 0.0
     for step in range(300):
         x = rng.standard_normal(numel)
-        feedback.encode((x / np.linalg.norm(x)).astype(np.float32), seed=step)
+        feedback.encode((x / np.linalg.norm(x)).astype(np.float32), "", seed=step)
         largest = max(largest, float(np.sum(feedback.residual().astype(np.float64) ** 2)))
     w = codec.contraction
     if w is None:  # threshold: what is left is below the value, and what quantisation of values leaves
@@ -77,11 +77,11 @@ def test_codecs_that_leave_residuals_unbounded_are_refused(codec: str) -> None:
 def test_residuals_are_float32_unless_told(dtype: str) -> None:
     x = torch.linspace(-1, 1, 40).to(getattr(torch, dtype))
     feedback = dance.ErrorFeedback("topk:ratio=0.1")
-    assert dance.decode(feedback.encode(x)).dtype == x.dtype
+    assert dance.decode(feedback.encode(x, "")).dtype == x.dtype
     assert feedback.residual().dtype == torch.float32
     for other in codecs.DTYPES:
         feedback = dance.ErrorFeedback("topk:ratio=0.1", residual_dtype=other)
-        feedback.encode(x)
+        feedback.encode(x, "")
         residual = torch.zeros(40, dtype=getattr(torch, other))
         dance.encode_feedback(x, residual, "topk:ratio=0.1")
         assert torch.equal(feedback.residual(), residual)
@@ -92,15 +92,15 @@ def test_error_feedback_keeps_a_residual_per_key() -> None:
     a, b = np.linspace(-1, 1, 40, dtype=np.float32), np.linspace(0, 3, 33, dtype=np.float32)
     feedback.encode(a, key="a")
     feedback.encode(b, key="b", seed=9)
-    feedback.encode(b)
+    feedback.encode(b, "")
     expected = np.zeros_like(a)
     dance.encode_feedback(a, expected, "sign:block=32")
     assert (feedback.residual("a") == expected).all()
     assert feedback.residual("c") is None
     with pytest.raises(ValueError, match=r"'a' has shape \(40,\).*\(33,\)"):
         feedback.encode(b, key="a")
-    with pytest.raises(ValueError, match="give each tensor a key"):
-        feedback.encode(a)
+    with pytest.raises(ValueError, match="give each tensor its own key"):
+        feedback.encode(a, "")
     with pytest.raises(ValueError, match="cast first"):
         feedback.encode(np.ones(7, np.int64), key="d")
     assert feedback.residual("d") is None
@@ -160,15 +160,15 @@ def test_a_refused_call_changes_nothing(options: dict[str, Any], says: str, mome
 def test_without_a_seed_each_step_has_its_own(codec: dance.Codec) -> None:
     feedback = dance.ErrorFeedback(codec)
     x = np.ones(500, np.float32)
-    seeds = {(key, feedback.encode(x, key).seed) for key in ("a", "b", None) for _ in range(20)}
+    seeds = {(key, feedback.encode(x, key).seed) for key in ("a", "b", "") for _ in range(20)}
     assert len({seed for _, seed in seeds}) == 60
     assert ("a", dance.derive_seed(0, 19, 0, "a", "feedback")) in seeds
-    assert (None, dance.derive_seed(0, 0, 0, "", "feedback")) in seeds
+    assert ("", dance.derive_seed(0, 0, 0, "", "feedback")) in seeds
     again = dance.ErrorFeedback(codec)
     again.load_state_dict(feedback.state_dict())
     assert again.encode(x, "a").to_bytes() == feedback.encode(x, "a").to_bytes()
     assert again.encode(x, "a", seed=0).seed == 0
-    assert dance.ErrorFeedback("int8").encode(x).seed == 0
+    assert dance.ErrorFeedback("int8").encode(x, "").seed == 0
 
 
 @pytest.mark.parametrize("codec", [c for c in BOUNDED if c.stochastic], ids=str)
@@ -180,7 +180,7 @@ def test_residuals_stay_bounded_without_a_seed(codec: dance.Codec) -> None:
     x = np.full(numel, 1.0 / np.sqrt(numel), np.float32)
     feedback, largest = dance.ErrorFeedback(codec), 0.0
     for _ in range(300):
-        feedback.encode(x)
+        feedback.encode(x, "")
         largest = max(largest, float(np.sum(feedback.residual().astype(np.float64) ** 2)))
     w = codec.contraction
     assert w is not None
@@ -189,5 +189,5 @@ def test_residuals_stay_bounded_without_a_seed(codec: dance.Codec) -> None:
     one = dance.ErrorFeedback(codec)
     if isinstance(codec, codecs.RandK):
         for _ in range(300):
-            one.encode(x, seed=0)
+            one.encode(x, "", seed=0)
         assert largest < np.sum(one.residual().astype(np.float64) ** 2) / 4.0

@@ -45,7 +45,7 @@ def test_without_masking_and_with_all_sent_momentum_is_plain_momentum() -> None:
     for _ in range(10):
         g = rng.standard_normal(50).astype(np.float32)
         u = np.float32(0.5) * u + g
-        assert np.allclose(dance.decode(feedback.encode(g)), u, rtol=0, atol=2.0**-22)
+        assert np.allclose(dance.decode(feedback.encode(g, "")), u, rtol=0, atol=2.0**-22)
 
 
 @pytest.mark.parametrize("codec", [codec for codec in SPARSE if codec.bounded], ids=str)
@@ -70,14 +70,14 @@ def test_bad_gradients_do_not_stay_in_the_velocity() -> None:
     for nonfinite in ("zero", "raise"):
         feedback = dance.ErrorFeedback("dgc:ratio=0.1", momentum=0.9)
         if nonfinite == "zero":
-            feedback.encode(x, nonfinite="zero")
+            feedback.encode(x, "", nonfinite="zero")
         else:
             with pytest.raises(dance.NonFiniteError, match="element 3"):
-                feedback.encode(x)
+                feedback.encode(x, "")
         assert np.isfinite(feedback.velocity()).all()
         assert np.isfinite(feedback.residual()).all()
         assert (feedback.velocity()[[3, 7]] == 0.0).all()
-        feedback.encode(np.ones(40, np.float32))
+        feedback.encode(np.ones(40, np.float32), "")
 
 
 @pytest.mark.parametrize("codec", [codec for codec in SPARSE if codec.bounded], ids=str)
@@ -88,20 +88,20 @@ def test_what_was_encoded_can_be_sent_after_a_bad_gradient(codec: dance.Codec, l
     bad[7] = np.nan
     zero, raised = (dance.ErrorFeedback(codec, momentum=0.9) for _ in range(2))
     for feedback in (zero, raised):
-        feedback.encode(library(x))
-    sent = zero.encode(library(bad), nonfinite="zero")
+        feedback.encode(library(x), "")
+    sent = zero.encode(library(bad), "", nonfinite="zero")
     with pytest.raises(dance.NonFiniteError, match="element 7") as caught:
-        raised.encode(library(bad))
+        raised.encode(library(bad), "")
     assert caught.value.packet.to_bytes() == sent.to_bytes()
-    assert raised.encode(library(x)).to_bytes() == zero.encode(library(x)).to_bytes()
-    assert raised.state_dict()["unnamed_steps"] == 3
+    assert raised.encode(library(x), "").to_bytes() == zero.encode(library(x), "").to_bytes()
+    assert raised.state_dict()["steps"][""] == 3
 
 
 def test_warm_up_counts_the_encodes_of_each_key() -> None:
     feedback = dance.ErrorFeedback("dgc:ratio=0.004,values=int8", warmup=(0.25, 0.0625), warmup_steps=2)
     x = np.random.default_rng(1).standard_normal(1000).astype(np.float32)
     ratios = [0.25, 0.25, 0.0625, 0.0625, 0.004, 0.004]
-    for key in ("a", None):
+    for key in ("a", ""):
         for ratio in ratios:
             c = feedback.codec_of(key)
             assert c == codecs.Dgc(ratio=ratio, values="int8")

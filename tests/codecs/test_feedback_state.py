@@ -18,17 +18,19 @@ def test_error_feedback_resumes_with_equal_bits(library: str) -> None:
     if library == "torch":
         inputs = [torch.from_numpy(x) for x in inputs]
     straight, first, second = (dance.ErrorFeedback("int8:block=32") for _ in range(3))
-    whole = [(straight.encode(x, "w").to_bytes(), straight.encode(x).to_bytes()) for x in inputs]
+    whole = [(straight.encode(x, "w").to_bytes(), straight.encode(x, "").to_bytes()) for x in inputs]
     for x in inputs[:3]:
         first.encode(x, "w")
-        first.encode(x)
+        first.encode(x, "")
     state = first.state_dict()
     assert state["codec"] == "int8:block=32"
     assert type(state["residuals"]["w"]) is type(inputs[0])
     for x in inputs[3:]:  # the snapshot is a copy
         first.encode(x, "w")
     second.load_state_dict(state)
-    assert [(second.encode(x, "w").to_bytes(), second.encode(x).to_bytes()) for x in inputs[3:]] == whole[3:]
+    assert [(second.encode(x, "w").to_bytes(), second.encode(x, "").to_bytes()) for x in inputs[3:]] == whole[
+        3:
+    ]
 
 
 @pytest.mark.parametrize("library", ["numpy", "torch"])
@@ -42,12 +44,12 @@ def test_momentum_and_warm_up_resume_with_equal_bits(library: str) -> None:
         return dance.ErrorFeedback("dgc:ratio=0.02", momentum=0.9, warmup=(0.5, 0.1), warmup_steps=2)
 
     straight, first, second = fresh(), fresh(), fresh()
-    whole = [(straight.encode(x, "w").to_bytes(), straight.encode(x).to_bytes()) for x in inputs]
+    whole = [(straight.encode(x, "w").to_bytes(), straight.encode(x, "").to_bytes()) for x in inputs]
     for x in inputs[:3]:
         first.encode(x, "w")
-        first.encode(x)
+        first.encode(x, "")
     state = first.state_dict()
-    assert state["steps"] == {"w": 3}
+    assert state["steps"] == {"w": 3, "": 3}
     for x in inputs[3:]:  # the snapshot is a copy
         first.encode(x, "w")
     if library == "torch":  # it goes through a file without pickled objects
@@ -56,7 +58,9 @@ def test_momentum_and_warm_up_resume_with_equal_bits(library: str) -> None:
         file.seek(0)
         state = torch.load(file, weights_only=True)
     second.load_state_dict(state)
-    assert [(second.encode(x, "w").to_bytes(), second.encode(x).to_bytes()) for x in inputs[3:]] == whole[3:]
+    assert [(second.encode(x, "w").to_bytes(), second.encode(x, "").to_bytes()) for x in inputs[3:]] == whole[
+        3:
+    ]
     with pytest.raises(ValueError, match="holds velocities; pass the momentum"):
         dance.ErrorFeedback("dgc:ratio=0.02").load_state_dict(state)
 

@@ -122,7 +122,7 @@ def test_finite_input_never_leaves_a_non_finite_state(codec: dance.Codec) -> Non
             for masking in (False, True):
                 feedback = dance.ErrorFeedback(codec, momentum=0.9, masking=masking)
                 for _ in range(12):
-                    feedback.encode(library(np.copysign(2e38, x)), nonfinite="zero")
+                    feedback.encode(library(np.copysign(2e38, x)), "", nonfinite="zero")
                     assert np.isfinite(np.asarray(feedback.residual())).all()
                     assert np.isfinite(np.asarray(feedback.velocity())).all()
-                feedback.encode(library(np.zeros_like(x)))  # and it goes on
+                feedback.encode(library(np.zeros_like(x)), "")  # and it goes on

@@ -243,12 +243,13 @@ def _asynchronous(rank: int, world: int) -> None:
 def _coalesced(rank: int, world: int) -> None:
     flat = torch.from_numpy(_input(rank, 30000))
     expected = flat.clone()
-    dd.all_reduce(expected, codec="int8")
+    for part in expected.split([10000, 1, 19999]):
+        dd.all_reduce(part, codec="int8", min_bytes=0)
     views = [flat[:10000].view(100, 100), flat[10000:10001], flat[10001:]]
     apart = [view.clone() for view in views]
-    dd.all_reduce_coalesced(views, codec="int8")
+    dd.all_reduce_coalesced(views, codec="int8", min_bytes=0)
     assert torch.equal(flat, expected)
-    dd.all_reduce_coalesced(apart, codec="int8")
+    dd.all_reduce_coalesced(apart, codec="int8", min_bytes=0)
     assert torch.equal(torch.cat([tensor.reshape(-1) for tensor in apart]), expected)
     mixed = [torch.full((20000,), float(rank)), torch.full((50,), 0.5), torch.full((20000,), 3.0)]
     before = dd.stats()

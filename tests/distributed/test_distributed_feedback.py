@@ -230,7 +230,7 @@ def test_reshard_keeps_the_sum(before: int, after: int) -> None:
     states = []
     for rank in range(before):
         feedback = dance.ErrorFeedback("int8")
-        for key, numel in (("a", 1000), (None, 30)):
+        for key, numel in (("a", 1000), ("b", 30)):
             feedback.encode(_tensor(_input(rank, numel)), key)
         states.append(feedback.state_dict())
     loaded = []
@@ -238,8 +238,8 @@ def test_reshard_keeps_the_sum(before: int, after: int) -> None:
         feedback = dance.ErrorFeedback("int8")
         feedback.load_state_dict(reshard(states, rank, after))
         loaded.append(feedback)
-    for key, numel in (("a", 1000), (None, 30)):
-        of = [s["residuals"]["a"] if key == "a" else s["unnamed_residual"] for s in states]
+    for key, numel in (("a", 1000), ("b", 30)):
+        of = [s["residuals"][key] for s in states]
         total = sum(r.double() for r in of)
         kept = [f.residual(key) for f in loaded]
         assert all(r is None for r in kept[before:])

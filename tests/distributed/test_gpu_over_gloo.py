@@ -43,12 +43,12 @@ def every_collective(to_device, group, codec, dtype=torch.float32, numel=60_000)
 def resumed_feedback(to_device, group):
     grads = [to_device(torch.randn(300, 200)).T for _ in range(3)]
     feedback = dance.ErrorFeedback("sign")
-    dd.all_reduce(grads[0], feedback=feedback, group=group)
+    dd.all_reduce(grads[0], feedback=feedback, key="", group=group)
     resumed = dance.ErrorFeedback("sign")
     resumed.load_state_dict(feedback.state_dict())
-    dd.all_reduce(grads[0], feedback=resumed, group=group)
+    dd.all_reduce(grads[0], feedback=resumed, key="", group=group)
     yield
-    for work in [dd.all_reduce(grad, feedback=resumed, group=group, async_op=True) for grad in grads]:
+    for work in [dd.all_reduce(grad, feedback=resumed, key="", group=group, async_op=True) for grad in grads]:
         work.wait()
     yield grads
 

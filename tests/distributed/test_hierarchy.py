@@ -130,7 +130,12 @@ def feedback(rank: int, layout: str) -> None:
         for step, hierarchical in enumerate((False, True, True, False, True)):
             rows = inputs([], len(missing), step)
             x, out = rows[rank].clone(), torch.empty(1001)
-            options: dict[str, Any] = {"feedback": kept, "min_bytes": 0, "hierarchical": hierarchical}
+            options: dict[str, Any] = {
+                "feedback": kept,
+                "key": "",
+                "min_bytes": 0,
+                "hierarchical": hierarchical,
+            }
             if scatter:
                 dd.reduce_scatter_tensor(out, x, group=group, **options)
                 dd.all_gather_into_tensor(x, out, group, codec="none")
@@ -150,7 +155,7 @@ def momentum(rank: int, layout: str) -> None:
     for step in range(3):
         rows = inputs([], seed=step)
         x = rows[rank].clone()
-        dd.all_reduce(x, group=group_of(layout), feedback=kept, hierarchical=step > 0)
+        dd.all_reduce(x, group=group_of(layout), feedback=kept, key="", hierarchical=step > 0)
         velocity = 0.5 * velocity + rows.sum(0)
         missing += velocity - x
         assert (missing - of_all(kept.residual()).sum(0)).abs().max() < 1e-4

@@ -62,18 +62,21 @@ def _mismatches(rank: int, world: int) -> None:
     def reduce(*sizes: int, codecs: tuple[str, ...] = ("int8", "bf16")) -> Callable[[Any], object]:
         if len(sizes) == 1:
             return lambda group: dd.all_reduce(torch.ones(sizes[0]), group=group, codec=codecs[0])
-        return lambda group: dd.all_reduce_coalesced([*map(torch.ones, sizes)], group=group, codec=codecs)
+        return lambda group: dd.all_reduce_coalesced(
+            [*map(torch.ones, sizes)], group=group, codec=codecs, min_bytes=0
+        )
 
     def exchange(group: Any) -> None:
         others = [each for each in range(world) if each != rank]
-        dd.neighbor_exchange([torch.empty(NUMEL) for _ in others], torch.ones(NUMEL), others, group=group)
+        outputs = [torch.empty(NUMEL) for _ in others]
+        dd.neighbor_exchange(outputs, torch.ones(NUMEL), others, codec="int8", group=group)
 
     pairs = [
         (reduce(NUMEL), reduce(20 * NUMEL)),
         (reduce(NUMEL), reduce(100 * NUMEL)),  # too large to be sent whole
         (reduce(NUMEL), reduce(NUMEL, codecs=("int4",))),
         (reduce(NUMEL), reduce(NUMEL, codecs=("dgc:ratio=0.1",))),
-        (reduce(NUMEL), lambda group: dd.broadcast(torch.ones(NUMEL), 0, group)),
+        (reduce(NUMEL), lambda group: dd.broadcast(torch.ones(NUMEL), 0, group, codec="int8")),
         (reduce(NUMEL), exchange),
     ]
     if world == 2:  # the first packets are equal

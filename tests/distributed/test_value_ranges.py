@@ -55,7 +55,7 @@ def _find_wrong_means(rank: int, world: int, sites: list[list[int]] | None, devi
         expected = inputs.double().mean(0)
         calls = {"first": {}, "repeated": {}, "asynchronous": {"async_op": True}}
         if codec in ("fp16", "int8", "lossless"):
-            calls["feedback"] = {"feedback": dance.ErrorFeedback(codec)}
+            calls["feedback"] = {"feedback": dance.ErrorFeedback(codec), "key": "x"}
         errors = {}
         for name, options in calls.items():
             x = inputs[rank].to(device, copy=True)

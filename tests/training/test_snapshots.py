@@ -55,7 +55,7 @@ def feedback(rank: int) -> Made:
     def encode(step: int) -> None:
         x = torch.randn(700, generator=torch.Generator().manual_seed(10 * step + rank))
         kept.encode(x, "named")
-        kept.encode(x[:90])
+        kept.encode(x[:90], "")
 
     return kept, encode
 
