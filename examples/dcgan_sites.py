@@ -68,7 +68,6 @@ gan = dance.gan.attach(
     method=options.method,
     pipeline=options.pipeline,
     layout=options.layout,  # model-parallel: rank 0 runs the only generator; else each site has its own
-    main_has_data=True,  # rank 0, the main rank, is a site too
     checkpoints=options.checkpoints,
 )
 gan.register_for_checkpointing(g_scheduler=g_scheduler, d_scheduler=d_scheduler)

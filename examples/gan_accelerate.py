@@ -25,8 +25,7 @@ discriminator = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 1)).to(
 g_optimizer = accelerator.prepare(torch.optim.Adam(generator.parameters(), 1e-3, (0.5, 0.999)))
 d_optimizer = accelerator.prepare(torch.optim.Adam(discriminator.parameters(), 4e-3, (0.5, 0.999)))
 
-# With `main_has_data`, rank 0 is a site too, and trains on data of its own.
-gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, main_has_data=True)
+gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer)
 for _ in range(6):
     for real in gan.batches(loader):  # keeps the sites in step
         # Each site draws from its own sector of the normal distribution; together they cover all of it.

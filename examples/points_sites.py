@@ -21,7 +21,7 @@ discriminator = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 1))
 g_optimizer = torch.optim.Adam(generator.parameters(), 1e-3, (0.5, 0.999))
 d_optimizer = torch.optim.Adam(discriminator.parameters(), 1e-3, (0.5, 0.999))
 
-gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, main_has_data=True)  # new
+gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer)  # new
 for epoch in range(5):
     for real in gan.batches(loader):  # changed
         fake = generator(gan.randn(len(real), 8))  # changed

@@ -41,8 +41,7 @@ critic = nn.Sequential(
 g_optimizer = torch.optim.Adam(generator.parameters(), 2e-3, (0.5, 0.9))
 d_optimizer = torch.optim.Adam(critic.parameters(), 4e-3, (0.5, 0.9))
 
-# With `main_has_data`, rank 0 is a site too, and trains on data of its own.
-gan = dance.gan.attach(generator, critic, g_optimizer, d_optimizer, layout=options.layout, main_has_data=True)
+gan = dance.gan.attach(generator, critic, g_optimizer, d_optimizer, layout=options.layout)
 loader = (site_rows[torch.randint(len(site_rows), (64,))] for _ in range(500))
 for real in gan.batches(loader):  # keeps the sites in step
     # Each site draws from its own sector of the normal distribution; together they cover all of it.

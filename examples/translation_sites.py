@@ -3,8 +3,8 @@
     torchrun --standalone --nproc-per-node 3 examples/translation_sites.py
     python examples/translation_sites.py --site 2       # one site alone
 
-Each site has other digits. The upper halves are the generator's input, so the model parallel layout would
-send them to rank 0. The score is the mean absolute error on held-out images of all digits.
+Each site has other digits. The upper halves are the generator's input, so the model parallel layout
+sends them to rank 0. The score is the mean absolute error on held-out images of all digits.
 """
 
 import argparse
@@ -50,7 +50,7 @@ discriminator = nn.Sequential(nn.Conv2d(2, 16, 3), nn.LeakyReLU(0.2), nn.Conv2d(
 g_optimizer = torch.optim.Adam(generator.parameters(), 4e-3, (0.5, 0.999))
 d_optimizer = torch.optim.Adam(discriminator.parameters(), 4e-3, (0.5, 0.999))
 
-# `attach` makes the sites train these networks together. With `main_has_data`, rank 0 is a site too.
+# `attach` makes the sites train these networks together.
 method = "auto" if options.layout else "synchronous"
 gan = dance.gan.attach(
     generator,
@@ -59,7 +59,7 @@ gan = dance.gan.attach(
     d_optimizer,
     method=method,
     layout=options.layout,
-    main_has_data=True,
+    share_data=options.layout == "model-parallel",  # rank 0 then sees the digits
 )
 for _ in range(15):
     for batch in gan.batches(loader):  # one epoch, which is equally long at all sites

@@ -203,7 +203,6 @@ class _Trainer:
             extra_steps=2 if name == "extra steps" else 0,
             patience_s=self._script.timeout_s / 2 if name == "patience" else None,
             members=members,
-            main_has_data=True,
             checkpoints=self._disk,
         )
         with closing(gan):

@@ -50,7 +50,7 @@ def _time_gan_step(rank: int, world: int) -> float:
     discriminator = nn.Sequential(nn.Flatten(), nn.Linear(numel, 1))
     g_optimizer = torch.optim.Adam(generator.parameters(), 1e-4)
     d_optimizer = torch.optim.Adam(discriminator.parameters(), 1e-4)
-    gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, main_has_data=True)
+    gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer)
     torch.manual_seed(rank)
     times_s = []
     for _ in gan.batches(range(_WARMUP_STEPS + _TIMED_STEPS)):

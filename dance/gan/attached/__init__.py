@@ -18,6 +18,7 @@ a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
     batches, loader_sizes, continued_loader   an epoch's iterator, its length, and the data of skipped steps
     launchers, stages, state                  connecting the ranks, attaching again, and a script's own saves
     generator_losses, step_watch              the generator's own losses, and what precedes any optimizer step
+    untrained_discriminator, rescue           a refused save at a rank 0 without data, and its generator
 
 Each folder imports only those below it:
 
@@ -80,6 +81,7 @@ def attach(
     noise_only: bool = False,
     members: Members | None = None,
     main_has_data: bool = False,
+    share_data: bool = False,
     checkpoints: str | os.PathLike[str] | None = None,
     extra_steps: int = 0,
     sectors: SectorKind | None = None,
@@ -97,7 +99,7 @@ def attach(
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
     It uses the default process group, or else forms one from the variables that torchrun and `dance join`
-    set. A script that is started alone trains as it would without this call.
+    set, which refuses the script's gathers. A script that is started alone trains as without this call.
 
     Args:
         generator: The generator; in the data parallel layout also a list of several networks.
@@ -125,8 +127,11 @@ def attach(
             first call of a batch then also fetches the later ones, with other noise, which saves round trips.
         members: The nodes of a run that drops lost sites and takes them back. By default they come from the
             environment, unless there is a process group already or torchrun has started the script.
-        main_has_data: Rank 0 is a site too, and runs the body of the loop, as under DDP. In the data parallel
-            layout it always is if it has a loader.
+        main_has_data: Makes rank 0 a site already here. It also becomes one if it passes a loader in its
+            first epoch, so this is needed only if its data come later.
+        share_data: This site agrees that rank 0 gets its real data: as inputs of the generator, such as the
+            source images of pix2pix, or through the feedback of a reconstruction loss. Otherwise a site of
+            the model parallel layout raises ValueError before it sends them. Each site decides for itself.
         checkpoints: A folder, shared or local, in which this rank saves after every epoch, every five
             minutes, and when the script fails or is stopped. A run resumes from it, at `AttachedGan.epoch`.
         extra_steps: The most steps that the G-Node takes without a slow site. In the data parallel layout,
@@ -166,7 +171,7 @@ def attach(
 
     Example::
 
-        gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, main_has_data=True)
+        gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer)
         for epoch in range(epochs):
             for batch in gan.batches(loader):
                 ...
@@ -183,6 +188,8 @@ def attach(
     arguments.check_arguments(every, weight, min_sites)
     arguments.check_extra_steps(extra_steps)
     arguments.check_sectors(sectors)
+    if not isinstance(share_data, bool):  # a text such as "no" must not count as consent
+        raise ValueError(f"attach: expected share_data to be True or False, got {share_data!r}")
     codecs, gradient_codec = spec.parse_codec(codec)
     choice = Choice(
         name=method,
@@ -212,6 +219,7 @@ def attach(
         independent_samples=bool(independent_samples),
         check_inputs=check_inputs,
         await_hub=bool(await_hub),
+        share_data=share_data,
         has_checkpoints=checkpoints is not None,
     )
     arguments.check_pipeline_options(options)
@@ -251,17 +259,14 @@ def attach(
         patches.ignore_warnings(r"Detected call of `lr_scheduler\.step\(\)` before")
     gan = AttachedGan(
         role,
-        builder.rank,
+        builder,
         layout,
         weight,
         spec=spec,
-        generator=generators.modules[0],
-        g_optimizer=generators.optimizers[0] if options.is_model_parallel else None,
-        watch=builder.make_watch(role),
+        generators=generators,
+        discriminators=discriminators,
         lengths=lengths,
         board=board,
-        checkpoints=builder.checkpoints,
-        attendance=builder.attendance,
         patches=patches,
         # The saved position within the epoch does not apply to a rank that has joined a run in progress.
         resumed_batches=0 if role.has_joined else start.position.batch,

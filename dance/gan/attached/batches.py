@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import time
-import warnings
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from typing import TypeVar
@@ -36,13 +35,12 @@ class Batches(Iterator[_T]):
         self._has_ended = False
 
     def __iter__(self) -> Batches[_T]:
-        """Returns this iterator, with a warning if the script tries to reuse it for another epoch."""
+        """Returns this iterator, or raises ValueError if the script tries to reuse it for another epoch."""
         has_yielded_all = self._num_yielded > 0 and self._num_yielded == self._length
         if self._has_ended or has_yielded_all:
-            warnings.warn(
+            raise ValueError(
                 "attach: the result of gan.batches lasts for one epoch, and is used up. Call gan.batches in "
-                "every epoch; under Lightning in train_dataloader, with reload_dataloaders_every_n_epochs=1",
-                stacklevel=2,
+                "every epoch; under Lightning in train_dataloader, with reload_dataloaders_every_n_epochs=1"
             )
         return self
 

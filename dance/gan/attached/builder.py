@@ -8,17 +8,15 @@ In a fault-tolerant run a restarted rank can join a run in progress.
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from torch import nn
-from torch.jit._script import RecursiveScriptModule
 
 from dance.distributed.members import Members
-from dance.gan.attached.base.arguments import Options, describe_settings
+from dance.gan.attached.base.arguments import Options, check_min_sites, describe_settings
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress, Role
@@ -30,6 +28,7 @@ from dance.gan.attached.diagnostics.habits import InputWatch, ParameterWatch
 from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.methods.spec import MethodSpec, RankSetup
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
+from dance.gan.attached.untrained_discriminator import allow_saving
 
 if TYPE_CHECKING:
     from dance.gan.attached.saving.checkpoints import Checkpoints
@@ -81,16 +80,27 @@ class RoleBuilder:
         from dance.gan.attached.saving.checkpoints import Checkpoints  # only runs with a folder need it
 
         files = CheckpointFiles(folder, self.rank)
+        saved = files.read_newest()
+        if self._cluster is not None and saved is not None and saved.settings["main_has_data"]:
+            self._cluster.admit_main()
+        main_has_data = self._main_has_data
+        if saved is not None and self.rank != MAIN_RANK:  # a site saves the same with any rank 0
+            main_has_data = bool(saved.settings["main_has_data"])
         models = self._select_trained_models()
         self.checkpoints = Checkpoints(
             files,
+            saved,
             models,
             self._all_models,
             self._constants,
-            self._settings,
+            {**self._settings, "main_has_data": main_has_data},
             self._cluster,
             self._spec.are_same_settings,
         )
+
+    @property
+    def _main_has_data(self) -> bool:
+        return self._cluster is None or self._cluster.main_has_data
 
     def _select_trained_models(self) -> ModelSet:
         """Returns the networks that this rank trains, and therefore saves."""
@@ -98,7 +108,7 @@ class RoleBuilder:
             return self._all_models
         if self.rank != MAIN_RANK:
             return self._discriminators
-        if self._options.main_has_data:
+        if self._main_has_data:
             return self._all_models
         return self._generators
 
@@ -108,8 +118,10 @@ class RoleBuilder:
         has_trained = status.d_steps > 0 or status.position.step > 0
         if self._cluster is not None:
             self._spec.prepare(self._make_setup(self._cluster), has_trained=has_trained)
-        self._constants.has_own_values = has_trained
-        if not has_trained and (self._is_d_node or self._cluster is None):  # sites may join a later start
+        has_only_served = self._options.is_model_parallel and not self._is_d_node
+        self._constants.has_own_values = status.d_steps > 0 if has_only_served else has_trained
+        # Rank 0 may become a site, and sites may join a later start of a process that runs alone.
+        if not self._constants.has_own_values and (self._options.is_model_parallel or self._cluster is None):
             self._constants.mark_all()
         if self._cluster is None:
             start = Start(status.position, is_exact=False)
@@ -125,7 +137,7 @@ class RoleBuilder:
 
     @property
     def _is_d_node(self) -> bool:
-        return self._options.is_model_parallel and (self.rank != MAIN_RANK or self._options.main_has_data)
+        return self._options.is_model_parallel and (self.rank != MAIN_RANK or self._main_has_data)
 
     def _make_setup(self, cluster: Cluster) -> RankSetup:
         return RankSetup(
@@ -155,6 +167,7 @@ class RoleBuilder:
             # Autograd counts the in-place writes to a tensor in `_version`.
             g_writes=sum(parameter._version for parameter in self._generators.trained_parameters()),
             sectors=self._sectors,
+            main_has_data=self._main_has_data,
         )
 
     def make_role(self) -> Role:
@@ -165,11 +178,15 @@ class RoleBuilder:
         for optimizer in self._generators.optimizers:
             optimizer.zero_grad()
         role = self._spec.make_role(self._make_setup(self._cluster))
-        if not role.takes_data:
-            for module in self._discriminators.modules:
-                if not isinstance(module, RecursiveScriptModule):  # which takes no hooks
-                    module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
+        if role.takes_data:
+            self._save_as_site()
         return role
+
+    def _save_as_site(self) -> None:
+        """Lets rank 0 save its discriminator."""
+        allow_saving(self._discriminators)
+        if self.checkpoints is not None and self.rank == MAIN_RANK:
+            self.checkpoints.admit_main(self._all_models)
 
     def resume(self, role: Role, start: Start) -> None:
         """Moves a new role to ``start``, or to the epoch of the run in progress that it has joined."""
@@ -205,6 +222,25 @@ class RoleBuilder:
         if role.takes_data:
             _TRAINED_DISCRIMINATORS.update(self._discriminators.modules)
 
+    def add_main_site(self, g_node: Role) -> Role:
+        """Returns the role of a rank 0 that has only served so far, and has got a loader."""
+        assert self._cluster is not None
+        assert g_node.add_site is not None
+        self._cluster.admit_main()
+        role = g_node.add_site()
+        role.choice = self._options.choice
+        self._save_as_site()
+        self._constants.list_in_optimizers(role.progress)
+        if role.choice.has_replicas:
+            log_replicas(self.rank)
+        _TRAINED_DISCRIMINATORS.update(self._discriminators.modules)
+        return role
+
+    def check_serving(self) -> None:
+        """Raises ValueError if the run has too few sites without rank 0."""
+        assert self._cluster is not None
+        check_min_sites(self._options, len(self._cluster.group.nodes) - 1)
+
     def _check_not_ahead(self, role: Role, saved_step: int) -> None:
         """Leaves the run and raises ValueError if joining it would discard a more advanced checkpoint."""
         if saved_step > role.progress.step + self._options.max_lead_steps:
@@ -218,7 +254,6 @@ class RoleBuilder:
         """Returns the observer that warns about mistakes in the script's loop."""
         input_watch = None
         if self._options.is_model_parallel and self.rank != MAIN_RANK:
-            # It warns if the site's data would reach rank 0 as an input of the generator.
             input_watch = InputWatch(self._generators.modules[0])
         is_d_node = self._options.is_model_parallel and role.takes_data and not self.is_alone
         parameter_watch = ParameterWatch(self._discriminators) if is_d_node else None
@@ -234,15 +269,5 @@ def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:
         )
 
 
-def _warn_untrained(discriminator: nn.Module, *_: object) -> None:
-    """Warns when the script calls ``state_dict`` on the unused discriminator of the G-Node.
-
-    Pickled discriminators name this function, so it must stay in this module.
-    """
-    if discriminator in _TRAINED_DISCRIMINATORS:
-        return
-    warnings.warn(
-        "attach: the discriminator of the G-Node is never trained; save it at the sites, or save "
-        "gan.state_dict() at every rank",
-        stacklevel=3,
-    )
+def _warn_untrained(*_: object) -> None:
+    """Is named by the untrained discriminators that a rank 0 of version 0.13 or earlier has pickled."""

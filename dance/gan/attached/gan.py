@@ -11,7 +11,7 @@ import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -19,22 +19,26 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.base.patching import PatchSet
+from dance.batch_norm import SampleNorms
 from dance.distributed.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.base.arguments import check_one_of, find_averaged_optimizer
 from dance.gan.attached.base.codecs import Tolerance
+from dance.gan.attached.base.generator_turn import GeneratorTurn
+from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.sampler import Sampler, use_eval_mode
 from dance.gan.attached.batches import Batches, LoaderLengths
+from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance
+from dance.gan.attached.cluster.private_world import find_script_group
 from dance.gan.attached.diagnostics.habits import (
-    warn_about_idle_loop,
+    refuse_idle_loop,
+    refuse_main_in_body,
     warn_about_repeated_epochs,
-    warn_main_skips_loop,
 )
-from dance.gan.attached.diagnostics.privacy import check_metrics_libraries, check_private_optimizers
+from dance.gan.attached.diagnostics.privacy import check_private_optimizers
 from dance.gan.attached.diagnostics.report import Report
-from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.evaluation.board import Board
 from dance.gan.attached.evaluation.evaluator import Evaluation, Evaluator
 from dance.gan.attached.evaluation.scores import Scores
@@ -42,15 +46,13 @@ from dance.gan.attached.evaluation.summary import Dinov2Features, Summarizer
 from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
 from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
-from dance.gan.attached.methods import make_spec
 from dance.gan.attached.methods.spec import MethodSpec
+from dance.gan.attached.rescue import Rescue
 from dance.gan.attached.saving.old_states import convert_gan_state
 from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.attached.state import GanState, capture_state, check_state, restore_state
 from dance.gan.attached.step_watch import StepWatch
-
-if TYPE_CHECKING:
-    from dance.gan.attached.saving.checkpoints import Checkpoints
+from dance.gan.attached.untrained_discriminator import allow_saving, forbid_saving
 
 # The errors of a script whose loop had no batch: an unset variable, len(None), None.dataset, the mean of no
 # losses, and the last of them.
@@ -68,54 +70,92 @@ class AttachedGan:
     def __init__(
         self,
         role: Role,
-        rank: int,
+        builder: RoleBuilder,
         layout: str,
         weight: float | str,
         *,
-        spec: MethodSpec | None = None,
-        generator: nn.Module | None = None,
-        g_optimizer: Optimizer | None = None,
-        watch: ScriptWatch | None = None,
-        lengths: LoaderLengths | None = None,
-        board: Board | None = None,
-        checkpoints: Checkpoints | None = None,
-        resumed_batches: int = 0,
-        attendance: Attendance | None = None,
-        patches: PatchSet | None = None,
+        spec: MethodSpec,
+        generators: ModelSet,
+        discriminators: ModelSet,
+        lengths: LoaderLengths | None,
+        board: Board | None,
+        resumed_batches: int,
+        patches: PatchSet,
     ) -> None:
-        self.rank = rank
-        role.sectors.rank = rank
-        self._role = role
-        self._generator = role.models.modules[0] if generator is None else generator
+        self.rank = builder.rank
+        self._builder = builder
+        self._generators = generators
+        self._discriminators = discriminators
+        self._generator = generators.modules[0]
+        self._turn = GeneratorTurn(self._generator, generators.trained_parameters())
+        self._rescue = Rescue(self._generator)
         self._inputs: object = None
-        self._match = torch.compiler.disable(role.match)  # type: ignore[no-untyped-call]
-        self._spec = spec or make_spec(role.choice.name)
-        self._progress = role.progress
+        self._spec = spec
         self._layout = layout
-        if watch is None:
-            watch = ScriptWatch(role, None, owns_default_group=False)
-        self._watch = watch
-        # `resumed_batches` of the first epoch were done before the checkpoint was saved.
-        self._loop = Loop(role, self._watch, checkpoints, resumed_batches)
-        self._sizes = LoaderSizes(role, self._loop, watch, lengths, weight)
-        self._checkpoints = checkpoints
-        self._must_read_epoch = role.progress.epoch > 0  # or a resumed script would repeat its epochs
-        self._is_main = rank == MAIN_RANK
-        self._is_alone = type(role) is Role  # the base class is the role of a single process
-        self._attendance = attendance or Attendance()
-        self._is_closed = False
-        self._has_warned_about_main = False
-        self._steps = StepWatch(
-            role, self._loop, warns_on_early_step=layout == "data-parallel" and not self._is_alone
-        )
-        self._losses = GeneratorLosses(role, g_optimizer)
+        self._weight = weight
+        self._lengths = lengths
         self._board = board
-        self._evaluator = Evaluator(role, rank, board, is_served=layout == "model-parallel")
+        self._checkpoints = builder.checkpoints
+        self._resumed_batches = resumed_batches  # of the first epoch, before the checkpoint was saved
+        self._must_read_epoch = role.progress.epoch > 0  # or a resumed script would repeat its epochs
+        self._is_main = self.rank == MAIN_RANK
+        self._is_alone = builder.is_alone
+        self._attendance = builder.attendance or Attendance()
+        self._is_closed = False
+        self._has_served = role.has_joined
+        self._has_trained_here = False
+        self._sample_norms = SampleNorms(discriminators.modules)
+        self._take_role(role)
+        g_optimizer = generators.optimizers[0] if layout == "model-parallel" else None
+        self._losses = GeneratorLosses(lambda: self._role.generator_step, g_optimizer)
         self._dinov2 = Dinov2Features(role.models.device)
-        self._patches = patches or PatchSet()
+        self._patches = patches
         # The hook is global, since it also looks for optimizers that the script has not passed.
-        self._patches.on_undo(register_optimizer_step_pre_hook(self._steps.before_step).remove)
+        self._patches.on_undo(register_optimizer_step_pre_hook(self._before_step).remove)
         atexit.register(self._close_at_exit)
+        if not role.takes_data and role.progress.step > 0:
+            forbid_saving(discriminators, self._rescue)
+
+    def _take_role(self, role: Role) -> None:
+        """Builds all that belongs to a role. Rank 0 takes a second one if it becomes a site."""
+        role.sectors.rank = self.rank
+        self._role = role
+        self._match = torch.compiler.disable(role.match)  # type: ignore[no-untyped-call]
+        self._progress = role.progress
+        self._watch = self._builder.make_watch(role)
+        self._loop = Loop(role, self._watch, self._sample_norms, self._checkpoints, self._resumed_batches)
+        self._sizes = LoaderSizes(role, self._loop, self._watch, self._lengths, self._weight)
+        is_served = self._layout == "model-parallel"
+        joint_models = self._generators if is_served else role.models
+        joint_optimizers = () if self._is_alone else joint_models.optimizers
+        self._steps = StepWatch(role, self._loop, joint_optimizers, self._rescue_generator)
+        self._evaluator = Evaluator(role, self.rank, self._board, is_served=is_served)
+
+    def _before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        self._steps.before_step(optimizer, args, kwargs)
+
+    def _rescue_generator(self) -> str:
+        has_unsaved_work = self.rank == MAIN_RANK and self._progress.step > 0 and self._checkpoints is None
+        return self._rescue.save() if has_unsaved_work else ""
+
+    def _become_site(self) -> None:
+        """Makes a rank 0 that has data a site. The others learn of it when their next epoch begins."""
+        if self._role.takes_data or self._is_closed:
+            return
+        if self._has_served:
+            raise ValueError(
+                f"attach: rank 0 has a loader in epoch {self._loop.epoch}, but has begun this run without "
+                f"one; pass None in every epoch, or main_has_data=True to attach{self._rescue_generator()}"
+            )
+        self._watch.close()
+        self._take_role(self._builder.add_main_site(self._role))
+
+    def _open_loader(self, loader: Iterable[object] | None) -> int | None:
+        """Returns the length of ``loader``, if it has one."""
+        length = 0 if loader is None else get_length(loader)
+        if length != 0:
+            self._become_site()
+        return length
 
     @property
     def is_main(self) -> bool:
@@ -123,9 +163,8 @@ class AttachedGan:
         if self._loop.missed_end is not None:  # the script is about to save an outdated generator
             raise self._loop.missed_end
         main_has_data = self._is_alone or self._role.is_main_a_site
-        if self._loop.in_body and not main_has_data and not self._has_warned_about_main:
-            self._has_warned_about_main = True
-            warn_main_skips_loop()
+        if self._loop.in_body and not main_has_data and self.rank != MAIN_RANK:
+            refuse_main_in_body()
         return self._is_main
 
     @is_main.setter
@@ -178,14 +217,17 @@ class AttachedGan:
 
             fake = generator(gan.randn(len(real), 100, 1, 1, device=real.device))
         """
-        return self._role.sectors.randn(*size, **options)
+        noise = self._role.sectors.randn(*size, **options)
+        if self._role.guard is not None:
+            self._role.guard.note_noise(noise)
+        return noise
 
     def batches(self, loader: Iterable[_T] | None) -> Batches[_T]:
         """Yields the batches of one epoch. All ranks loop over it equally often.
 
         The epoch lasts as long as the longest loader of any site, and shorter loaders start again. An endless
         loader makes an endless epoch: leave it with ``break``, or pass ``itertools.islice(loader, steps)``.
-        It yields nothing at ranks without data, which serve or follow the sites meanwhile.
+        Every rank with a loader is a site. It yields nothing at the others, which serve or follow the sites.
 
         ``len(gan.batches(loader))`` is the length of a whole epoch, and does not begin one.
 
@@ -197,7 +239,7 @@ class AttachedGan:
             RunEndedError: The others have ended the run while this rank was away.
             ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
         """
-        length = 0 if loader is None else get_length(loader)
+        length = self._open_loader(loader)
         return Batches(self._run_epoch(loader, length, None), self._sizes.publish_length(loader, length))
 
     def samples(
@@ -210,7 +252,8 @@ class AttachedGan:
         """Yields the batches of one epoch as `batches` does, each with the generator's output for it.
 
         With a ``pipeline``, it reads the loader and calls ``inputs`` some steps ahead, and copies the
-        tensors that they reuse. Otherwise it just calls the generator, or the first one of a list.
+        tensors that they reuse. Otherwise it just calls the generator, or the first one of a list. If the
+        script freezes it between two steps, or sets it to eval mode, the call has the state of its last turn.
 
         Args:
             loader: This site's batches, with or without a length; None at a rank without data.
@@ -227,8 +270,8 @@ class AttachedGan:
             for real, fake in gan.samples(loader, inputs=lambda real: gan.randn(len(real), 64)):
                 ...  # the usual step, without its call of the generator
         """
-        sampler = Sampler(self._generator, inputs, autocast)
-        length = 0 if loader is None else get_length(loader)
+        sampler = Sampler(self._generator, inputs, autocast, self._turn)
+        length = self._open_loader(loader)
         batches = self._run_epoch(loader, length, sampler)
         return Batches(self._add_samples(batches, sampler), self._sizes.publish_length(loader, length))
 
@@ -400,7 +443,9 @@ class AttachedGan:
     ) -> Generator[tuple[_T, object], None, None]:
         with closing(batches):
             for batch in batches:
-                self._inputs, fake = self._role.draw(sampler, batch)
+                with self._turn.enter():
+                    self._inputs, fake = self._role.draw(sampler, batch)
+                self._turn.watch(fake)
                 yield batch, fake
 
     def _run_epoch(
@@ -413,6 +458,11 @@ class AttachedGan:
                 "last epoch"
             )
         self._steps.begin_epoch()
+        if not self._role.takes_data and not self._has_served:
+            self._builder.check_serving()
+            self._has_served = True
+        if self.rank == MAIN_RANK and self._layout == "model-parallel" and not self._is_alone:
+            self._guard_discriminator(is_trained=length != 0)
         if loader is None and self._is_alone:
             raise ValueError(
                 "attach: the loader is None, and no other rank has data, since this process runs alone; "
@@ -430,13 +480,20 @@ class AttachedGan:
             warn_about_repeated_epochs(self.epoch)
         if not self._is_alone:
             check_private_optimizers(self._role.models)
-            check_metrics_libraries()
         self._role.use_sampler(sampler)
         if self._board is not None:
             self._board.pass_epoch(self._loop.next_epoch)
         yield from self._loop.run(loader, length, self._sizes.compute_weight(loader, length))
-        if self._checkpoints is not None and self.has_data and not self._steps.has_stepped:
-            warn_about_idle_loop()
+        if self._checkpoints is not None and self.has_data and not self._steps.has_trained():
+            refuse_idle_loop()
+
+    def _guard_discriminator(self, *, is_trained: bool) -> None:
+        """At rank 0, refuses a save of the discriminator unless an epoch of this run has trained it here."""
+        self._has_trained_here |= is_trained
+        if self._has_trained_here:
+            allow_saving(self._discriminators)
+        else:
+            forbid_saving(self._discriminators, self._rescue)
 
     def add_generator_loss(self, function: LossFunction) -> None:
         """Adds a loss that needs the generator itself, such as StyleGAN2's path length penalty.
@@ -530,6 +587,8 @@ class AttachedGan:
         self._ensure_between_epochs("load_state_dict")
         state = convert_gan_state(state)
         check_state(state, self._spec, self._layout, self.rank)
+        if "generator" in state["role"]:  # which only the state of a site has
+            self._become_site()
         restore_state(cast(GanState, state), self._role, self._loop)
 
     def _ensure_between_epochs(self, name: str) -> None:
@@ -561,7 +620,7 @@ class AttachedGan:
             "steps": self.step,
             "step_shares": self._compute_step_shares(),
             **self._role.stats(),
-            **link_stats(None),
+            **link_stats(find_script_group()),
         }
 
     def _compute_step_shares(self) -> dict[int, float]:
@@ -599,8 +658,6 @@ class AttachedGan:
         if self._is_closed:
             return
         self._is_closed = True
-        if not self._is_alone:
-            check_metrics_libraries()
         self._sizes.close()
         if self._board is not None:
             self._board.pass_epoch(math.inf)
@@ -610,6 +667,7 @@ class AttachedGan:
             self._loop.close(failed=failed)
         finally:
             self._watch.close()
+            self._sample_norms.remove()
             self._role.close(failed=failed or self._loop.in_epoch)
             self._losses.close()  # after the last updates of a pipeline
         if self._steps.report is not None:

@@ -12,15 +12,15 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.base.patching import PatchSet
 from dance.distributed.pcie import are_finite
-from dance.gan.attached.base.role import LOG, Role
+from dance.gan.attached.base.role import LOG
 
 LossFunction: TypeAlias = Callable[[int], Tensor | None]
 
 
 class GeneratorLosses:
-    def __init__(self, role: Role, optimizer: Optimizer | None) -> None:
-        """``optimizer`` is None in the data parallel layout."""
-        self._role = role
+    def __init__(self, get_step: Callable[[], int], optimizer: Optimizer | None) -> None:
+        """``get_step`` returns the next update's step. In the data parallel layout there is no optimizer."""
+        self._get_step = get_step
         self._optimizer = optimizer
         self._functions: list[LossFunction] = []
         self._patches = PatchSet()
@@ -49,7 +49,7 @@ class GeneratorLosses:
             return
         for function in self._functions:
             with torch.enable_grad():
-                loss = function(self._role.generator_step)
+                loss = function(self._get_step())
                 if loss is None:
                     continue
                 if not are_finite([loss]):

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from dance.base import slurm
 from dance.distributed.members import Members
 from dance.gan.attached.base.role import LOG, MAIN_RANK
-from dance.gan.attached.cluster.groups import init_default_group
+from dance.gan.attached.cluster.groups import init_default_group, init_members
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 
 
@@ -40,7 +40,7 @@ def connect_from_environment(checkpoints: str | os.PathLike[str] | None = None) 
     if dist.is_torchelastic_launched():  # torchrun ends all ranks when one fails
         init_default_group()
         return None
-    return Members.from_env()
+    return init_members()
 
 
 def _resumes_joint_run(checkpoints: str | os.PathLike[str] | None) -> bool:

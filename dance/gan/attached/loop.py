@@ -12,6 +12,7 @@ from collections.abc import Generator, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from dance.batch_norm import SampleNorms
 from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.base.loaders import BatchCounts, BatchSource, EpochReader, Marker
 from dance.gan.attached.base.role import LOG, Position, Role
@@ -32,16 +33,23 @@ class Loop:
     """
 
     def __init__(
-        self, role: Role, watch: ScriptWatch, checkpoints: Checkpoints | None, resumed_batches: int
+        self,
+        role: Role,
+        watch: ScriptWatch,
+        sample_norms: SampleNorms,
+        checkpoints: Checkpoints | None,
+        resumed_batches: int,
     ) -> None:
         self.has_data = False  # whether the latest epoch has yielded a batch
         self.in_body = False
+        self.is_working = False  # within `run` or `finish`, where a G-Node steps its optimizer
         self.in_epoch = False  # stays True after the script has left the loop, until all ranks are done
         self.missed_end: RunEndedError | None = None  # met after a `break`, where it cannot be raised
         self.batch_counts = BatchCounts() if checkpoints is None else checkpoints.batch_counts
         self._role = role
         self._progress = role.progress
         self._watch = watch
+        self._sample_norms = sample_norms
         self._checkpoints = checkpoints
         self._resumed_batches = resumed_batches
         self._continued_loader = ContinuedLoader[object]()
@@ -73,6 +81,7 @@ class Loop:
         """
         try:
             self.finish()
+            self.is_working = True
             if self._checkpoints is not None:
                 # The first call restores the random state and the schedulers of a loaded checkpoint.
                 self._checkpoints.begin_training(self._get_position())
@@ -87,6 +96,8 @@ class Loop:
         except (Exception, KeyboardInterrupt):
             self.save_networks()
             raise
+        finally:
+            self.is_working = False
 
     def _continue_loader(self, loader: Iterable[_T], length: int | None) -> Iterable[_T]:
         """Returns ``loader``, from where the last epoch has left it if this rank may skip steps."""
@@ -184,13 +195,20 @@ class Loop:
 
     def _enter_body(self, batch: object) -> None:
         """Records that the script is about to train on ``batch``."""
+        # The first batch shows whether the noise is plain.
+        has_peers = len(self._role.sectors.weights) > 1
+        is_active = self._progress.step > 0 and has_peers and self._role.method.sample_norms
+        self._sample_norms.begin_step(is_active=is_active)
         self.in_body = True
         self.has_data = True
+        if self._role.guard is not None:
+            self._role.guard.set_batch(batch)
         self._watch.enter_body(batch)
 
     def _leave_body(self) -> None:
         """Records that the script has finished with its batch."""
         self.in_body = False
+        self._sample_norms.end_step()
         self._watch.leave_body()
 
     def _leave_loop(self, *, is_sized: bool) -> None:
@@ -265,6 +283,14 @@ class Loop:
         if self.in_body:  # the script holds an iterator that it has not exhausted
             self._leave_body()
             self._role.abandon_epoch()
+        self.is_working = True
+        try:
+            self._follow_epoch()
+        finally:
+            self.is_working = False
+        self._exit_position = None
+
+    def _follow_epoch(self) -> None:
         while self.in_epoch:
             if not self._must_report_exit:  # otherwise `_leave_loop` has counted this step
                 self._progress.step += 1
@@ -272,7 +298,6 @@ class Loop:
             is_over = self._role.advance(is_done=True)
             if is_over:
                 self._end_epoch()
-        self._exit_position = None
 
     def _get_position(self) -> Position:
         """Returns the position to resume from: where the script has left its loop, or where it is now."""

@@ -2,48 +2,69 @@
 
 from __future__ import annotations
 
-from weakref import WeakSet
+from collections import Counter
+from collections.abc import Callable, Sequence
 
 from torch.optim import Optimizer
 
 from dance.gan.attached.base.role import Role
-from dance.gan.attached.diagnostics.habits import warn_trains_alone
+from dance.gan.attached.diagnostics.habits import refuse_step_outside, refuse_third_optimizer
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.loop import Loop
 
 
 class StepWatch:
-    """With ``warns_on_early_step``, a step before the first epoch suggests that the script has no epochs."""
+    """The ``joint_optimizers`` must step within the loop. ``rescue`` returns the end of the refusal."""
 
-    def __init__(self, role: Role, loop: Loop, *, warns_on_early_step: bool) -> None:
+    def __init__(
+        self, role: Role, loop: Loop, joint_optimizers: Sequence[Optimizer], rescue: Callable[[], str]
+    ) -> None:
         self.report: Report | None = None
-        self.has_stepped = False  # in this epoch
+        self._has_stepped = False  # in this epoch
         self._role = role
         self._loop = loop
-        self._warns_on_early_step = warns_on_early_step
-        self._unknown_optimizers = WeakSet[Optimizer]()  # that the role has dealt with
+        self._joint_optimizers = joint_optimizers
+        self._rescue = rescue
+        self._steps_outside = Counter[Optimizer]()  # since the last loop
+        self._allowed_steps = 0
+        self._first_marks: list[tuple[int, int]] = []
 
     def begin_epoch(self) -> None:
-        self._warns_on_early_step = False
-        self.has_stepped = False
+        self._has_stepped = False
+        self._first_marks = self._mark_grads()
+        self._steps_outside.clear()
+        self._allowed_steps = self._role.steps_after_loop
 
-    def before_step(self, optimizer: Optimizer, *_: object) -> None:
-        """Logs, saves and warns when that is due. Torch calls this hook before any optimizer steps."""
+    def has_trained(self) -> bool:
+        """Returns whether this epoch has had a step, or has accumulated gradients for a later one."""
+        return self._has_stepped or self._mark_grads() != self._first_marks
+
+    def _mark_grads(self) -> list[tuple[int, int]]:
+        grads = (parameter.grad for parameter in self._role.models.trained_parameters())
+        return [(id(grad), grad._version) for grad in grads if grad is not None]
+
+    def before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        """Checks, logs and saves when that is due. Torch calls this hook before any optimizer steps."""
         if optimizer not in self._role.models.optimizers:
-            is_new = self._loop.in_body and optimizer not in self._unknown_optimizers
-            if is_new and self._has_unshared_parameters(optimizer):
-                self._role.handle_unknown_optimizer(optimizer)
-                self._unknown_optimizers.add(optimizer)
+            if self._loop.in_body and self._joint_optimizers and self._has_unshared_parameters(optimizer):
+                refuse_third_optimizer(optimizer, is_served=self._role.choice.layout == "model-parallel")
             return
-        self.has_stepped = True
+        if not self._loop.is_working and optimizer in self._joint_optimizers:
+            self._check_step_outside(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
+        self._has_stepped = True
         # Rank 0 steps its optimizer even if it has no data, and so never runs the body of the loop.
         if self.report is not None:
             self.report.log_if_due()
         if not self._role.takes_data:
             self._loop.save_if_due()
-        if self._warns_on_early_step:
-            self._warns_on_early_step = False
-            warn_trains_alone()
+
+    def _check_step_outside(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        """A step changes nothing without gradients, or a closure that computes them."""
+        grads = (parameter.grad for group in optimizer.param_groups for parameter in group["params"])
+        if has_closure or any(grad is not None for grad in grads):
+            self._steps_outside[optimizer] += 1
+            if self._steps_outside[optimizer] > self._allowed_steps:
+                refuse_step_outside(self._rescue())
 
     def _has_unshared_parameters(self, optimizer: Optimizer) -> bool:
         """Returns whether ``optimizer`` trains a parameter that this rank does not exchange with others."""

@@ -278,7 +278,7 @@ def test_an_epoch_is_saved_before_the_script_validates(tmp_path):
     for _ in gan.batches(range(STEPS)):
         count_step(*networks)
     assert train_alone(tmp_path, 0) == STEPS
-    with pytest.warns(UserWarning, match="validation loader"):
+    with pytest.raises(ValueError, match="validation loader"):
         list(gan.batches([0]))
     gan.close()
 

@@ -292,8 +292,8 @@ def test_batches_are_an_iterator_for_one_epoch():
     gan = attach(*make_networks())
     batches = gan.batches(range(3))
     assert (len(batches), next(batches), list(batches)) == (3, 0, [1, 2])
-    with pytest.warns(UserWarning, match="used up"):
-        assert list(batches) == []
+    with pytest.raises(ValueError, match="used up"):
+        list(batches)
     with pytest.raises(TypeError, match="no length"):
         len(gan.batches(iter([0])))
     assert gan.epoch == 1

@@ -13,7 +13,7 @@ from functools import partial
 import own_gans
 import pytest
 import torch
-from own_gans import BATCH, SCRIPTS, Plain, adams, descend, loader_of, mlp, seeded
+from own_gans import BATCH, SCRIPTS, Plain, adams, descend, loader_of, mlp, nested_volumes, seeded
 from processes import run_once
 from torch import nn
 
@@ -97,9 +97,11 @@ def at_ranks(rank, _):
         for script in SCRIPTS:
             with warnings.catch_warnings():
                 warnings.simplefilter("error")
-                warnings.filterwarnings("ignore", "attach: the generator's input")
                 try:
-                    networks = seeded(script, partial(attach, layout=layout, codec="none"))
+                    networks = seeded(
+                        script,
+                        partial(attach, layout=layout, codec="none", share_data=script is nested_volumes),
+                    )
                 except Exception:
                     raise AssertionError(f"{layout} {script.__name__}: {traceback.format_exc()}") from None
             kept = networks[::2] if rank == 0 else networks[1:2]

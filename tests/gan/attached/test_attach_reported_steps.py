@@ -133,7 +133,7 @@ def list_cases():
 
 
 def train_all(rank, _world):
-    warnings.filterwarnings("ignore", ".*(share a random seed|is this site's data|has BatchNorm)")
+    warnings.filterwarnings("ignore", ".*(share a random seed|has BatchNorm)")
     return {(report, name): train(report, rank, OPTIONS[name]) for report, name in list_cases()}
 
 
@@ -243,7 +243,7 @@ class Remedies:
 
 
 MESSAGES = {
-    Remedies.third_optimizer: "pass attach lists of networks and of optimizers",
+    Remedies.third_optimizer: "Pass attach lists of networks and of their optimizers",
     Remedies.sync_batch_norm: 'keep BatchNorm, and pass batch_norm="exact"',
     Remedies.late_parameters: "add them earlier",
     Remedies.sparse_gradients: "sparse=False",
@@ -266,7 +266,7 @@ def follow_remedies(rank, _world):
                 weights = read_weights(mistake(script) or script.g, script.d)
                 script.gan.close()
                 messages = []
-            except ValueError as error:
+            except (ValueError, RuntimeError) as error:
                 messages = [str(error)]
                 if script.gan is not None:
                     script.gan.close()

@@ -97,24 +97,16 @@ def careless_script(rank, layout):
     if rank == 2:
         train_step(networks, torch.randn(BATCH, 4))  # as if it had resumed
     gan = attach(*networks, layout=layout)
-    if layout == "data-parallel":
-        networks[2].zero_grad()
-        networks[2].step()
-    for batch in gan.batches([{"image": torch.randn(BATCH, 8), "path": object()}] * 3 if rank else None):
-        image = batch["image"]
-        train_step(networks, image[:, :4] if rank == 1 else torch.randn(BATCH, 4))
-        assert not gan.is_main
+    for _ in gan.batches([{"image": torch.randn(BATCH, 8), "path": object()}] * 3 if rank else None):
+        train_step(networks, torch.randn(BATCH, 4))
+        with pytest.raises(ValueError, match="run nowhere"):
+            _ = gan.is_main
     gan.close()
 
 
-@both_layouts
-def test_each_habit_is_named_once_at_the_rank_that_has_it(layout):
-    messages = run_ranks(record_messages, 3, careless_script, layout)
-    expected = {"runs nowhere": [0, 1, 1]}
-    if layout == "model-parallel":
-        expected |= {"about to travel to rank 0": [0, 1, 0], "gan.randn": [0, 1, 0]}
-    else:
-        expected |= {"trains alone": [1, 1, 1], "networks of rank 2": [1, 1, 0], "moving average": [1, 0, 0]}
+def test_each_habit_is_named_once_at_the_rank_that_has_it():
+    messages = run_ranks(record_messages, 3, careless_script, "data-parallel")
+    expected = {"networks of rank 2": [1, 1, 0], "moving average": [1, 0, 0]}
     assert {words: [text.count(words) for text in messages] for words in expected} == expected
 
 

@@ -435,9 +435,9 @@ def read_batches_in_advance(rank):
     game = Game(rank)
     gan = attach(game.g, game.d, game.g_adam, game.d_adam, method="synchronous")
     list(gan.batches(range(3)))
-    with pytest.warns(UserWarning, match="outside of the loop over gan.batches"):
+    with pytest.raises(ValueError, match="outside of a loop"):
         plain(game, 0)
 
 
-def test_a_step_outside_of_the_loop_gets_a_warning():
+def test_a_step_outside_of_the_loop_is_refused():
     run_ranks(read_batches_in_advance, 2)

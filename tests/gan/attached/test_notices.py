@@ -14,8 +14,6 @@ from dance.gan import attach
 pytestmark = pytest.mark.processes
 PIPELINE = {"method": "ac-gan", "pipeline": 1}
 INPUTS = {
-    "images": lambda _: torch.rand(2, 1, 8, 8),
-    "masks": lambda _: torch.randint(3, (2, 8, 8)),
     "noise": lambda _: torch.randn(2, 64, 1, 1),
     "sectors": lambda gan: gan.randn(2, 64),
 }
@@ -39,21 +37,6 @@ def train(rank, inputs, options, norm=nn.Identity):
             descend(g_optimizer, discriminator(fake).mean())
     gan.close()
     return "\n".join(record.getMessage() for record in log.buffer)
-
-
-@pytest.mark.parametrize(
-    ("inputs", "options", "count"),
-    [
-        ("images", PIPELINE, 1),
-        ("images", {"codec": "none"}, 1),
-        ("masks", PIPELINE, 1),
-        ("noise", PIPELINE, 0),
-        ("images", {"method": "synchronous"}, 0),
-    ],
-)
-def test_a_site_learns_that_the_hub_sees_its_source_images(inputs, options, count):
-    logs = run_ranks(train, 2, inputs, options)
-    assert [log.count("That rank sees them") for log in logs] == [0, count]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Ordinary loaders, fine-tuning, and scripts that were written for earlier versions."""
 
 import logging
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest import mock
 
@@ -11,6 +12,7 @@ from processes import run_ranks
 from torch import nn
 from torch.utils import data
 
+from dance.errors import PeerError
 from dance.gan import attach
 from dance.gan.attached.loader_sizes import count_samples
 from dance.gan.attached.methods.pipelined_ac_gan import generator, memory
@@ -62,13 +64,21 @@ def empty_loaders_are_named(rank, log, _):
     assert ("drop_last" if rank else "site 1 has no batches") in log.read_text()
 
 
-def a_penalty_on_weights_is_named(rank, log, _):
+def a_penalty_on_weights_is_refused(rank, *_):
     g = nn.Linear(1, 1)
     gan, g_sgd = start(g)
-    for has_penalty in (False, rank == 0):
+
+    def train(factor):
         for _, fake in gan.samples(range(4), ones):
-            descend(g_sgd, fake.sum() + (g.weight.sum() if has_penalty else 0))
-        assert ("gan.add_generator_loss" in log.read_text()) == has_penalty
+            descend(g_sgd, fake.sum() + (factor * g.weight.sum() if factor else 0))
+
+    train(0)
+    if rank == 0:
+        with pytest.raises(ValueError, match="add_generator_loss"):
+            train(1)
+    else:
+        with suppress(PeerError):
+            train(0)
     gan.close()
 
 
@@ -268,7 +278,7 @@ def run_habit(rank, habit, folder):
     "habit",
     [
         empty_loaders_are_named,
-        a_penalty_on_weights_is_named,
+        a_penalty_on_weights_is_refused,
         a_site_switches_adapters,
         a_flag_that_forward_clears_stays_clear,
         a_flag_that_a_hook_of_the_step_clears_stays_clear,

@@ -309,11 +309,8 @@ def mistakes(rank, main_has_data, _):
             clip_grad_norm_(script.g.parameters(), 1.0)
     assert len(norms) == 2 * (rank == 0)
     if rank == 1:
-        with (
-            pytest.warns(UserWarning, match="about to travel"),
-            pytest.raises(RuntimeError, match="G-Node met this"),
-        ):
-            next(script.gan.samples([torch.randn(BATCH, 5)], lambda real: real))
+        with pytest.raises(RuntimeError, match="G-Node met this"):
+            next(script.gan.samples([torch.randn(BATCH, 5)], torch.randn_like))
     else:
         assert len(script.train(range(6))) == 6 * script.is_site
     script.finish()

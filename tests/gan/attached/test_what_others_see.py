@@ -1,6 +1,5 @@
 """The manual lists every field that leaves a site, and what it says stays does stay."""
 
-import logging
 import re
 import sys
 import warnings
@@ -9,7 +8,6 @@ from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import get_args, get_type_hints
-from unittest import mock
 
 import faults
 import pytest
@@ -65,9 +63,11 @@ ROWS = {
     "torch's seed if it": "Begin(public_seed) Row(seed_or_wait_ms)",
     "The whole random state": "Call(random_state)",
     "Its settings, its networks'": (
-        "Hello(epoch begin) Begin(step has_failed) Envelope(epoch step request) Call(number) "
+        "Hello(epoch begin) Begin(step has_failed has_trained has_main_in_ring) "
+        "Envelope(epoch step request) Call(number) "
         "StepReport(live_calls held_calls uses_sectors) Header(live_calls uses_sectors) Row(epoch step "
-        "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps g_writes sectors) "
+        "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps g_writes sectors "
+        "main_has_data) "
         "Position(epoch step batch is_interrupted has_data) PipelineStatus(round epoch until_step)"
     ),
     "With [`gan.evaluate`](judge.md): the held-out": (
@@ -280,24 +280,3 @@ def with_opacus_marks(rank):
 @pytest.mark.processes
 def test_a_site_with_opacus_is_warned_once():
     assert run_ranks(with_opacus_marks, 2)[1] == [0, 1, 0]
-
-
-def with_a_late_import_of_metrics(rank):
-    g, d = nn.Linear(2, 2), nn.Linear(2, 1)
-    sys.modules.pop("torchmetrics", None)
-    counts = []
-    with mock.patch.object(logging.getLogger("dance.gan"), "warning") as log:
-        gan = attach(
-            g, d, *(torch.optim.Adam(network.parameters()) for network in (g, d)), main_has_data=True
-        )
-        for _ in range(3):
-            list(gan.batches(range(1)))
-            counts.append(str(log.call_args_list).count("sync_on_compute"))
-            sys.modules["torchmetrics"] = ModuleType("torchmetrics")
-    gan.close()
-    return counts
-
-
-@pytest.mark.processes
-def test_only_a_script_with_a_metrics_library_is_told_that_it_gathers():
-    assert run_ranks(with_a_late_import_of_metrics, 2)[0] == [0, 1, 1]

@@ -43,7 +43,7 @@ class Options:
     gradient_codec: Like = "auto"  # the argument ``codec`` of the synchronous method, unparsed
     codec_text: str  # by which ranks compare that argument
     noise_only: bool
-    main_has_data: bool  # always True in the data parallel layout, and in a process that runs alone
+    main_has_data: bool  # as far as `attach` knows; always in the data parallel layout, and when alone
     extra_steps: int
     min_sites: int = 1
     sectors: SectorKind | None = None
@@ -53,6 +53,7 @@ class Options:
     independent_samples: bool = False
     check_inputs: Callable[..., object] | None = None
     await_hub: bool = False
+    share_data: bool = False
     has_checkpoints: bool = False
 
     @property
@@ -110,7 +111,6 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
         "layout": choice.layout,
         "batch_norm": choice.batch_norm,
         "without": " ".join(sorted(choice.without)),
-        "main_has_data": options.main_has_data,
         "codec": options.codec_text,
         "every": options.steps_per_round,
         "extra_steps": options.extra_steps,
@@ -282,6 +282,7 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
     return replace(
         choice,
         has_batch_norm=bool(norms),
+        has_discriminator_norms=bool(discriminators.list_batch_norms()),
         has_unfrozen_norms=lambda: any(_is_unfrozen(norm, unfrozen) for norm in norms),
         has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
@@ -315,9 +316,8 @@ def check_arguments(every: int | None, weight: float | str, min_sites: int) -> N
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
 
 
-def check_min_sites(options: Options, world_size: int) -> None:
-    """Raises ValueError if a run of ``world_size`` ranks could never have enough sites."""
-    num_sites = world_size - (not options.main_has_data)
+def check_min_sites(options: Options, num_sites: int) -> None:
+    """Raises ValueError if ``num_sites`` are too few for the run."""
     if num_sites < options.min_sites:
         raise ValueError(
             f"attach: min_nodes or min_sites is {options.min_sites}, but the run has only {num_sites} sites; "

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -28,7 +28,7 @@ _T = TypeVar("_T")
 USE_DATA_PARALLEL = (
     'pass method="synchronous" or layout="data-parallel" to attach, which keep a whole GAN at every site'
 )
-GIVE_MAIN_DATA = "pass main_has_data=True to attach, and give rank 0 a loader"
+GIVE_MAIN_DATA = "give rank 0 a loader"
 
 
 class Notices:
@@ -41,6 +41,16 @@ class Notices:
         if topic not in self._topics:
             self._topics.add(topic)
             LOG.warning("dance.gan: %s", text)
+
+
+class Guard(Protocol):
+    """Looks at what a site sends to the generator; `DataGuard` explains the methods."""
+
+    def set_batch(self, batch: object) -> None: ...
+
+    def note_noise(self, noise: Tensor) -> None: ...
+
+    def check_inputs(self, inputs: object, *, is_training: bool, batch: object = None) -> None: ...
 
 
 @dataclass
@@ -107,13 +117,19 @@ class Role:
     """Whether `leave_epoch` applies outstanding updates to the networks."""
     must_follow = False
     """Whether this rank's last request has failed, and the other sites cannot go on if it leaves."""
+    guard: Guard | None = None
+    """At a site whose real data must not reach the generator's rank."""
+    steps_after_loop = 1
+    """How often an optimizer may step after an epoch's loop, on the gradients that it has left."""
     choice = Choice(name="auto", layout="model-parallel", resolve=resolve_unshared)
     """The arguments that select the method. The builder sets them."""
 
-    def __init__(self, models: ModelSet, progress: Progress) -> None:
+    def __init__(self, models: ModelSet, progress: Progress, sectors: Sectors | None = None) -> None:
         self.models = models
         self.progress = progress
-        self.sectors = Sectors()
+        self.add_site: Callable[[], Role] | None = None
+        """At a G-Node without data, it returns the role that is this G-Node and also a site."""
+        self.sectors = Sectors() if sectors is None else sectors
         """How much each site counts (``weights``, by rank), and its part of the noise distribution."""
         self.norm = AllSitesNorm([])
         """The BatchNorm layers that see all sites, whose offsets are in every checkpoint."""
@@ -229,9 +245,6 @@ class Role:
         ranks yet, so that `advance` must still be called for this step.
         """
         return self.advance(is_done=True)
-
-    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        """Reacts, once, to an optimizer that `attach` has not got, but that steps others in the loop."""
 
     def restore_discriminator(self, state: ModelState) -> None:
         """Takes back a trained discriminator, if that is better than the one that a peer has sent."""

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from dance.gan.attached.base.generator_turn import GeneratorTurn
+
 
 class Draw(NamedTuple):
     """What the script's function ``inputs`` has returned for a batch, and the generator's output for that."""
@@ -23,6 +25,7 @@ class Sampler:
     generator: nn.Module
     make_inputs: Callable[[Any], object]  # it takes whatever the loader yields
     autocast_dtype: torch.dtype | None
+    turn: GeneratorTurn
 
     def __post_init__(self) -> None:
         if not callable(self.make_inputs):

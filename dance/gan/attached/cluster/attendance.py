@@ -21,6 +21,8 @@ class Attendance:
 
     def __init__(self) -> None:
         self.first_step: int | None = None
+        self.main_has_data = False
+        """Whether rank 0 is known to be a site. It becomes one with its first loader, and then stays one."""
         self._nodes: Collection[int] = ()
         self._group_step = 0  # at which those nodes have formed their group
         self._earlier_steps = Counter[int]()

@@ -6,7 +6,8 @@ G-Node, a site, or `LocalSGD`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypedDict, TypeVar, cast
@@ -14,7 +15,9 @@ from typing import TypedDict, TypeVar, cast
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 
+from dance.base.rendezvous import host_store
 from dance.base.site_names import is_invited
+from dance.distributed import lifetime
 from dance.distributed.freeing import free_in_background
 from dance.distributed.members import Group, Members, agree_on_interface
 from dance.distributed.meters import add_carrier
@@ -29,6 +32,13 @@ from dance.errors import PeerError
 from dance.gan.attached.base.arguments import Options, check_min_sites
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.cluster.attendance import Attendance
+from dance.gan.attached.cluster.private_world import (
+    MembersWorld,
+    PrivateWorld,
+    end_members_world,
+    find_script_group,
+    init_world,
+)
 from dance.gan.attached.cluster.recovery import GanRecovery
 
 _HEARTBEAT_MARGIN = 2.0  # a heartbeat may take this many times as long as the last message
@@ -75,6 +85,7 @@ class Cluster:
         """The step at which the ranks have agreed to resume."""
         self.recovery: GanRecovery | None = None
         self.attendance = Attendance()
+        self.attendance.main_has_data = options.main_has_data
         self._options = options
         self._progress = progress
         self._fixed_group: Group | None = None
@@ -83,6 +94,27 @@ class Cluster:
 
     def _get_step(self) -> int:
         return max(self.start_step, self._progress.step)
+
+    @property
+    def main_has_data(self) -> bool:
+        """Whether rank 0 is known to be a site."""
+        return self.attendance.main_has_data
+
+    def admit_main(self) -> None:
+        """Notes that rank 0 is a site."""
+        self.attendance.main_has_data = True
+        if self.recovery is not None and self.node == MAIN_RANK:
+            self.recovery.needs_site = False
+
+    def hand_over(self, replica: Replica, progress: Progress) -> None:
+        """Continues with the ``replica`` and the ``progress`` of a rank 0 that has become a site."""
+        self._progress = progress
+        if self.recovery is not None:
+            self.recovery.replace_replica(replica)
+
+    def make_first_roster(self, joined: Sequence[int]) -> Roster:
+        """Returns the roster of a run that starts in this group, where ``joined`` lack trained networks."""
+        return Roster(group=self.group, statuses={}, joined=tuple(joined), settings={})
 
     @property
     def group(self) -> Group:
@@ -104,7 +136,7 @@ class Cluster:
         message_group = new_gloo_group()
         add_carrier(default_group(), message_group, nodes)
         self._fixed_group = Group(
-            generation=0, nodes=nodes, process_group=default_group(), second_group=message_group
+            generation=0, nodes=nodes, process_group=_require_script_group(), second_group=message_group
         )
         self.attendance.record_group(0, self._fixed_group.nodes)
         return self._fixed_group
@@ -112,7 +144,7 @@ class Cluster:
     def start(self, replica: Replica) -> None:
         """Gives the first group to ``replica``."""
         if self.recovery is None:
-            replica.rebuild(Roster(group=self.group, statuses={}, joined=self.group.nodes, settings={}))
+            replica.rebuild(self.make_first_roster(self.group.nodes))
         else:
             self.recovery.attach(replica)
 
@@ -155,6 +187,7 @@ class Cluster:
             if not finished:
                 self.recovery.announce_hub(has_quit=True)
             self.recovery.members.close(finished=finished, resumable=True)
+            end_members_world()
         elif self._fixed_group is not None:
             destroy_group(self._fixed_group.message_group)
             self._fixed_group = None
@@ -177,22 +210,46 @@ def get_rank(members: Members | None) -> int:
     return dist.get_rank() if members is None else members.node
 
 
-@batch_address_reads()
+def _require_script_group() -> dist.ProcessGroup:
+    return find_script_group() or default_group()
+
+
 def init_default_group() -> None:
-    """Forms the default group from torchrun's variables, on the interface that leads to the other ranks."""
-    # In a run that sites enter with `dance join`, a tunnel gives gloo its address.
+    """Makes a `PrivateWorld` from torchrun's variables."""
+    # In a run that sites enter with `dance join`, a tunnel leads to the store.
     if is_invited():
-        dist.init_process_group("gloo")
-        return
-    store, rank, world_size = next(rendezvous("env://"))
-    agree_on_interface(store, rank, world_size)
-    group_store = PrefixStore("default_pg", store)  # as torch does with a store that it has opened itself
-    dist.init_process_group("gloo", store=group_store, rank=rank, world_size=world_size)
+        world = init_world(PrivateWorld)
+    else:
+        server = None
+        if os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True):
+            # torch would listen on all interfaces, but shares this store.
+            server = host_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+        store, rank, world_size = next(rendezvous("env://"))
+        del server
+        group_store = PrefixStore("default_pg", store)  # as torch does with a store that it has opened itself
+        world = init_world(PrivateWorld, store=group_store, rank=rank, world_size=world_size)
+    world.carrier = new_gloo_group()
+
+
+def init_members() -> Members:
+    """Returns the members of the environment, whose groups stay behind a `MembersWorld`."""
+    members = Members.from_env()
+    world_size = max(int(os.environ["WORLD_SIZE"]), members.node + 1)
+    init_world(MembersWorld, store=dist.HashStore(), rank=members.node, world_size=world_size)  # type: ignore[attr-defined]
+    return members
 
 
 @batch_address_reads()
 def new_gloo_group() -> dist.ProcessGroup:
     """Returns a gloo group of all ranks, on the interface that leads to the others. Every rank calls it."""
+    world = default_group()
+    if isinstance(world, MembersWorld):  # that of an earlier `attach`, which is still open
+        store = get_store(world.require_carrier())
+        name = f"dance/gan/{store.add(f'dance/gan/groups/{world.rank()}', 1)}"
+        timeout = dist.default_pg_timeout
+        return lifetime.make_group(
+            store, name, range(world.size()), world.rank(), connect_s=timeout.total_seconds(), timeout=timeout
+        )
     if not is_invited():
         agree_on_interface(get_store(), dist.get_rank(), dist.get_world_size())
     group: dist.ProcessGroup = dist.new_group(backend="gloo")

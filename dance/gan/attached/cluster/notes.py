@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-import torch.distributed as dist
-
 from dance.distributed.members import Members
 from dance.distributed.torch_internals import PrefixStore, get_store
+from dance.gan.attached.cluster.private_world import find_script_group
 
 
 class NoteStore(Protocol):
@@ -31,7 +30,7 @@ class _DefaultGroupStore:
     """Strings in the store of the default group, apart from those of other calls of `attach`."""
 
     def __init__(self, rank: int) -> None:
-        store = get_store(dist.group.WORLD)
+        store = get_store(find_script_group())
         attach_count = store.add(f"dance/gan/count/{rank}", 1)
         self._store = PrefixStore(f"dance/gan/{attach_count}", store)
 

@@ -22,6 +22,7 @@ from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import LOG, MAIN_RANK
 from dance.gan.attached.cluster.attendance import Attendance
+from dance.gan.attached.cluster.private_world import follow_group
 from dance.gan.noise.sectors import Sectors
 
 _WAIT_S = 600.0  # for sites to start, for one to return if none is left, and for a restarted rank 0
@@ -54,13 +55,23 @@ class GanRecovery(Recovery):
         self._attendance = attendance
         self._shortage: AbortError | None = None
         self._has_saved = False
+        self._checked_replica: _CheckedReplica | None = None
 
     def enter(self, *, least: int | None = None) -> Roster:
         """Waits for the first group, which has at least ``min_sites`` sites."""
-        if self._options.min_sites > 1:
-            least = self._options.min_sites + (not self._options.main_has_data)
+        min_sites = self._options.min_sites
+        if min_sites > 1:
+            may_only_serve = (
+                not self._attendance.main_has_data and len(self.members.progress.nodes) > min_sites
+            )
+            least = min_sites + may_only_serve
         self.announce_hub(has_quit=False)
-        return super().enter(least=least)
+        roster = super().enter(least=least)
+        self._learn_of_main(roster)
+        return roster
+
+    def _learn_of_main(self, roster: Roster) -> None:
+        self._attendance.main_has_data |= any(status["main_has_data"] for status in roster.statuses.values())
 
     def announce_hub(self, *, has_quit: bool) -> None:
         """Lets rank 0 leave a note, by which the sites tell whether it can and will return."""
@@ -82,7 +93,13 @@ class GanRecovery(Recovery):
 
     def attach(self, replica: Replica, *, begun: bool = False) -> None:
         self._attendance.record_group(self._get_step(), self.roster.nodes)
-        super().attach(_CheckedReplica(replica, self._add_status, self._check_roster), begun=begun)
+        self._checked_replica = _CheckedReplica(replica, self._add_status, self._check_roster)
+        super().attach(self._checked_replica, begun=begun)
+
+    def replace_replica(self, replica: Replica) -> None:
+        """Rebuilds ``replica`` in later groups, in place of the attached one."""
+        if self._checked_replica is not None:
+            self._checked_replica.replica = replica
 
     def run(self, work: Callable[[], _T]) -> _T:
         self._raise_shortage()
@@ -100,10 +117,12 @@ class GanRecovery(Recovery):
         if self.needs_site and not self._may_stay_alone() and self._options.min_sites == 1:
             min_nodes = max(min_nodes, 2)
         try:
-            return super()._regroup(min_nodes)
+            group = super()._regroup(min_nodes)
         except RunEndedError:
             self.has_missed_end = True
             raise
+        follow_group(group.process_group)
+        return group
 
     def _may_stay_alone(self) -> bool:
         """Data parallel sites may stop early, and a rank without data then passes through its last epochs."""
@@ -114,11 +133,18 @@ class GanRecovery(Recovery):
         weights = self.sectors.weights
         has_data = self.members.node in weights if weights else not self.needs_site
         attendance = self._attendance.make_record()
-        return {**status, "gan_step": self._get_step(), "has_data": has_data, "attendance": attendance}
+        return {
+            **status,
+            "gan_step": self._get_step(),
+            "has_data": has_data,
+            "main_has_data": self._attendance.main_has_data,
+            "attendance": attendance,
+        }
 
     def _check_roster(self, roster: Roster) -> Roster:
         """Raises AbortError unless this rank may continue in a new group; returns the roster for it."""
         node = self.members.node
+        self._learn_of_main(roster)
         if node in roster.statuses:  # a new process has made its checks in `agree_on_start`
             self._check_history(roster)
         if self._options.outlives_hub:
@@ -204,7 +230,7 @@ def is_overtaken(roster: Roster, step: int) -> bool:
     return bool(steps.max() > max(status["gan_step"] for status in roster.statuses.values()))
 
 
-@dataclass(frozen=True)
+@dataclass
 class _CheckedReplica:
     """Extends the status of ``replica``, and checks each group before it rebuilds there."""
 

@@ -57,6 +57,7 @@ class Status:
     d_steps: int
     g_writes: int  # to the generator's weights; `load_state_dict` adds to those of the initialization
     sectors: SectorKind | None  # if the script or the mark of its optimizers tells
+    main_has_data: bool  # if the script or the checkpoint tells
 
     @property
     def generator_age(self) -> _Age:
@@ -95,13 +96,13 @@ def agree_on_start(
     if cluster.recovery is None:
         group = cluster.form_fixed_group()
         check_same("attach", settings, group.message_group)  # no rank can continue without the others
-        return _compare_checkpoints(group, status, generators, discriminators, constants, settings)
+        return _compare_checkpoints(cluster, group, status, generators, discriminators, constants, settings)
     while True:
         roster = cluster.recovery.enter()
         with suppress(PeerError, RuntimeError):  # a rank was lost
             if not roster.statuses:
                 return _compare_checkpoints(
-                    roster.group, status, generators, discriminators, constants, settings
+                    cluster, roster.group, status, generators, discriminators, constants, settings
                 )
             if not is_overtaken(roster, status.position.step):
                 cluster.recovery.check_restart(roster, status.position.step)
@@ -109,6 +110,7 @@ def agree_on_start(
 
 
 def _compare_checkpoints(
+    cluster: Cluster,
     group: Group,
     status: Status,
     generators: ModelSet,
@@ -118,6 +120,8 @@ def _compare_checkpoints(
 ) -> Start:
     """Agrees on the start in a ``group`` of new processes."""
     statuses = _gather_statuses(group, status, settings)
+    if any(peer.main_has_data for peer in statuses.values()):
+        cluster.admit_main()
     start = _choose_start(statuses)
     if not start.is_exact:
         _share_networks(group, statuses, generators, discriminators, constants, settings)
@@ -198,7 +202,8 @@ def _share_networks(
     if generator_ages.get(MAIN_RANK) == _UNTRAINED:
         _check_generator_exists(statuses)
         _send_most_trained(group, generator_ages, [MAIN_RANK], generators, "generator")
-    sites = [rank for rank in statuses if rank != MAIN_RANK or settings["main_has_data"]]
+    main_has_data = any(status.main_has_data for status in statuses.values())
+    sites = [rank for rank in statuses if rank != MAIN_RANK or main_has_data]
     discriminator_ages = {site: statuses[site].discriminator_age for site in sites}
     if sites and discriminator_ages[sites[0]] == _UNTRAINED:
         statistics = constants.find_statistics()

@@ -14,10 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NoReturn, TypeVar, cast
+from typing import TypeVar, cast
 from weakref import WeakSet
 
-from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from dance.batch_norm import NormState
@@ -33,6 +32,8 @@ from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster, SiteStatus, check_main_is_present
 from dance.gan.attached.d_node.remote_generator import GeneratorState, RemoteGenerator
 from dance.gan.attached.diagnostics.advice import tell_seed
+from dance.gan.attached.diagnostics.data_guard import DataGuard, make_guard
+from dance.gan.attached.diagnostics.habits import refuse_step_outside
 from dance.gan.attached.diagnostics.stalls import refuse_collectives
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.protocol.failures import Failure
@@ -58,6 +59,7 @@ from dance.gan.attached.sharing.donation import Donation
 from dance.gan.attached.sharing.gossip import GossipState
 from dance.gan.attached.sharing.mean import MeanState
 from dance.gan.attached.sharing.shared_discriminator import SharedDiscriminator
+from dance.gan.noise.sectors import Sectors
 
 # The sites of this process whose loop is running. A script may call `attach` several times, but rank 0 serves
 # only the generator whose loop it is in.
@@ -103,11 +105,14 @@ class DNode(Role):
         options: Options,
         aggregation: type[Aggregation],
         constants: ConstantBuffers,
+        sectors: Sectors | None = None,
     ) -> None:
-        super().__init__(discriminator, progress)
+        super().__init__(discriminator, progress, sectors)
+        self._constants = constants
         self._discriminator = discriminator
         self._cluster = cluster
         self._links = links
+        self.guard: DataGuard | None = make_guard(options, links.node)
         self._generator = self._generator_class(
             generator.modules[0],
             generator.optimizers[0],
@@ -115,6 +120,7 @@ class DNode(Role):
             self.sectors,
             options.noise_only,
             links.matcher,
+            self.guard,
         )
         self.sharing = SharedDiscriminator(discriminator, links, options, self.sectors)
         self._donation = Donation(discriminator, options.choice, constants)
@@ -127,10 +133,12 @@ class DNode(Role):
         self._nodes: tuple[int, ...] = ()
         self._has_begun_training = False
         self._has_main_ended = False
+        self._steps_outside = 0  # of the generator, since the last loop
         self._has_answer_in_batch = False
         self._is_in_batch = False
         self._awaits_reply = False
-        self._main_has_data = options.main_has_data
+        self._main_has_data = False  # whether rank 0 is in this site's ring
+        self._waiting_state: DNodeState | None = None  # of a ring with rank 0, which is not formed yet
         self._failure: Failure | None = None  # that the script has yet to get
         self._is_following = False
         self._run_step = OUTSIDE_LOOP  # that the current batch has reached, if this site has skipped steps
@@ -159,6 +167,10 @@ class DNode(Role):
 
     def enqueue_step(self, request: Step) -> None:
         """Queues a step of the generator's optimizer, and sends it at once if rank 0 is a site too."""
+        if self not in _SITES_IN_LOOP and request.parameters_with_grad:
+            self._steps_outside += 1
+            if self._steps_outside > self.steps_after_loop or not self._has_begun_training:
+                refuse_step_outside()
         self.enqueue(request if self._main_has_data else request.freeze_rates())
         if self._main_has_data:  # the script of rank 0 waits in its own step
             self.run_with_retries(self._exchange)
@@ -305,10 +317,13 @@ class DNode(Role):
         It returns the step up to which the epoch lasts at least, or None if this site skips the epoch.
         """
         self._weight = weight
+        self._steps_outside = 0
         self._is_idle = weight == 0
         plan = self.run_with_retries(partial(self._ask_for_plan, length, weight))
         if plan is None:
             return None
+        if plan.new_sites is not None:
+            self.run_with_retries(partial(self._admit_main, plan.new_sites))
         if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
             self.run_epoch, self.progress.step = plan.resume_at
             self.sharing.forget_peers()
@@ -320,6 +335,19 @@ class DNode(Role):
         _SITES_IN_LOOP.add(self)
         return plan.until_step
 
+    def _admit_main(self, new_sites: Sequence[int]) -> None:
+        """Forms the ring again with rank 0. All ranks call it; after a fault `rebuild` has done the work."""
+        self._cluster.admit_main()
+        if not self._main_has_data:
+            roster = self._cluster.make_first_roster(new_sites)
+            self.sharing.restart(roster, roster.nodes, 0, self._donation)
+            if roster.current:
+                self.sharing.forget_peers()
+            self._main_has_data = True
+            if self._waiting_state is not None:
+                self._load_sharing(self._waiting_state)
+        self._waiting_state = None
+
     def _ask_for_plan(self, length: int, weight: float) -> EpochPlan | None:
         """Returns the G-Node's plan for the epoch, or None if the epoch is past or rank 0 has ended."""
         if self._has_main_ended:
@@ -327,7 +355,15 @@ class DNode(Role):
             return None
         if self.is_behind_run:
             return None
-        request = Begin(length, float(weight), self.progress.step, tell_seed(), self._is_following)
+        request = Begin(
+            length,
+            float(weight),
+            self.progress.step,
+            tell_seed(),
+            has_failed=self._is_following,
+            has_trained=self._constants.has_own_values or self._discriminator.count_steps() > 0,
+            has_main_in_ring=self._main_has_data,
+        )
         [answer] = self._exchange(request)
         if answer is None and self._is_following:
             self.must_follow = False
@@ -409,9 +445,6 @@ class DNode(Role):
     def match(self, real: object, tolerance: Tolerance) -> object:
         return self._links.matcher.match(real, tolerance)
 
-    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        refuse_third_optimizer(optimizer)
-
     def status(self) -> SiteStatus:
         """Returns this site's step, which all ranks compare when a new group forms."""
         return {"round": self.progress.step}
@@ -426,6 +459,7 @@ class DNode(Role):
         check_main_is_present(roster)
         latest_step = max((status["round"] for status in roster.statuses.values()), default=0)
         first_gossip_step = latest_step + 1 if roster.statuses else 0
+        self._main_has_data = self._cluster.main_has_data
         sites = roster.nodes if self._main_has_data else roster.nodes[1:]
         neighbours = self.sharing.restart(roster, sites, first_gossip_step, self._donation)
         if MAIN_RANK in roster.statuses:
@@ -470,9 +504,15 @@ class DNode(Role):
             site_state, load_weights=self.sharing.needs_saved_weights or not self.has_joined
         )
         self._generator.load_state_dict(site_state["generator"])
-        if not self.has_joined:
-            self.sharing.load_states(site_state["gossip"], site_state["mean"])
-            self.sharing.norms.load_state_dict(site_state["norms"])
+        self._constants.has_own_values |= bool(self.sectors.weights)
+        if self.is_main_a_site and not self._main_has_data:
+            self._waiting_state = site_state
+        elif not self.has_joined:
+            self._load_sharing(site_state)
+
+    def _load_sharing(self, state: DNodeState) -> None:
+        self.sharing.load_states(state["gossip"], state["mean"])
+        self.sharing.norms.load_state_dict(state["norms"])
 
     def stats(self) -> RankStats:
         return self._links.stats(self._nodes)
@@ -492,13 +532,3 @@ class DNode(Role):
                 self._exchange(Close())
         self._links.close()
         self._cluster.close(finished=not failed and not is_awaited)
-
-
-def refuse_third_optimizer(optimizer: Optimizer) -> NoReturn:
-    """Refuses an optimizer that the script steps in its loop, but has not passed to `attach`."""
-    raise RuntimeError(
-        f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters "
-        "nobody shares. If it trains another discriminator, pass attach lists of discriminators and of "
-        "their optimizers. If it trains a second generator or an encoder, list that with the generator, "
-        f"and {USE_DATA_PARALLEL}"
-    )

@@ -34,6 +34,7 @@ from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.coding.matching import Matcher
 from dance.gan.attached.d_node import stand_ins
 from dance.gan.attached.d_node.remote_gradients import RemoteGradients, RemoteGraph
+from dance.gan.attached.diagnostics.data_guard import DataGuard
 from dance.gan.attached.protocol.requests import (
     Call,
     CallResult,
@@ -102,7 +103,7 @@ class RemoteGenerator:
     """Turns ``generator`` and its ``optimizer`` into stubs that send ``requests``.
 
     ``sectors`` draws the noise of `AttachedGan.randn`, and ``matcher`` learns which samples the script has
-    got.
+    got. ``guard`` checks the inputs and the feedback.
     """
 
     def __init__(
@@ -113,7 +114,9 @@ class RemoteGenerator:
         sectors: Sectors,
         noise_only: bool,
         matcher: Matcher,
+        guard: DataGuard | None,
     ) -> None:
+        self._guard = guard
         self._matcher = matcher
         self._requests = requests
         self._optimizer = optimizer
@@ -212,6 +215,8 @@ class RemoteGenerator:
         inputs = (list(args), kwargs)
         input_tensors = _list_input_tensors(inputs)
         modes = self._read_modes()
+        if self._guard is not None:
+            self._guard.check_inputs(input_tensors, is_training=modes.is_grad_enabled or modes.training[0])
         if self._noise_only and not self._requests.is_exact:
             reply = self._fetch_from_noise(modes, inputs)
         else:
@@ -221,9 +226,11 @@ class RemoteGenerator:
             differentiable_inputs = [tensor for tensor in input_tensors if tensor.requires_grad]
         return self._connect_to_autograd(reply, differentiable_inputs)
 
-    def make_call(self, inputs: Inputs) -> Call:
-        """Returns a request with the present modes, for a caller that sends it and later calls `adopt`."""
-        _list_input_tensors(inputs)
+    def make_call(self, inputs: Inputs, batch: object) -> Call:
+        """Returns the request for a later ``batch``, for a caller that sends it and then calls `adopt`."""
+        input_tensors = _list_input_tensors(inputs)
+        if self._guard is not None:
+            self._guard.check_inputs(input_tensors, is_training=True, batch=batch)
         return Call(next(self._call_numbers), self._read_modes(), None, inputs)
 
     def adopt(self, call: Call, result: CallResult) -> object:
@@ -254,10 +261,19 @@ class RemoteGenerator:
             output = outputs[index]
             may_depend_on_inputs = inputs_need_grad and output.is_floating_point()
             if index in reply.result.differentiable_indices or may_depend_on_inputs:
-                add_feedback = partial(self.gradients.add_feedback, reply.graph, index)
+                add_feedback = partial(self._add_feedback, reply.graph, index, output)
                 outputs[index] = _Sample.apply(add_feedback, inputs_need_grad, output, *dependencies)  # type: ignore[no-untyped-call]
                 dependencies.append(outputs[index])
         return trees.join(structure, outputs)
+
+    def _add_feedback(self, graph: RemoteGraph, index: int, output: Tensor, grad: Tensor) -> None:
+        """As in torch, a parameter that was frozen since the call gets no gradient."""
+        trained = [each for each in graph.trainable_parameters if self._parameters[each].requires_grad]
+        if not trained:
+            return
+        if self._guard is not None:
+            self._guard.check_feedback(grad, output)
+        self.gradients.add_feedback(graph, index, grad, trained)
 
     def _fetch_from_noise(self, modes: CallModes, inputs: Inputs) -> _Reply:
         """Returns the reply to a call with ``noise_only``: a prefetched one if that fits, or else a new one.

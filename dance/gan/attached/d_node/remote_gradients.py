@@ -81,8 +81,10 @@ class RemoteGradients:
         """Lets the next feedback begin a new backward pass. Every call of the generator does this."""
         self._pass_has_ended = True
 
-    def add_feedback(self, graph: RemoteGraph, tensor_index: int, grad: Tensor) -> None:
-        """Keeps the gradient that autograd has computed at one output tensor of a call."""
+    def add_feedback(
+        self, graph: RemoteGraph, tensor_index: int, grad: Tensor, parameters: list[int]
+    ) -> None:
+        """Keeps the gradient that autograd has computed at an output tensor of a call, for ``parameters``."""
         output = _Output(graph, tensor_index)
         passes = self._pending_passes
         # A backward pass reaches each output once, so a second gradient belongs to another pass.
@@ -90,7 +92,7 @@ class RemoteGradients:
             passes.append({})
         passes[-1][output] = grad.clone()
         self._pass_has_ended = False
-        self._parameters_with_grad.update(graph.trainable_parameters)
+        self._parameters_with_grad.update(parameters)
 
     def list_held_calls(self) -> list[int]:
         """Returns the calls whose feedback waits for the next step of the optimizer."""

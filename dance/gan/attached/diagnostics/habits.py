@@ -1,4 +1,4 @@
-"""Warnings about habits of training scripts that would go wrong in silence over sites.
+"""Warnings and refusals for habits of training scripts that would go wrong in silence over sites.
 
 Calls of the generator travel to rank 0 in the model parallel layout. A rank without data gets no batches, so
 it never runs the body of the script's training loop.
@@ -11,6 +11,7 @@ import time
 import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from typing import NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -34,53 +35,28 @@ COUNT_STEPS = (
 
 
 class InputWatch:
-    """Warns before a site sends a part of its batch to the G-Node, as an input of the remote ``generator``.
-
-    It recognizes views and copies of the batch's floating-point tensors, but nothing computed from them.
-    """
+    """Notes during the first batches whether a site gives the remote ``generator`` plain noise."""
 
     def __init__(self, generator: nn.Module) -> None:
         self.has_seen_noise = False
         """Whether a call had no other tensor than standard normal noise."""
-        self._batch_tensors: list[Tensor] = []
         self._num_batches = 0
         self._hook = generator.register_forward_pre_hook(self._check_inputs, with_kwargs=True)
 
     def set_batch(self, batch: object) -> None:
-        """Remembers the tensors of the current batch. After the first few batches it stops watching."""
+        """Counts a batch. After the first few it stops watching."""
         self._num_batches += 1
-        if self._num_batches <= _WATCHED_BATCHES:
-            self._batch_tensors = list(find_tensors(batch))
-        else:
+        if self._num_batches > _WATCHED_BATCHES:
             self.close()
 
     def close(self) -> None:
         """Stops watching."""
-        self._batch_tensors = []
         self._hook.remove()
 
     def _check_inputs(self, _: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        """Warns once if an argument of the generator comes from the batch, and notes if it is plain noise.
-
-        This is the generator's forward pre-hook.
-        """
+        """This is the generator's forward pre-hook."""
         if len(args) == 1 and not kwargs and not self.has_seen_noise:
             self.has_seen_noise = any(map(_looks_like_noise, find_tensors(args)))
-        if warn_if_data_travels((args, kwargs), self._batch_tensors):
-            self._hook.remove()
-
-
-def warn_if_data_travels(inputs: object, batch: object) -> bool:
-    """Warns if one of the generator's ``inputs`` comes from ``batch``, and returns whether so."""
-    for argument in find_tensors(inputs):
-        if any(_is_taken_from(argument, data) for data in find_tensors(batch)):
-            warnings.warn(
-                f"attach: the generator's input of shape {tuple(argument.shape)} is this site's data, "
-                f"and is about to travel to rank 0. To keep it here, {USE_DATA_PARALLEL}",
-                stacklevel=6,
-            )
-            return True
-    return False
 
 
 class ParameterWatch:
@@ -150,38 +126,48 @@ def _looks_like_noise(tensor: Tensor) -> bool:
     return bool(mean.abs() < tolerance and (std - 1).abs() < tolerance)
 
 
-def find_tensors(value: object, depth: int = 0) -> Iterator[Tensor]:
-    """Yields the dense floating-point tensors in a batch, which may also hold objects of any other type."""
-    children: list[object] = []
-    if isinstance(value, Tensor):
-        if value.is_floating_point() and value.layout == torch.strided and not value.is_nested:
-            yield value.detach()
-    elif isinstance(value, Mapping):
+def find_leaves(value: object, depth: int = 0) -> Iterator[object]:
+    """Yields what the mappings, lists, tuples and dataclasses of a batch hold."""
+    if isinstance(value, Mapping):
         children = list(value.values())
     elif isinstance(value, (list, tuple)):
         children = list(value)
     elif is_dataclass(value):
         children = [getattr(value, field.name, None) for field in fields(value)]
+    else:
+        yield value
+        return
     if depth < _MAX_DEPTH:
         for child in children:
-            yield from find_tensors(child, depth + 1)
+            yield from find_leaves(child, depth + 1)
 
 
-def _is_taken_from(argument: Tensor, data: Tensor) -> bool:
-    """Returns whether ``argument`` shares its memory with ``data``, or has the same values in any shape."""
-    if argument.numel() == 0:
-        return False
-    if argument.untyped_storage().data_ptr() == data.untyped_storage().data_ptr():
-        return True
-    return argument.numel() == data.numel() and torch.equal(argument.flatten(), data.flatten().to(argument))
+def find_tensors(value: object) -> Iterator[Tensor]:
+    """Yields the dense floating-point tensors in a batch, which may also hold objects of any other type."""
+    for leaf in find_leaves(value):
+        if (
+            isinstance(leaf, Tensor)
+            and leaf.is_floating_point()
+            and leaf.layout == torch.strided
+            and not leaf.is_nested
+        ):
+            yield leaf.detach()
 
 
-def warn_main_skips_loop() -> None:
-    warnings.warn(
+def refuse_step_outside(note: str = "") -> NoReturn:
+    raise ValueError(
+        "attach: an optimizer steps outside of a loop over gan.batches or gan.samples, and so would train on "
+        "this rank's data alone. Write `for batch in gan.batches(loader)`, and read no batches in advance; "
+        "under Lightning return that from train_dataloader. To train one rank alone, do so before attach or "
+        f"after gan.close(){note}"
+    )
+
+
+def refuse_main_in_body() -> NoReturn:
+    raise ValueError(
         "attach: this loop reads gan.is_main, but rank 0 has no data and never runs the loop's body, so code "
-        "under `if gan.is_main:` runs nowhere. Move it after the loop over gan.batches, or "
-        f"{GIVE_MAIN_DATA}",
-        stacklevel=3,
+        "under `if gan.is_main:` would run nowhere. Move it after the loop over gan.batches, or into a hook "
+        f"of g_optimizer's step; or {GIVE_MAIN_DATA}"
     )
 
 
@@ -194,20 +180,12 @@ def warn_about_batch_norm() -> None:
     )
 
 
-def warn_trains_alone() -> None:
-    warnings.warn(
-        "attach: this rank trains alone, because its optimizers step outside of a loop over gan.batches. "
-        "Loop over gan.batches(loader), or return it from Lightning's train_dataloader; or use "
-        "dance.integrations.attach(..., every=10) instead",
-        stacklevel=4,
-    )
-
-
-def warn_about_third_optimizer(optimizer: Optimizer) -> None:
-    warnings.warn(
-        f"attach: a third optimizer ({type(optimizer).__name__}) steps on the gradients of this site alone; "
-        "to train its parameters over all sites, pass attach lists of networks and of optimizers",
-        stacklevel=5,
+def refuse_third_optimizer(optimizer: Optimizer, *, is_served: bool) -> NoReturn:
+    """Refuses an optimizer that the script steps in its loop, but has not passed to `attach`."""
+    remedy = f", and for a second generator or an encoder also {USE_DATA_PARALLEL}" if is_served else ""
+    raise RuntimeError(
+        f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters nobody "
+        f"shares. Pass attach lists of networks and of their optimizers{remedy}"
     )
 
 
@@ -228,17 +206,8 @@ def warn_about_repeated_epochs(epoch: int) -> None:
     )
 
 
-def warn_about_idle_loop() -> None:
-    warnings.warn(
+def refuse_idle_loop() -> NoReturn:
+    raise ValueError(
         "attach: this loop over gan.batches has trained nothing, but counts in gan.epoch, so a resumed run "
-        "would end early; loop over a validation loader directly",
-        stacklevel=4,
-    )
-
-
-def warn_about_unused_loader() -> None:
-    warnings.warn(
-        "attach: rank 0 is the G-Node, and does not train on its loader; pass main_has_data=True to "
-        "attach, or pass None there",
-        stacklevel=4,
+        "would end early; loop over a validation loader directly"
     )

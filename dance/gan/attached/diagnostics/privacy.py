@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import warnings
 from functools import cache
 
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.base.role import LOG
-
-_METRICS_LIBRARIES = frozenset({"torchmetrics", "torcheval", "ignite"})
 
 
 def check_private_optimizers(models: ModelSet) -> None:
@@ -29,19 +25,4 @@ def _warn_about_opacus() -> None:
         "and add the steps that a crash has lost. Short loaders start again, so budget by steps. Leave out "
         "gan.match, and request a fixed number of samples (docs/own_gan.md, What others see)",
         stacklevel=4,
-    )
-
-
-def check_metrics_libraries() -> None:
-    """Warns once on each machine if the script has imported one, also after `attach`."""
-    if os.environ.get("LOCAL_RANK", "0") == "0" and not _METRICS_LIBRARIES.isdisjoint(sys.modules):
-        _log_gathering()
-
-
-@cache
-def _log_gathering() -> None:
-    LOG.warning(
-        "dance.gan: metrics libraries gather over the default process group, which has all sites: "
-        "torchmetrics' KID sends each image's features to them. Use gan.evaluate, or pass "
-        "sync_on_compute=False"
     )

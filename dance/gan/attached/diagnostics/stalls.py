@@ -18,8 +18,9 @@ from dataclasses import dataclass
 import torch.distributed as dist
 
 from dance.distributed.members import Group, interrupt, without_store_logging
-from dance.distributed.torch_internals import count_collectives, default_group, get_store
+from dance.distributed.torch_internals import count_collectives, get_store
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, Notices
+from dance.gan.attached.cluster.private_world import BACKEND, find_script_group
 
 LIMIT_S = 15.0
 _HABIT_STEPS = 5
@@ -41,7 +42,7 @@ class _Body:
     collective_since_s: float | None = None
 
     def has_used_group(self) -> bool:
-        return self.group is dist.group.WORLD and _count_operations() != self.first_count
+        return self.group is find_script_group() and _count_operations() != self.first_count
 
 
 class CollectiveWatch:
@@ -64,7 +65,7 @@ class CollectiveWatch:
         # Ending a group counts as an operation too, and in a pipeline that often happens during the body.
         if self._skips_steps and self._has_seen_collective and not self._is_pipelined:
             raise RuntimeError(f"attach: the loop over gan.batches has a collective, but {_SKIPPED_BATCHES}")
-        self._body = _Body(dist.group.WORLD, _count_operations())
+        self._body = _Body(find_script_group(), _count_operations())
 
     def leave_body(self) -> None:
         """Stops watching until the next batch."""
@@ -119,18 +120,18 @@ class CollectiveWatch:
             return
         LOG.error(f"dance.gan: this rank waits in a collective inside the loop over gan.batches, but {cause}")
         self._stop_event.set()
-        interrupt(default_group())
+        interrupt(find_script_group())
 
 
 def refuse_collectives(group: Group) -> None:
     """Makes the script's collectives fail at the other ranks, as they would if this process had ended."""
-    if group.second_group is not None and dist.is_initialized() and dist.get_backend() == "gloo":
+    if group.second_group is not None and dist.is_initialized() and dist.get_backend() in ("gloo", BACKEND):
         interrupt(group.process_group)
 
 
 def _has_peer_left() -> bool:
     """Returns whether a rank has left its loop before the collective that this rank has begun."""
-    store = get_store()
+    store = get_store(find_script_group())
     if not store.check([_LEFT_KEY]):
         return False
     peer_count = store.get(_LEFT_KEY)
@@ -140,12 +141,12 @@ def _has_peer_left() -> bool:
 def _publish_exit_count(text: str) -> None:
     """Stores the count of operations at which this rank has left, or "" to withdraw it."""
     with suppress(ValueError, RuntimeError), without_store_logging():
-        get_store().set(_LEFT_KEY, text)
+        get_store(find_script_group()).set(_LEFT_KEY, text)
 
 
 def _count_operations() -> int:
     """Returns the number of operations that this rank has begun in the default group."""
     try:
-        return count_collectives()
+        return count_collectives(find_script_group())
     except ValueError:  # the script has destroyed the group
         return 0

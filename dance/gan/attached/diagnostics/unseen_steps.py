@@ -1,8 +1,7 @@
-"""Warns if weights keep changing in steps without a round. The replay of a CUDA graph runs no hook."""
+"""Raises an error if weights keep changing in steps without a round. A replayed CUDA graph runs no hook."""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -31,7 +30,6 @@ class UnseenSteps:
     def __init__(self, state: TrainingState) -> None:
         self._state = state
         self._pauses: dict[str, _Pause] = {}
-        self._has_warned = False
 
     def forget_weights(self) -> None:
         """Is called when this site has taken the weights of another."""
@@ -45,7 +43,7 @@ class UnseenSteps:
                 self._pauses[name] = _Pause(num_rounds[name])
                 continue
             pause.num_steps += 1
-            if pause.num_steps > 1 and pause.num_steps.bit_count() == 1 and not self._has_warned:
+            if pause.num_steps > 1 and pause.num_steps.bit_count() == 1:
                 self._check(name, pause)
 
     def _check(self, name: str, pause: _Pause) -> None:
@@ -58,13 +56,11 @@ class UnseenSteps:
             return
         if any(old.to(new).equal(new) for old, new in pairwise(pause.samples)):
             return
-        self._has_warned = True
-        warnings.warn(
+        raise ValueError(
             f"attach: the weights of {name} have changed during {pause.num_steps} steps in which no "
             "gradients were averaged, so this site trains alone. The replay of a CUDA graph and an update "
             "without optimizer.step() run no hooks. Keep the update out of the graph of the backward pass, "
-            "and call gan.average_gradients(optimizer) between the two",
-            stacklevel=2,
+            "and call gan.average_gradients(optimizer) between the two"
         )
 
     def _list_trained(self, name: str) -> list[Tensor]:

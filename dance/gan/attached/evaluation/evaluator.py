@@ -162,13 +162,18 @@ class Evaluator:
     def _make_calls(self, task: Evaluation, blanks: BlankBatches) -> list[object]:
         assert task.inputs is not None
         with self._keep_sectors(batch_size=blanks.shape[0]):
-            calls = [trees.map_tensors(Tensor.clone, task.inputs(batch)) for batch in blanks.draw(task.count)]
-        if any(tensor.isnan().any() for tensor in trees.list_tensors(calls)):
+            return [self._make_call(task.inputs, batch) for batch in blanks.draw(task.count)]
+
+    def _make_call(self, make_inputs: Callable[[Any], object], batch: object) -> object:
+        inputs = make_inputs(batch)
+        if any(tensor.isnan().any() for tensor in trees.list_tensors(inputs)):
             raise ValueError(
                 "attach: the function `inputs` uses the pixels of a batch, which gan.evaluate never sends; "
                 "score a translator against its targets with gan.preview, or return only noise and labels"
             )
-        return calls
+        if self._role.guard is not None:
+            self._role.guard.check_inputs(inputs, is_training=False, batch=batch)
+        return trees.map_tensors(Tensor.clone, inputs)
 
     @contextmanager
     def _keep_sectors(self, batch_size: int) -> Iterator[None]:

@@ -54,7 +54,9 @@ class EpochPlanner:
         sectors = self._g_node.sectors
         sectors.set_weights(self._division.weights)
         self._division.announce()
-        return EpochPlan(self.until_step, resume_at, sectors.is_halved, sectors.is_used)
+        return EpochPlan(
+            self.until_step, resume_at, sectors.is_halved, sectors.is_used, _admit_main(requests)
+        )
 
     def _align_progress(
         self, site_points: Mapping[int, EpochAndStep], *, all_sites_begin: bool
@@ -91,6 +93,13 @@ class EpochPlanner:
     def end(self) -> None:
         self.ended_epochs += 1
         self.until_step = None
+
+
+def _admit_main(requests: Mapping[int, Begin]) -> list[int] | None:
+    """Returns `EpochPlan.new_sites`."""
+    if MAIN_RANK not in requests or all(request.has_main_in_ring for request in requests.values()):
+        return None
+    return sorted(site for site, request in requests.items() if not request.has_trained)
 
 
 def _describe_mismatch(points: Mapping[int, EpochAndStep]) -> str:

@@ -28,7 +28,6 @@ from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Progres
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster, MainStatus, check_main_is_present
 from dance.gan.attached.diagnostics.advice import TrafficComparison, log_skipped_gossip
-from dance.gan.attached.diagnostics.habits import warn_about_unused_loader
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.generator import ServedGenerator
 from dance.gan.attached.g_node.joining import JoiningState
@@ -127,18 +126,18 @@ class GNode(Role):
         return self._mean_hub.has_seen_summaries
 
     def begin_epoch(self, length: int, weight: float) -> None:
-        """Serves the sites for a whole epoch.
-
-        A ``weight`` above 0 shows that the script has passed a loader.
-        """
-        if weight:
-            warn_about_unused_loader()
+        """Serves the sites for a whole epoch."""
         if self.is_behind_run:  # the sites have already ended this epoch
             return
         self._epochs.ended_epochs = self.progress.epoch
         with self.standby.pause():
             while self._cluster.run(self._serve_in_epoch):
                 pass
+
+    def admit_main(self, mean_hub: MeanHub) -> None:
+        """Also serves rank 0 from now on, with a ``mean_hub`` that includes it."""
+        self._mean_hub = mean_hub
+        self._mean_hub.restart([MAIN_RANK, *self._queues])
 
     def move_to(self, progress: Progress) -> None:
         """Adopts a copy of the ``progress`` of the site at rank 0, before that site begins an epoch."""

@@ -30,12 +30,12 @@ from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Tra
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import Codecs
-from dance.gan.attached.base.role import MAIN_RANK, Notices, Progress
+from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.stats import LinkStats, RankStats
 from dance.gan.attached.coding.columns import Leaf, decode_in_core
 from dance.gan.attached.coding.encoder import Encoder, encode_messages
 from dance.gan.attached.coding.headers import Encoding, refine_kind
-from dance.gan.attached.coding.images import Shape, is_source_image
+from dance.gan.attached.coding.images import Shape
 from dance.gan.attached.coding.matching import Allowance, AllowanceRow, Matcher, read_allowances
 from dance.gan.attached.coding.tally import Tally
 from dance.gan.attached.links import wire
@@ -45,11 +45,6 @@ from dance.gan.attached.links.link_rates import LinkRates
 _SPARE_UNREAD = 5  # messages of a peer that are accepted beyond the window
 _TIMED_STEPS = 9  # the duration of a step is the median of so many
 _CHOICE_STEPS = 64  # a codec is chosen anew after so many steps, or when a receiver reports on its link
-_SOURCE_IMAGES_NOTICE = (
-    "the generator takes images, which this site sends to rank 0. That rank sees them, and can recover the "
-    'targets of a reconstruction loss from their feedback; with method="synchronous" only the gradients of '
-    "weights travel"
-)
 _LastPart = tuple[bool, list[float] | None, list[AllowanceRow] | None]
 
 
@@ -93,7 +88,6 @@ class Links:
         self.awaited_peer: int | None = None
         """The peer for whose message a thread is waiting."""
         self._progress = progress
-        self._notices = Notices()
         self.rates = LinkRates(node)
         self.matcher = Matcher()
         self.tallies: dict[int, Tally] = defaultdict(Tally)
@@ -123,6 +117,10 @@ class Links:
         self._sent_allowances = {}
         self._inbox.clear()
         self._gossip_inbox.clear()
+
+    def follow(self, progress: Progress) -> None:
+        """Times the steps of ``progress`` from now on."""
+        self._progress = progress
 
     def close(self) -> None:
         if self._channels is not None:
@@ -369,8 +367,6 @@ class Links:
                 kind = refine_kind(tensor, part.kind)
                 tensors_with_kinds.append((tensor, kind))
                 numels[kind] += tensor.numel()
-                if kind == "input" and is_source_image(tensor):
-                    self._notices.log_once("source images", _SOURCE_IMAGES_NOTICE)
         if sum(numels.values()) > wire.MAX_NUMEL:
             raise ValueError(f"attach: a message has {sum(numels.values()):,} elements, the limit is 2^28")
         leaves = []

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from dance.base.patching import PatchSet
 from dance.gan.attached.base.forward_stub import ForwardStub
 from dance.gan.attached.base.modes import CallModes
-from dance.gan.attached.base.role import Notices
 from dance.gan.attached.d_node import stand_ins
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
 
@@ -34,7 +33,7 @@ class HostedGenerator(RemoteGenerator):
     def _take_over(self, generator: nn.Module) -> None:
         """Prepares the stubs and the stand-ins of the gradients, without changing ``generator`` yet."""
         self._generator = generator
-        self._notices = Notices()
+        self._has_own_grads = False  # that have not come through samples, and that no step would take
         self._grad_marks: list[int] = []
         self._stubs: PatchSet | None = None  # while stubs are installed
         self._forward_stub = ForwardStub(generator, torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
@@ -46,6 +45,11 @@ class HostedGenerator(RemoteGenerator):
             _OWNERS[id(parameter)] = self
 
     def start_batch(self) -> None:
+        if self._has_own_grads:
+            raise ValueError(
+                "attach: a loss of rank 0 uses the generator's weights or layers directly, as a penalty "
+                "does, but only gradients through its samples count; pass that term to gan.add_generator_loss"
+            )
         super().start_batch()
         self._install_stubs()
 
@@ -88,12 +92,7 @@ class HostedGenerator(RemoteGenerator):
         if self._stubs is not None:
             self._stubs.undo()
             self._stubs = None
-            if self._mark_grads() != self._grad_marks:
-                self._notices.log_once(
-                    "penalty",
-                    "a loss of rank 0 uses the generator's weights or layers directly, as a penalty does, "
-                    "but only gradients through its samples count; pass that term to gan.add_generator_loss",
-                )
+            self._has_own_grads |= self._mark_grads() != self._grad_marks
 
     def _mark_grads(self) -> list[int]:
         """Returns the writes to each real gradient, which only the G-Node should make."""

@@ -1,4 +1,4 @@
-"""Rank 0 of the model parallel layout with ``main_has_data``: a site whose requests drive the G-Node.
+"""Rank 0 of the model parallel layout, if it has a loader: a site whose requests drive the G-Node.
 
 The G-Node executes the requests of all sites in a fixed order. Here both are in one process, so the script's
 thread does the G-Node's work whenever it makes a request. In between, the G-Node's standby thread answers
@@ -15,7 +15,6 @@ from dance.distributed.recovery import Roster
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.role import Progress
 from dance.gan.attached.cluster.groups import Cluster, MainStatus
 from dance.gan.attached.d_node.node import Aggregation, DNode, DNodeState
 from dance.gan.attached.g_node.node import GNode, GNodeState
@@ -40,7 +39,6 @@ class MainSite(DNode):
         self,
         generator: ModelSet,
         discriminator: ModelSet,
-        progress: Progress,
         cluster: Cluster,
         links: Links,
         *,
@@ -52,18 +50,21 @@ class MainSite(DNode):
         super().__init__(
             generator,
             discriminator,
-            progress,
+            replace(g_node.progress),
             cluster,
             links,
             options=options,
             aggregation=aggregation,
             constants=constants,
+            sectors=g_node.sectors,
         )
         self.models = generator + discriminator
         self.site_waits = g_node.site_waits
         self.site_steps = g_node.site_steps
         self._g_node = g_node
-        g_node.sectors = self.sectors  # which a stored run is loaded into
+        self._nodes = cluster.group.nodes
+        links.follow(self.progress)
+        cluster.hand_over(self, self.progress)
 
     def run_with_retries(self, work: Callable[[], _T]) -> _T:
         """Runs ``work`` as any site does, while the standby thread keeps off the connections."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from dance.gan.attached.base.role import MAIN_RANK, Progress, Role
+from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.d_node.node import Aggregation, DNode
 from dance.gan.attached.diagnostics.advice import estimate_averaging_nbytes
 from dance.gan.attached.g_node.node import GNode
@@ -38,28 +38,30 @@ def make_node(setup: RankSetup, aggregation: type[Aggregation]) -> Role:
 
     g_node = GNode(
         generators,
-        Progress() if options.main_has_data else setup.progress,
+        setup.progress,
         cluster,
         links,
         partial(estimate_averaging_nbytes, generators + discriminators, options.codecs),
         extra_steps=options.extra_steps,
-        mean_hub=MeanHub(
-            discriminators, main_has_data=options.main_has_data, extra_steps=options.extra_steps
-        ),
+        mean_hub=MeanHub(discriminators, main_has_data=False, extra_steps=options.extra_steps),
     )
-    role: GNode | MainSite = g_node
-    if options.main_has_data:
-        role = MainSite(
-            generators,
-            discriminators,
-            setup.progress,
-            cluster,
-            links,
-            options=options,
-            aggregation=aggregation,
-            constants=setup.constants,
-            g_node=g_node,
-        )
+
+    def add_site() -> MainSite:
+        with g_node.standby.pause():
+            g_node.admit_main(MeanHub(discriminators, main_has_data=True, extra_steps=options.extra_steps))
+            return MainSite(
+                generators,
+                discriminators,
+                cluster,
+                links,
+                options=options,
+                aggregation=aggregation,
+                constants=setup.constants,
+                g_node=g_node,
+            )
+
+    g_node.add_site = add_site
+    role = add_site() if cluster.main_has_data else g_node
     with g_node.standby.pause():  # its background thread must not use the links while they are set up
         cluster.start(role)
     return role

@@ -48,6 +48,8 @@ class Begin:
     step: int
     public_seed: int  # from `tell_seed`
     has_failed: bool = False  # whether its script has ended after a `Failure`, so that it only follows
+    has_trained: bool = False  # its discriminator, before its first epoch
+    has_main_in_ring: bool = False  # whether it shares its discriminator with rank 0
 
 
 @dataclass(frozen=True)
@@ -222,6 +224,8 @@ class EpochPlan:
     resume_at: tuple[int, int] | None = None  # epoch and step, if the ranks have resumed from different ones
     has_halved_sectors: bool = False  # as the stored run of rank 0 has
     uses_sectors: bool = False  # so that a late site has the method of the others from its first batch
+    # If rank 0 has just become a site: those whose discriminators are untrained. All then form a new ring.
+    new_sites: list[int] | None = None
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,6 @@ of that layout shows it to all, and they start a new one. Meanwhile they keep th
 
 from __future__ import annotations
 
-import warnings
 import zlib
 from collections.abc import Iterator
 
@@ -43,12 +42,10 @@ class SummaryTable(nn.Module):
     def write(self, round_number: int, scale: float) -> None:
         """Enters this rank's summary, times the ``scale`` that turns the mean into a weighted one."""
         if _DIGEST_BYTES + self._norm.numel > self._capacity:
-            warnings.warn(
+            raise ValueError(
                 "attach: the script calls its BatchNorm layers at too many places to share their statistics; "
-                'pass batch_norm="local", or method="synchronous"',
-                stacklevel=2,
+                'pass batch_norm="local", or method="synchronous"'
             )
-            self._norm.load_shared_state(self._first_layout)
         values = torch.cat([self._compute_digest(), scale * self._norm.summarize()])
         for start, part in self._list_parts():
             piece = values[start : start + len(part) - 1]

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from dance.distributed.model_tensors import digest
 from dance.gan.attached.base.model_set import ModelSet
@@ -79,12 +78,6 @@ class UntrainedParameters(nn.Module):
 
     def list_originals(self) -> list[Tensor]:
         return [getattr(entry.layer, entry.name) for entry in self._entries]
-
-    def leave_out(self, optimizer: Optimizer) -> None:
-        """Leaves the parameters of an optimizer that `attach` was not given to each site."""
-        own_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-        pairs = zip(self._entries, self.list_originals(), strict=True)
-        self._entries = [entry for entry, parameter in pairs if id(parameter) not in own_ids]
 
     def begin_epoch(self) -> None:
         """Notes that what the script has written so far is no move."""

@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from typing import cast
 
 from torch import Tensor
-from torch.optim import Optimizer
 
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import MODEL
@@ -27,7 +26,6 @@ from dance.gan.attached.base.rules import Method, resolve_method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.diagnostics import advice
-from dance.gan.attached.diagnostics.habits import warn_about_third_optimizer
 from dance.gan.attached.methods.local_sgd.averager import Averager
 from dance.gan.attached.methods.local_sgd.background_round import BackgroundRound
 from dance.gan.attached.methods.local_sgd.local_training import LocalTraining, LocalTrainingState
@@ -407,11 +405,6 @@ class Worker(Role):
             self._change_scale = self._averager.compute_change_scale(site_weights)
         self._last_round_step = max(row.step for row in rows.values())
         self.progress.step = self._last_round_step
-
-    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        """Warns that the script steps an optimizer which it has not passed to `attach`."""
-        self._shared_state.untrained.leave_out(optimizer)
-        warn_about_third_optimizer(optimizer)
 
     def state_dict(self) -> WorkerState:
         return {

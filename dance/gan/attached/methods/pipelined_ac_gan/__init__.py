@@ -20,6 +20,7 @@ timing, unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without l
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from dance.distributed.exchange import Cadence
 from dance.gan.attached.base.arguments import Options
@@ -87,9 +88,9 @@ class PipelinedAcGan(AcGan):
         role: PipelinedDNode | PipelinedGNode
         if setup.cluster.node != MAIN_RANK:
             role = PipelinedDNode(setup, links)
-        elif options.main_has_data:
-            role = PipelinedMainSite(setup, links)
         else:
-            role = PipelinedGNode(setup, links)
+            g_node = PipelinedGNode(setup, links)
+            g_node.add_site = partial(PipelinedMainSite, setup, links, g_node)
+            role = PipelinedMainSite(setup, links, g_node) if setup.cluster.main_has_data else g_node
         setup.cluster.start(role)
         return role

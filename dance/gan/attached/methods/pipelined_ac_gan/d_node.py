@@ -8,13 +8,11 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar, cast
-
-from torch.optim import Optimizer
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
@@ -26,9 +24,10 @@ from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
-from dance.gan.attached.d_node.node import DNodeState, refuse_third_optimizer
+from dance.gan.attached.d_node.node import DNodeState
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
 from dance.gan.attached.diagnostics.advice import tell_seed
+from dance.gan.attached.diagnostics.data_guard import DataGuard, make_guard
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.methods.pipelined_ac_gan.gossip import SlicedGossip, SlicedGossipState
 from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Uplink
@@ -52,13 +51,14 @@ from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
     make_levels,
 )
 from dance.gan.attached.methods.pipelined_ac_gan.updates import UpdateQueue, take_result
-from dance.gan.attached.methods.pipelined_ac_gan.watches import ModeWatch
+from dance.gan.attached.methods.pipelined_ac_gan.watches import ContainerWatch
 from dance.gan.attached.methods.spec import RankSetup
 from dance.gan.attached.protocol.requests import (
     Begin,
     Close,
 )
 from dance.gan.attached.sharing.donation import Donation
+from dance.gan.noise.sectors import Sectors
 
 _T = TypeVar("_T")
 
@@ -75,19 +75,24 @@ class PipelinedDNode(Role):
     _orders: Orders[Any]  # of the current epoch
     _delivery: Delivery  # the latest
 
-    def __init__(self, setup: RankSetup, links: Links) -> None:
-        super().__init__(setup.discriminators, setup.progress)
+    def __init__(self, setup: RankSetup, links: Links, sectors: Sectors | None = None) -> None:
+        super().__init__(setup.discriminators, setup.progress, sectors)
+        self._main_has_data = False  # whether rank 0 is in this site's ring
+        self._waiting_slices: SlicedGossipState | None = (
+            None  # of a ring with rank 0, which is not formed yet
+        )
         self.may_be_excused = setup.options.patience_s is not None
         self.skips_steps = setup.options.extra_steps > 0
         self._skipped_steps = 0
         self._setup = setup
         self._links = links
         self._uplink = Uplink(links, setup.cluster)
-        self._mode_watch = ModeWatch(setup.generators.modules[0], main_has_data=setup.options.main_has_data)
+        self._container_watch = ContainerWatch(setup.generators.modules[0])
         self._updates = UpdateQueue(
             lambda call: self._run(partial(self._uplink.fetch_preview, call)),
-            on_step=lambda: self._mode_watch.check(self._tuning.lag),
+            on_step=lambda: self._container_watch.check(main_has_data=self._main_has_data),
         )
+        self.guard: DataGuard | None = make_guard(setup.options, links.node)
         self._generator = self._generator_class(
             setup.generators.modules[0],
             setup.generators.optimizers[0],
@@ -95,8 +100,9 @@ class PipelinedDNode(Role):
             self.sectors,
             noise_only=False,
             matcher=links.matcher,
+            guard=self.guard,
         )
-        self._writer = OrderWriter(self, self._generator, is_remote=links.node != MAIN_RANK)
+        self._writer = OrderWriter(self, self._generator)
         self._levels = make_levels(setup.options.codecs)
         self._tuning = make_first_tuning(setup.options)
         self._gossip = SlicedGossip(
@@ -231,7 +237,6 @@ class PipelinedDNode(Role):
         order = self._orders.get_current()
         assert order is not None
         self._updates.has_leftover = False
-        self._mode_watch.drawn_modes = order.call.modes
         return Draw(
             self._writer.inputs.recall(order.inputs),
             self._generator.adopt(order.call, take_result(self._delivery)),
@@ -246,7 +251,10 @@ class PipelinedDNode(Role):
         if weight:
             self._writer.require_sampler()
         if not self.is_behind_run:
-            self._begin = Begin(length, float(weight), self.progress.step, tell_seed())
+            has_trained = self._setup.constants.has_own_values or self._setup.discriminators.count_steps() > 0
+            self._begin = Begin(
+                length, float(weight), self.progress.step, tell_seed(), has_trained=has_trained
+            )
             self._run(self._say_hello)
         return None if self._start is None or self.is_behind_run else self._start.plan.until_step
 
@@ -255,7 +263,8 @@ class PipelinedDNode(Role):
             return
         assert self._begin is not None
         if not self._awaits_start:
-            self._uplink.send(Hello(self.progress.epoch, replace(self._begin, step=self.progress.step)))
+            begin = replace(self._begin, step=self.progress.step, has_main_in_ring=self._main_has_data)
+            self._uplink.send(Hello(self.progress.epoch, begin))
         self._awaits_start = True
         reply = self._uplink.receive()
         self._awaits_start = False
@@ -275,12 +284,33 @@ class PipelinedDNode(Role):
         self._until_step = self._start.plan.until_step
         self._adopt_settings(self._start)
         plan = self._start.plan
+        if plan.new_sites is not None:
+            self._admit_main(plan.new_sites)
         self.sectors.is_used = self.sectors.is_used or plan.uses_sectors
         self.sectors.is_halved = plan.has_halved_sectors
         if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
             self.run_epoch, self.progress.step = plan.resume_at
             self._gossip.forget_copies()
         self._skip_to(self._start.first_step)
+
+    def _admit_main(self, new_sites: Sequence[int]) -> None:
+        """Forms the ring again with rank 0. All ranks call it."""
+        self._setup.cluster.admit_main()
+        roster = self._setup.cluster.make_first_roster(new_sites)
+        self._form_ring(roster, are_equal=not roster.current)
+        if self._waiting_slices is not None:
+            self._gossip.load_state_dict(self._waiting_slices)
+            self._waiting_slices = None
+
+    def _form_ring(self, roster: Roster, *, are_equal: bool) -> None:
+        """The sites that have joined copy the discriminator of the first one that has not."""
+        self._main_has_data = self._setup.cluster.main_has_data
+        self._nodes = roster.nodes
+        sites = roster.nodes if self._main_has_data else roster.nodes[1:]
+        new_sites = [site for site in sites if site in roster.joined]
+        donor = next((site for site in sites if site not in new_sites), sites[0])
+        self._donation.copy(self._setup.discriminators.tensors(), roster, donor, new_sites)
+        self._gossip.restart(sites, are_equal=are_equal)
 
     def _skip_to(self, step: int) -> None:
         if step > self.progress.step:
@@ -331,21 +361,16 @@ class PipelinedDNode(Role):
         """Continues in a new group. Samples and gossip on their way are dropped, and ordered again."""
         self._links.close()
         check_main_is_present(roster, may_restart=self._setup.options.outlives_hub)
-        sites = roster.nodes if self._setup.options.main_has_data else roster.nodes[1:]
-        new_sites = [site for site in sites if site in roster.joined]
-        donor = next((site for site in sites if site not in new_sites), sites[0])
-        self._donation.copy(self._setup.discriminators.tensors(), roster, donor, new_sites)
-        self._gossip.restart(sites, are_equal=not roster.statuses)
+        self._form_ring(roster, are_equal=not roster.statuses)
         if roster.statuses:
             run_status = find_run_status(roster)
             self.run_epoch = run_status["epoch"]
             self._run_step = run_status["round"]
         is_running_hub = self._links.node == MAIN_RANK and MAIN_RANK in roster.statuses
-        if not is_running_hub and self._links.node in new_sites and self._run_step > 0:
+        if not is_running_hub and self._links.node in roster.joined and self._run_step > 0:
             self.progress.step = max(self.progress.step, self._run_step)
             self.has_joined = True
             self.was_absent = True
-        self._nodes = roster.nodes
         self._owes_report = False
         self._awaits_start = False
         self._start = None
@@ -378,13 +403,15 @@ class PipelinedDNode(Role):
         self._generator.load_state_dict(site_state["generator"])
         self._updates.overflow = site_state.get("site_overflow", 0.0)
         has_equal_rounds = not self.has_joined and self._setup.options.is_lock_step
-        self._gossip.load_state_dict(site_state.get("slices") if has_equal_rounds else None)
+        slices = site_state.get("slices") if has_equal_rounds else None
+        self._setup.constants.has_own_values |= bool(self.sectors.weights)
+        if self.is_main_a_site and not self._main_has_data:
+            self._waiting_slices = slices
+        else:
+            self._gossip.load_state_dict(slices)
 
     def match(self, real: object, tolerance: Tolerance) -> object:
         return self._links.matcher.match(real, tolerance)
-
-    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        refuse_third_optimizer(optimizer)
 
     def stats(self) -> RankStats:
         return {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from statistics import fmean
@@ -18,7 +19,6 @@ from dance.gan.attached.base.rules import (
 )
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
-from dance.gan.attached.diagnostics.habits import warn_about_unused_loader
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.turns import TurnOrder
 from dance.gan.attached.links.peer_links import Links
@@ -66,7 +66,7 @@ class PipelinedGNode(Role):
         super().__init__(setup.generators, setup.progress)
         self._cluster = setup.cluster
         self._links = links
-        self._has_main_site = setup.options.main_has_data
+        self._has_main_site = False
         self._options = setup.options
         self._stalls = StallWatch()
         self._turns = TurnWatch()
@@ -82,10 +82,14 @@ class PipelinedGNode(Role):
         self._end_step = 0  # of the last epoch that has ended
         self._is_closing = False
 
+    def admit_main(self) -> None:
+        """Also serves rank 0 from now on."""
+        self._has_main_site = True
+        self.mailboxes.queues = {MAIN_RANK: deque(), **self.mailboxes.queues}
+        self.generator.admit_main()
+
     def begin_epoch(self, length: int, weight: float) -> None:
         """Serves the sites for a whole epoch."""
-        if weight:
-            warn_about_unused_loader()
         if self.is_behind_run:
             return
         self.move_to(self.progress)

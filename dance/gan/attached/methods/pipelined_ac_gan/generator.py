@@ -82,8 +82,8 @@ class LookAheadGenerator:
             ),
         )
         self.size = self._served.size
-        self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=options.main_has_data)
-        self._has_site = options.main_has_data
+        self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=False)
+        self._has_site = False
         self._outer_variables = self._served.forward_passes.outer_variables
         self._notices = Notices()
         self._recomputes = options.recompute
@@ -99,6 +99,11 @@ class LookAheadGenerator:
         self._early_numbers: dict[int, int] = {}  # of each site's last call before the last update
         self._has_extra_steps = options.extra_steps > 0
         self._last_steps: dict[int, Step] = {}
+
+    def admit_main(self) -> None:
+        """Notes that this process also runs the script's steps, between the passes."""
+        self._has_site = True
+        self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=True)
 
     def begin_epoch(self) -> None:
         self._last_calls.clear()

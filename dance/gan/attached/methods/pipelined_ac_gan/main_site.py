@@ -15,7 +15,7 @@ from dance.distributed.recovery import Roster
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
-from dance.gan.attached.base.role import MAIN_RANK, Progress
+from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import PipelineStatus
 from dance.gan.attached.links.peer_links import Links
@@ -77,10 +77,13 @@ class PipelinedMainSite(PipelinedDNode):
     _generator_class = HostedGenerator
     _generator: HostedGenerator
 
-    def __init__(self, setup: RankSetup, links: Links) -> None:
-        super().__init__(setup, links)
-        self._g_node = PipelinedGNode(replace(setup, progress=Progress()), links)
-        self._g_node.sectors = self.sectors  # which a stored run is loaded into
+    def __init__(self, setup: RankSetup, links: Links, g_node: PipelinedGNode) -> None:
+        with g_node.mailboxes.standby.pause():
+            super().__init__(replace(setup, progress=replace(g_node.progress)), links, g_node.sectors)
+            g_node.admit_main()
+        links.follow(self.progress)
+        setup.cluster.hand_over(self, self.progress)
+        self._g_node = g_node
         self._uplink = _LocalUplink(self._g_node, partial(self._run_g_node, self._g_node.serve))
         self.models = setup.generators + setup.discriminators
         self.site_waits = self._g_node.site_waits

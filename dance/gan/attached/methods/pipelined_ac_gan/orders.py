@@ -10,7 +10,7 @@ from dance.gan.attached.base.loaders import BatchSource, Marker
 from dance.gan.attached.base.role import Progress, Role
 from dance.gan.attached.base.sampler import Sampler, split_arguments
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
-from dance.gan.attached.diagnostics.habits import find_tensors, warn_if_data_travels
+from dance.gan.attached.diagnostics.habits import find_tensors
 from dance.gan.attached.methods.pipelined_ac_gan.reuse import Keeper, Kept
 from dance.gan.attached.protocol.noise_division import LabelReporter
 from dance.gan.attached.protocol.requests import (
@@ -31,21 +31,18 @@ class Order(Generic[_T]):
 class OrderWriter:
     """Turns batches into orders, by the sampler of the current epoch."""
 
-    def __init__(self, role: Role, generator: RemoteGenerator, *, is_remote: bool) -> None:
+    def __init__(self, role: Role, generator: RemoteGenerator) -> None:
         self._sampler: Sampler | None = None
         self.labels = LabelReporter(role.sectors)
         self.batches = Keeper("the loader")
         self.inputs = Keeper("the function `inputs`")
         self._role = role
         self._generator = generator
-        self._is_remote = is_remote
-        self._must_check_inputs = False
 
     def use_sampler(self, sampler: Sampler | None) -> None:
         self._sampler = sampler
         self.batches.restart()
         self.inputs.restart()
-        self._must_check_inputs = self._is_remote
 
     def require_sampler(self) -> Sampler:
         if self._sampler is None:
@@ -62,13 +59,10 @@ class OrderWriter:
         if tensor is not None and tensor.dim() > 0:
             sectors.shapes.batch_size = len(tensor)
         inputs = sampler.make_inputs(batch)
-        if self._must_check_inputs:
-            self._must_check_inputs = False
-            warn_if_data_travels(inputs, batch)
         depth = lag + 1  # the lag may grow before this order is due
         kept_inputs = self.inputs.keep(inputs, depth)
-        with sampler.autocast():
-            call = self._generator.make_call(split_arguments(kept_inputs.substitute()))
+        with sampler.autocast(), sampler.turn.enter():
+            call = self._generator.make_call(split_arguments(kept_inputs.substitute()), batch)
         if needs_more_labels(sectors.labels) and self._role.method.label_groups:
             self.labels.count(trees.list_tensors(call.inputs))
         return Order(self.batches.keep(batch, depth), kept_inputs, call)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from typing import TypeVar, cast
 
@@ -58,19 +57,12 @@ class UpdateQueue:
             )
         else:
             raise RuntimeError(
-                "attach: with a pipeline the generator trains only inside the loop over gan.samples; move "
-                "this step there, or leave out pipeline"
+                "attach: the generator trains only inside the loop over gan.samples; move this step there"
             )
 
     def enqueue_step(self, request: Step) -> None:
         self.enqueue(request.freeze_rates())
         self._on_step()
-        if not request.parameters_with_grad:
-            warnings.warn(
-                "attach: g_optimizer steps without a gradient. gan.samples calls the generator between two "
-                "steps, so leave its requires_grad on, and detach the samples for the discriminator",
-                stacklevel=4,
-            )
 
     def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
         match requests:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from torch import nn
 
 from dance.gan.attached.base import trees
-from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.base.role import LOG, Notices
 from dance.gan.attached.g_node.forward_guards import list_own_attributes
 from dance.gan.attached.methods.pipelined_ac_gan.messages import StepReport
@@ -18,40 +17,23 @@ STALL_S = 20.0
 _DISAGREEMENTS = 3  # in a row; a single one may be a batch that a site has skipped
 
 
-class ModeWatch:
-    """At a site: settings of the generator that its samples have not had."""
+class ContainerWatch:
+    """At a site: lists and dicts of the generator whose changes would not reach its samples."""
 
-    def __init__(self, generator: nn.Module, *, main_has_data: bool) -> None:
-        self.drawn_modes: CallModes | None = None
-        self._modules = dict(generator.named_modules(prefix="generator"))
-        self._notices = Notices()
-        self._num_mismatches = 0
-        self._containers = []  # the script of a rank 0 with data changes the real ones
-        for path, module in self._modules.items():
+    def __init__(self, generator: nn.Module) -> None:
+        self._containers = []
+        for path, module in generator.named_modules(prefix="generator"):
             for name, value in list_own_attributes(module):
-                if not main_has_data and type(value) in (list, dict) and (content := _describe(value)):
+                if type(value) in (list, dict) and (content := _describe(value)):
                     self._containers.append((f"{path}.{name}", value, content))
 
-    def check(self, lag: int) -> None:
-        """Runs when the script steps the generator. A lasting change reaches the samples after the lag."""
-        training = [module.training for module in self._modules.values()]
-        if self.drawn_modes is None or training == self.drawn_modes.training:
-            self._num_mismatches = 0
-        else:
-            self._num_mismatches += 1
-        if self._num_mismatches > lag + 1:
-            self._notices.log_once(
-                "modes",
-                "the generator steps in another mode than its samples had, because gan.samples calls it "
-                "between two steps. End each step in the mode for training, as with generator.train() "
-                "after generator.eval()",
-            )
-        for path, value, content in self._containers:
+    def check(self, *, main_has_data: bool) -> None:
+        """Raises ValueError if the script has changed one, unless it also runs its steps at rank 0."""
+        for path, value, content in () if main_has_data else self._containers:
             if _describe(value) != content:
-                self._notices.log_once(
-                    path,
-                    f"this site has changed {path} in place, which does not reach rank 0; set a number or a "
-                    "string as an attribute, or pass the value to the generator",
+                raise ValueError(
+                    f"attach: this site has changed {path} in place, which does not reach rank 0; set a "
+                    "number or a string as an attribute, or pass the value to the generator"
                 )
 
 

@@ -7,7 +7,6 @@ sites know its length, unless no loader has one; then they ask each other before
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
@@ -27,7 +26,6 @@ from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.diagnostics import advice
 from dance.gan.attached.diagnostics.comparisons import ComparisonWatch
-from dance.gan.attached.diagnostics.habits import warn_about_third_optimizer
 from dance.gan.attached.diagnostics.unseen_steps import UnseenSteps
 from dance.gan.attached.methods.synchronous.copied_objects import SharedModule, is_common_state
 from dance.lowrank.look_ahead import LookAhead, compute_lag
@@ -94,6 +92,8 @@ class _CheckedState(TrainingState):
 class SynchronousSite(Role):
     """A rank of the synchronous method. ``has_trained`` says that it has loaded a checkpoint."""
 
+    steps_after_loop = 0  # no mean would precede such a step
+
     def __init__(
         self,
         generators: ModelSet,
@@ -111,7 +111,6 @@ class SynchronousSite(Role):
         self._tail: Tail | None = None
         self._has_left = False  # the loop, by a break or an exception
         self._has_trained = has_trained
-        self._has_warned_about_step = False
 
         self._state = _CheckedState(
             _join_networks(generators, discriminators),
@@ -134,7 +133,6 @@ class SynchronousSite(Role):
         probed_modules = () if "probe" in options.choice.without else discriminators.modules
         self._comparisons = ComparisonWatch(probed_modules, self._is_first_site)
         self._state.riders.append(self._comparisons)
-        self._handles = [each.register_step_pre_hook(self._before_step) for each in self.models.optimizers]
 
     def catch_up(self) -> None:
         """Copies the state of a run in progress while its sites train, before this one enters it."""
@@ -299,19 +297,6 @@ class SynchronousSite(Role):
             sums = self._lockstep.add_up("the statistics of a BatchNorm", partial(_return, parts))
         return values if sums is None else sums.double().view(2, -1).sum(0).to(values.device)
 
-    def _before_step(self, *_: object) -> None:
-        is_outside = not self._lockstep.in_step and not self._state.is_replaying
-        if is_outside and self.progress.step > 0 and not self._has_warned_about_step:
-            self._has_warned_about_step = True
-            warnings.warn(
-                "attach: an optimizer steps outside of the loop over gan.batches, so this site trains alone. "
-                "Step within that loop and read no batches in advance, or call gan.close() first",
-                stacklevel=4,
-            )
-
-    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        warn_about_third_optimizer(optimizer)
-
     def state_dict(self) -> DNodeState:
         return {
             **super().state_dict(),
@@ -341,8 +326,6 @@ class SynchronousSite(Role):
         )
 
     def close(self, *, failed: bool) -> None:
-        for handle in self._handles:
-            handle.remove()
         self._comparisons.close()
         self._lockstep.close()
         self.norm.remove()

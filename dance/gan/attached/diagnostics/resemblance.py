@@ -1,0 +1,146 @@
+"""Statistical tests of whether arrays show a site's data. The first axis of each array is the batch.
+
+Independent noise passes each test but for a chance of about e to the power of `-_EVIDENCE`.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+Array: TypeAlias = NDArray[np.float64]
+
+_EVIDENCE = 22.0
+_TINY = 1e-300
+_COPY_CORRELATION = 0.99995  # of a column that was only scaled and shifted
+_FLAT_KURTOSIS = 2.1
+_MIN_FLAT_VALUES = 128
+_MIN_COPIED_VALUES = 8
+_MAX_PROBES = 64
+_MIN_RECONSTRUCTION = 0.95  # the correlation of feedback that is mostly a reconstruction loss
+_MIN_DECISIVE_SIGNS = 48
+_MIN_SIGN_SHARE = 0.9
+
+
+def correlate(first: Array, second: Array) -> float:
+    """Returns the cosine of two centred arrays, and 0 if one is constant."""
+    norms = math.sqrt(np.vdot(first, first) * np.vdot(second, second))
+    return float(np.vdot(first, second) / (norms + _TINY))
+
+
+def is_significant(correlation: float, count: int) -> bool:
+    """Returns whether ``count`` independent pairs would hardly ever have this correlation by chance."""
+    unexplained = max(1.0 - correlation**2, 1e-12)
+    return -(count - 2) / 2 * math.log(unexplained) > _EVIDENCE
+
+
+def centre(rows: Array) -> Array:
+    """Removes what all samples share, such as the sector of their noise; of a single sample, its mean."""
+    centred: Array = rows - (rows.mean(0) if len(rows) > 1 else rows.mean())
+    return centred
+
+
+def are_alike(first: Array, second: Array) -> bool:
+    """Returns whether two arrays of one shape rise and fall together, as under masks, noise and scaling."""
+    count = max(len(first) - 1, 1) * first[0].size
+    return is_significant(correlate(centre(first), centre(second)), count)
+
+
+def measure_smoothness(planes: Array) -> float:
+    """Returns the correlation of neighbouring values in ``planes`` of the shape (n, height, width)."""
+    centred = planes - planes.mean((1, 2), keepdims=True)
+    across = correlate(centred[:, :, 1:], centred[:, :, :-1])
+    if planes.shape[1] == 1:
+        return across
+    return (across + correlate(centred[:, 1:], centred[:, :-1])) / 2
+
+
+def is_flat(values: Array) -> bool:
+    """Returns whether the kurtosis is nearer to a uniform distribution's 1.8 than normal noise ever comes."""
+    squares = np.square(values - values.mean())
+    return values.size >= _MIN_FLAT_VALUES and bool(
+        np.square(squares).mean() < _FLAT_KURTOSIS * squares.mean() ** 2
+    )
+
+
+def are_copied(values: Array, data: Array) -> bool:
+    """Returns whether most ``values`` occur in ``data``, in any order. Short numbers may do so anyway."""
+    probes = np.unique(values[values != values.astype(np.float16)][:_MAX_PROBES])
+    probes = probes[probes.astype(np.float32).view(np.uint32) & 0xFFFF != 0]  # unlike those of bfloat16
+    if len(probes) < _MIN_COPIED_VALUES:
+        return False
+    return bool(np.isin(probes, data).mean() > 0.5)
+
+
+def find_continuous(rows: Array) -> NDArray[np.bool_]:
+    """Marks the columns that are no labels: they have fractions, and a quarter of their values occur once."""
+    is_new = np.diff(np.sort(rows, axis=0), axis=0, prepend=-np.inf, append=np.inf) > 0
+    num_unique = (is_new[1:] & is_new[:-1]).sum(0)
+    is_continuous: NDArray[np.bool_] = (4 * num_unique >= len(rows)) & (rows != rows.round()).any(0)
+    return is_continuous
+
+
+def are_alike_in_columns(rows: Array, data: Array) -> bool:
+    """Is `are_alike` for tables without their closest column, which may be a condition such as an age."""
+    if rows.shape[1] < 2:
+        return False
+    closest = np.abs((centre(rows) * centre(data)).sum(0)).argmax()
+    is_other = np.arange(rows.shape[1]) != closest
+    return are_alike(rows[:, is_other], data[:, is_other])
+
+
+def count_copied_columns(rows: Array, data: Array) -> int:
+    """Counts the columns of ``rows`` that are columns of ``data``, in any units."""
+    if not is_significant(_COPY_CORRELATION, len(rows)):
+        return 0
+    correlations = _standardize(rows).T @ _standardize(data)
+    return int((np.abs(correlations) > _COPY_CORRELATION).any(1).sum())
+
+
+def _standardize(rows: Array) -> Array:
+    centred = centre(rows)
+    standardized: Array = centred / (np.linalg.norm(centred, axis=0) + _TINY)
+    return standardized
+
+
+def reconstructs(feedback: Array, fake: Array, real: Array) -> bool:
+    """Returns whether ``feedback`` is mostly that of a squared or an absolute difference of the other two.
+
+    A discriminator also pulls a sample towards the real ones of its class. So the test takes pairs of similar
+    real samples, and counts only the pull towards what sets them apart. All arrays have two axes.
+    """
+    if len(real) == 1:
+        return _follows_difference(centre(feedback), centre(fake), centre(real))
+    own, other = _pair_up(real)
+    if _follows_difference(feedback[own] - feedback[other], fake[own] - fake[other], real[own] - real[other]):
+        return True
+    is_above = fake > real
+    agrees = (feedback > 0) == is_above
+    if agrees.mean() <= _MIN_SIGN_SHARE:
+        return False
+    is_decisive = is_above[own] != (fake[own] > real[other])
+    decisions = agrees[own][is_decisive]
+    return len(decisions) >= _MIN_DECISIVE_SIGNS and bool(decisions.mean() > _MIN_SIGN_SHARE)
+
+
+def _pair_up(rows: Array) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+    """Returns the half of the rows that have the nearest neighbours, and these neighbours."""
+    products = rows @ rows.T
+    squares = np.diag(products)
+    distances = squares + squares[:, None] - 2 * products
+    np.fill_diagonal(distances, np.inf)
+    own = np.argsort(distances.min(1))[: len(rows) // 2]
+    return own, distances[own].argmin(1)
+
+
+def _follows_difference(feedback: Array, fake: Array, real: Array) -> bool:
+    """Tests the partial correlation of ``feedback`` and ``real``, given ``fake``."""
+    direction = fake / (math.sqrt(np.vdot(fake, fake)) + _TINY)
+    own_feedback = feedback - np.vdot(feedback, direction) * direction
+    own_real = real - np.vdot(real, direction) * direction
+    correlation = -correlate(own_feedback, own_real)
+    # Two rows may be each other's nearest.
+    return correlation > _MIN_RECONSTRUCTION and is_significant(correlation, real.size // 2)
