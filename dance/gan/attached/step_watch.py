@@ -28,16 +28,19 @@ class StepWatch:
         self._steps_outside = Counter[Optimizer]()  # since the last loop
         self._allowed_steps = 0
         self._first_marks: list[tuple[int, int]] = []
+        self._first_remote_steps = 0
 
     def begin_epoch(self) -> None:
         self._has_stepped = False
         self._first_marks = self._mark_grads()
+        self._first_remote_steps = self._role.remote_steps
         self._steps_outside.clear()
         self._allowed_steps = self._role.steps_after_loop
 
     def has_trained(self) -> bool:
         """Returns whether this epoch has had a step, or has accumulated gradients for a later one."""
-        return self._has_stepped or self._mark_grads() != self._first_marks
+        has_stepped = self._has_stepped or self._role.remote_steps != self._first_remote_steps
+        return has_stepped or self._mark_grads() != self._first_marks
 
     def _mark_grads(self) -> list[tuple[int, int]]:
         grads = (parameter.grad for parameter in self._role.models.trained_parameters())

@@ -116,6 +116,8 @@ HARMLESS = {
     "classes": lambda y: (y, y[:, None], y[:, None].float(), F.one_hot(y, 3), F.one_hot(y, 40).float()),
     "noise and classes": lambda y: torch.cat([torch.randn(N, 5), F.one_hot(y, 3)], 1),
     "embeddings": lambda y: torch.randn(3, 8)[y],
+    "noise and embeddings": lambda y: torch.cat([torch.randn(N, 24), torch.randn(3, 24)[y]], 1),
+    "embedded planes": lambda y: torch.randn(3, 1, 16, 16)[y],
     "planes of classes": lambda y: torch.cat(
         [torch.randn(N, 1, 16, 16), F.one_hot(y, 3)[..., None, None].expand(N, 3, 16, 16)], 1
     ),
@@ -127,7 +129,7 @@ HARMLESS = {
 def test_noise_and_labels_pass(inputs):
     for _ in range(REPEATS):
         labels = draw_labels()
-        images = 0.1 * draw_photos() + labels.view(N, 1, 1, 1)
+        images = 0.1 * draw_photos() + draw_photos(3)[labels] + labels.view(N, 1, 1, 1)
         rows = draw_rows(labels)
         one_hot = F.one_hot(labels, 3).float()
         for batch in [(images, labels), (images.flatten(1), one_hot), rows, (rows[:, :2], one_hot)]:
@@ -178,3 +180,15 @@ def test_a_pull_towards_the_mean_of_a_class_or_of_the_batch_passes(distance):
         real = means + 0.05 * torch.randn_like(means)
         check_loss(real, lambda fake: distance(fake, means))  # noqa: B023
         check_loss(real, lambda fake: distance(fake.mean(0), real.mean(0)))  # noqa: B023
+
+
+@pytest.mark.parametrize("count", [1, 2, 4, N])
+def test_feedback_passes_on_data_that_vary_in_one_direction(count):
+    pattern = torch.zeros(3, 16, 16)
+    pattern[0, 4:12, 4:12] = 1
+    guard = DataGuard()
+    for _ in range(10 * REPEATS):
+        real, fake, feedback = torch.rand(3, count, 1, 1, 1) * pattern
+        guard.set_batch(real)
+        noise = 0.02 * torch.randn(2, *real.shape)
+        guard.check_feedback(feedback - pattern / 2 + noise[0], fake + noise[1])

@@ -159,6 +159,11 @@ class Role:
         return self.progress.step
 
     @property
+    def remote_steps(self) -> int:
+        """The steps of the generator that this site has requested."""
+        return 0
+
+    @property
     def is_main_a_site(self) -> bool:
         """Whether rank 0 has reported to its peers that it has data."""
         return MAIN_RANK in self.sectors.weights

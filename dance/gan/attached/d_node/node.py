@@ -153,6 +153,10 @@ class DNode(Role):
         return len(self._nodes) == 2 and not self._main_has_data and self._links.codecs.is_exact
 
     @property
+    def remote_steps(self) -> int:
+        return self._generator.gradients.steps
+
+    @property
     def has_discriminator_offsets(self) -> bool:
         return self.norm.has_offsets(self._discriminator.modules)
 

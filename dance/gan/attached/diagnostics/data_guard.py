@@ -174,8 +174,7 @@ def _thin_planes(images: Tensor) -> Tensor:
 def _thin_out(tensor: Tensor) -> Tensor:
     """Returns rows with evenly spread values of the first samples."""
     width = _get_width(tensor)
-    rows = tensor[: _MAX_IMAGES if width > _MAX_COLUMNS else _MAX_ROWS].flatten(1)
-    return rows[:, :: math.ceil(width / _MAX_COLUMNS) | 1]
+    return tensor[:_MAX_ROWS].flatten(1)[:, :: math.ceil(width / _MAX_COLUMNS) | 1]
 
 
 def _read(tensor: Tensor) -> Array:

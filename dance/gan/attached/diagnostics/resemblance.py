@@ -21,8 +21,9 @@ _MIN_FLAT_VALUES = 128
 _MIN_COPIED_VALUES = 8
 _MAX_PROBES = 64
 _MIN_RECONSTRUCTION = 0.95  # the correlation of feedback that is mostly a reconstruction loss
-_MIN_DECISIVE_SIGNS = 48
+_MIN_DECISIVE_SIGNS = 32
 _MIN_SIGN_SHARE = 0.9
+_LONE_PAIR_COUNT = 8  # so few that only an exact match is significant
 
 
 def correlate(first: Array, second: Array) -> float:
@@ -31,7 +32,7 @@ def correlate(first: Array, second: Array) -> float:
     return float(np.vdot(first, second) / (norms + _TINY))
 
 
-def is_significant(correlation: float, count: int) -> bool:
+def is_significant(correlation: float, count: float) -> bool:
     """Returns whether ``count`` independent pairs would hardly ever have this correlation by chance."""
     unexplained = max(1.0 - correlation**2, 1e-12)
     return -(count - 2) / 2 * math.log(unexplained) > _EVIDENCE
@@ -45,8 +46,17 @@ def centre(rows: Array) -> Array:
 
 def are_alike(first: Array, second: Array) -> bool:
     """Returns whether two arrays of one shape rise and fall together, as under masks, noise and scaling."""
-    count = max(len(first) - 1, 1) * first[0].size
-    return is_significant(correlate(centre(first), centre(second)), count)
+    correlation = correlate(centre(first), centre(second))
+    return is_significant(correlation, first.size) and is_significant(correlation, _count_free_values(first))
+
+
+def _count_free_values(rows: Array) -> float:
+    """Returns how many independent values ``rows`` are worth. Embeddings of few classes repeat theirs."""
+    if len(rows) == 1:
+        return rows.size
+    changes = np.count_nonzero(np.diff(np.sort(rows, axis=0), axis=0), axis=0)
+    varying = changes[changes > 0]
+    return float(len(varying) ** 2 / (np.sum(1 / varying) + _TINY))
 
 
 def measure_smoothness(planes: Array) -> float:
@@ -113,34 +123,53 @@ def reconstructs(feedback: Array, fake: Array, real: Array) -> bool:
     real samples, and counts only the pull towards what sets them apart. All arrays have two axes.
     """
     if len(real) == 1:
-        return _follows_difference(centre(feedback), centre(fake), centre(real))
+        return _follows_difference(centre(feedback), centre(fake), centre(real), _LONE_PAIR_COUNT)
     own, other = _pair_up(real)
-    if _follows_difference(feedback[own] - feedback[other], fake[own] - fake[other], real[own] - real[other]):
+    lengths = np.linalg.norm(real[own] - real[other], axis=1, keepdims=True)
+    scales = np.divide(1.0, lengths, out=np.zeros_like(lengths), where=lengths > 0)
+    feedback_gaps, fake_gaps, real_gaps = (
+        (rows[own] - rows[other]) * scales for rows in (feedback, fake, real)
+    )
+    count = _count_directions(real_gaps)
+    if _follows_difference(feedback_gaps, fake_gaps, real_gaps, count):
         return True
     is_above = fake > real
     agrees = (feedback > 0) == is_above
-    if agrees.mean() <= _MIN_SIGN_SHARE:
+    decisions = agrees[own][is_above[own] != (fake[own] > real[other])]
+    if min(len(decisions), count) < _MIN_DECISIVE_SIGNS:
         return False
-    is_decisive = is_above[own] != (fake[own] > real[other])
-    decisions = agrees[own][is_decisive]
-    return len(decisions) >= _MIN_DECISIVE_SIGNS and bool(decisions.mean() > _MIN_SIGN_SHARE)
+    return bool(min(agrees.mean(), decisions.mean()) > _MIN_SIGN_SHARE)
 
 
-def _pair_up(rows: Array) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
-    """Returns the half of the rows that have the nearest neighbours, and these neighbours."""
+def _pair_up(rows: Array) -> tuple[list[int], list[int]]:
+    """Returns the two halves of the closest disjoint pairs, which take two thirds of the rows."""
     products = rows @ rows.T
     squares = np.diag(products)
     distances = squares + squares[:, None] - 2 * products
     np.fill_diagonal(distances, np.inf)
-    own = np.argsort(distances.min(1))[: len(rows) // 2]
-    return own, distances[own].argmin(1)
+    own, other = [], []
+    for _ in range(math.ceil(len(rows) / 3)):
+        first, second = divmod(int(distances.argmin()), len(rows))
+        own.append(first)
+        other.append(second)
+        distances[first] = distances[second] = np.inf
+        distances[:, first] = distances[:, second] = np.inf
+    return own, other
 
 
-def _follows_difference(feedback: Array, fake: Array, real: Array) -> bool:
+def _count_directions(units: Array) -> float:
+    """Returns how many independent values rows of length 1 are worth. Simple data vary in few directions."""
+    count = np.count_nonzero(units.any(1))
+    if count < 2:
+        return _LONE_PAIR_COUNT
+    overlap = (np.square(units @ units.T).sum() - count) / (count * (count - 1))
+    return float(count / max(overlap, 1 / units.shape[1]))
+
+
+def _follows_difference(feedback: Array, fake: Array, real: Array, count: float) -> bool:
     """Tests the partial correlation of ``feedback`` and ``real``, given ``fake``."""
     direction = fake / (math.sqrt(np.vdot(fake, fake)) + _TINY)
     own_feedback = feedback - np.vdot(feedback, direction) * direction
     own_real = real - np.vdot(real, direction) * direction
     correlation = -correlate(own_feedback, own_real)
-    # Two rows may be each other's nearest.
-    return correlation > _MIN_RECONSTRUCTION and is_significant(correlation, real.size // 2)
+    return correlation > _MIN_RECONSTRUCTION and is_significant(correlation, count)

@@ -124,6 +124,10 @@ class PipelinedDNode(Role):
         self._num_lost_feedback = 0
         self._until_step: int | None = None  # of the running epoch, for a restarted G-Node
 
+    @property
+    def remote_steps(self) -> int:
+        return self._generator.gradients.steps
+
     def advance(self, is_done: bool) -> bool:
         """Waits for the samples of the current step, or follows to the epoch's end if the script has left."""
         if is_done:
