@@ -438,6 +438,7 @@ class CompressionState(HasRankState):
             self._nonfinite_factors = self.factors.stats()["nonfinite"]
         if self._nonfinite or self._nonfinite_factors > previous_count:
             self.forget_step()
+            self._discards.forget()
 
     def residual(self, name: str, like: torch.Tensor) -> torch.Tensor:
         """Returns the residual of ``name``, not a copy; zeros in the shape of ``like`` if it is new."""
@@ -544,7 +545,7 @@ class CompressionState(HasRankState):
             snapshot["look_ahead"] = (self.look_ahead.state_dict(),)
         if (norm_state := self.norms.state_dict()) is not None and self.step > 0:
             snapshot["batch_norm"] = (norm_state,)
-        if (discards := self._discards.state_dict()) is not None:
+        if (discards := self._discards.state_dict(was_finite=self.low_rank.was_finite)) is not None:
             snapshot["discards"] = (discards,)
         if self.masked.names:
             snapshot["masked"] = tuple(sorted(self.masked.names))

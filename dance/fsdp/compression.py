@@ -414,7 +414,7 @@ class Compression(HasRankState):
             state["places"] = places
             self._announce_shards()
         state |= self._save_shards()
-        discards = self._discards.state_dict()
+        discards = self._discards.state_dict(was_finite=self.low_rank.was_finite)
         if discards is not None or self._masked_keys:
             state["habits"] = (self._describe_mesh(), discards, sorted(self._masked_keys))
         # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.

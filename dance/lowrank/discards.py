@@ -61,7 +61,7 @@ class DiscardWatch:
         self.unstepped: set[str] = set()
         self.habitual: set[str] = set()
         self._params: dict[str, Tensor] = {}
-        self._names: dict[Tensor, str] = {}
+        self._names: dict[int, str] = {}  # by id, since to hash a tensor is slow
         self._optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
         self._accumulated: set[str] = set()  # that were unstepped before their last pass, too
         self._discarded: set[str] = set()  # since the last averaged pass
@@ -75,7 +75,7 @@ class DiscardWatch:
         """Takes the model's parameters by name. It notices further optimizers when they step."""
         self.close()
         self._params = dict(params)
-        self._names = {param: name for name, param in params.items()}
+        self._names = {id(param): name for name, param in params.items()}
         observe_optimizers(self)
         for optimizer in optimizers:
             self.notice_optimizer(optimizer)
@@ -109,8 +109,8 @@ class DiscardWatch:
         self._ownerless -= names
 
     def _list_names(self, optimizer: Optimizer) -> set[str]:
-        params = [param for group in optimizer.param_groups for param in group["params"]]
-        return {self._names[param] for param in params if param in self._names}
+        keys = [id(param) for group in optimizer.param_groups for param in group["params"]]
+        return {self._names[key] for key in keys if key in self._names}
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if self.unstepped and not getattr(optimizer, "found_inf", False):  # a fused step then skips itself
@@ -153,15 +153,15 @@ class DiscardWatch:
         self._discarded = set()
         self._ownerless = set()
 
-    def begin_pass(self, *, was_finite: bool = True) -> set[str]:
+    def begin_pass(self, *, was_finite: bool) -> set[str]:
         """Returns the parameters whose residuals must be dropped before this pass is averaged.
 
-        Without ``was_finite`` the last pass has left the residuals alone, and to skip its step is no habit.
+        Without ``was_finite`` the last pass has left the residuals alone, so only earlier ones count.
         """
         discarded = self._discarded
         self._discarded = set()
         if not was_finite:
-            return discarded & self._accumulated
+            discarded &= self._accumulated
         self._ages = {name: age + 1 for name, age in self._ages.items() if age < HABIT_PASSES}
         self.habitual = (self.habitual | discarded) & self._ages.keys()
         self._ages.update(dict.fromkeys(discarded, 0))
@@ -177,10 +177,12 @@ class DiscardWatch:
                 min(self.habitual),
             )
 
-    def state_dict(self) -> DiscardSnapshot | None:
+    def state_dict(self, *, was_finite: bool) -> DiscardSnapshot | None:
         """Returns None if there is nothing to save. No checkpoint has gradients, so unstepped ones count."""
         owned = {name for optimizer in list(self._optimizers) for name in self._list_names(optimizer)}
         discarded = self._discarded | (self.unstepped & owned)
+        if not was_finite:
+            discarded &= self._accumulated
         if not discarded and not self._ages:
             return None
         return DiscardSnapshot(

@@ -20,8 +20,9 @@ _MIN_PRUNED_SHARE = 1 / 32
 def has_script_hook(param: Tensor) -> bool:
     """Returns whether the script has a hook that may change the gradient of ``param``."""
     for hooks in (param._backward_hooks, param._post_accumulate_grad_hooks):
-        if hooks and not all(isinstance(hook, WeakHook) for hook in hooks.values()):
-            return True
+        for hook in hooks.values() if hooks else ():
+            if not isinstance(hook, WeakHook):
+                return True
     return False
 
 

@@ -27,6 +27,7 @@ from dance.synchronous.compression import Compression, GradientCodec, Vector
 from dance.synchronous.rounds import Round
 
 _MAX_IDLE_ROUNDS = 64  # without any gradient, after which a parameter is no longer sent
+_MASK_UNIT = 1 << 12  # lets one float32 of the tally hold two counts of ranks
 
 
 class AveragerState(TypedDict):
@@ -102,16 +103,14 @@ class GradientAverager:
         whether this rank often discards these gradients.
         """
         self._follow_active_params()
-        tally = torch.tensor(
-            [weight, *(grad is not None for grad in grads)], dtype=torch.float32, device="cpu"
-        )
+        suspects = self._find_suspects(grads)
+        entries = [
+            (grad is not None) + _MASK_UNIT * (name in suspects)
+            for name, grad in zip(self.params, grads, strict=True)
+        ]
+        tally = torch.tensor([weight, has_habit, *entries], dtype=torch.float32, device="cpu")
         round_.carry("tally", tally)
         vector = self._vector
-        suspects = self._find_suspects(grads)
-        votes = torch.tensor(
-            [has_habit, *(name in suspects for name in self.params)], dtype=torch.float32, device="cpu"
-        )
-        round_.carry("votes", votes)
         is_coarse = vector is not None and self._fine_rounds == 0
         copies = {name: grad.clone() for name, grad in suspects.items()} if is_coarse else {}
         if not is_coarse:
@@ -130,7 +129,8 @@ class GradientAverager:
                 else:
                     self.compression.send_finely(list(means.values()), vector, share, round_)
 
-        total_weight, *counts = tally.tolist()
+        total_weight, num_habits, *sums = tally.tolist()
+        counts = [total % _MASK_UNIT for total in sums]
         if total_weight not in (0.0, self._total_weight):  # a node was lost or has come, or weights vary
             if means:
                 torch._foreach_mul_(list(means.values()), self._total_weight / total_weight)
@@ -141,9 +141,8 @@ class GradientAverager:
         for name, param in self.averaged_params.items():
             _write_gradient(param, means.pop(name))
 
-        num_habits, *mask_counts = votes.tolist()
-        rows = zip(self.params, counts, mask_counts, strict=True)
-        masked_names = [name for name, count, mask_count in rows if count and mask_count == count]
+        rows = zip(self.params, counts, sums, strict=True)
+        masked_names = [name for name, count, total in rows if count and total // _MASK_UNIT == count]
         self._fine_rounds = max(self._fine_rounds - 1, int(num_habits > 0))
         self._masked_names = set(masked_names)
         if masked_names:

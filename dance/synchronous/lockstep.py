@@ -359,7 +359,7 @@ class Lockstep:
             residuals |= {name: values.to("cpu", copy=True) for name, values in averager.residuals.items()}
         snapshot = LockstepState(method=method, residuals=residuals)
         for name, watch in self._discards.items():
-            if (discards := watch.state_dict()) is not None:
+            if (discards := watch.state_dict(was_finite=name not in self._nonfinite_groups)) is not None:
                 snapshot.setdefault("discards", {})[name] = discards
         return snapshot
 
@@ -369,6 +369,7 @@ class Lockstep:
             averager.load_residuals(snapshot["residuals"])
         for name, watch in self._discards.items():
             watch.load_state_dict(snapshot.get("discards", {}).get(name))
+        self._nonfinite_groups.clear()
         self._rollback.trust_residuals()
 
     def describe_codecs(self) -> Mapping[str, str]:

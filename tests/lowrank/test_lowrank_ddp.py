@@ -77,6 +77,7 @@ def count_outliers():
         script.model.zero_grad()
         is_bad = step == 4 and dist.get_rank() == 1
         (script.compute_loss(script.ddp, step, dist.get_rank()) * (20 if is_bad else 1)).backward()
+        script.keep_gradients()
     return script.state.stats()["outliers"]
 
 

@@ -57,7 +57,7 @@ def deliver_after(action):
         script.state.rescale(4.0)
     elif action == "another codec":
         script.state.codec = "int8"
-        script.backward(4)
+        script.train([4])
         script.state.codec = LATE
     script.model.zero_grad()
     (0 * script.compute_loss(script.ddp, 0, 0)).backward()

@@ -93,6 +93,10 @@ class Script:
             self.scaler.update()
         return nn.utils.parameters_to_vector(self.model.parameters()).detach().cpu()
 
+    def keep_gradients(self):
+        """Steps without a change of the weights, so that the gradients do not count as discarded."""
+        torch.optim.SGD(self.model.parameters(), 0.0).step()
+
     def list_parts(self):
         return [self.state, self.model, self.scaler, *self.optimizers]
 
@@ -120,7 +124,6 @@ def measure_lost_gradient(habit, codec=CODEC):
     """Returns the largest difference between true gradients, and those delivered or in the residuals."""
     script = Script(habit, codec)
     twin = copy.deepcopy(script.model)
-    keeper = torch.optim.SGD(script.model.parameters(), 0.0)  # uses the gradients, and keeps the weights
     delivered = dict.fromkeys(dict(twin.named_parameters()), 0.0)
     for step in range(12):
         if step == 11 and "wait" in codec:
@@ -130,7 +133,7 @@ def measure_lost_gradient(habit, codec=CODEC):
             (script.compute_loss(twin, step, rank) / 3).backward()
         for name, param in script.model.named_parameters():
             delivered[name] += 0.0 if param.grad is None else param.grad
-        keeper.step()
+        script.keep_gradients()
     errors = []
     for name, param in twin.named_parameters():
         residual = script.state.residuals.residual(name).clone()
