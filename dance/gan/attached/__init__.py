@@ -129,9 +129,9 @@ def attach(
             environment, unless there is a process group already or torchrun has started the script.
         main_has_data: Makes rank 0 a site already here. It also becomes one if it passes a loader in its
             first epoch, so this is needed only if its data come later.
-        share_data: This site agrees that rank 0 gets its real data: as inputs of the generator, such as the
-            source images of pix2pix, or through the feedback of a reconstruction loss. Otherwise a site of
-            the model parallel layout raises ValueError before it sends them. Each site decides for itself.
+        share_data: This site agrees that rank 0 gets its real data as inputs of the generator, such as the
+            source images of pix2pix. Otherwise a site of the model parallel layout raises ValueError before
+            it sends them. Each site decides for itself.
         checkpoints: A folder, shared or local, in which this rank saves after every epoch, every five
             minutes, and when the script fails or is stopped. A run resumes from it, at `AttachedGan.epoch`.
         extra_steps: The most steps that the G-Node takes without a slow site. In the data parallel layout,

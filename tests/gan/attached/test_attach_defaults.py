@@ -212,7 +212,6 @@ def send_images(rank, options, share_data):
             count=25,
         ),
     )
-    attempt("feedback", lambda: train_epoch(torch.randn_like, F.mse_loss))
     with suppress(PeerError):
         attempt(
             "inputs",
@@ -230,7 +229,7 @@ def send_images(rank, options, share_data):
 def test_real_images_leave_a_site_only_with_its_consent(method):
     assert run_ranks(send_images, 2, SERVED[method], False) == [
         0,
-        ["preview", "evaluate", "feedback", "inputs"],
+        ["preview", "evaluate", "inputs"],
     ]
     num_seen, refused = run_ranks(send_images, 2, SERVED[method], True)
     assert num_seen > 64

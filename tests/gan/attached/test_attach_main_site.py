@@ -267,7 +267,7 @@ def collective_without_rank_0(rank, layout):
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_collective_that_rank_0_never_joins_ends_with_the_remedy(layout):
-    assert "main_has_data=True" in run_ranks(collective_without_rank_0, 2, layout)[1]
+    assert "give rank 0 a loader" in run_ranks(collective_without_rank_0, 2, layout)[1]
 
 
 def fail_before_collective(rank):

@@ -129,7 +129,15 @@ def attach_identity(rank):
     discriminator = nn.Linear(1, 1)
     g_optimizer = torch.optim.SGD(generator.parameters(), 0.0)
     d_optimizer = torch.optim.SGD(discriminator.parameters(), 0.0)
-    gan = attach(generator, discriminator, g_optimizer, d_optimizer, layout="model-parallel", codec="int4")
+    gan = attach(
+        generator,
+        discriminator,
+        g_optimizer,
+        d_optimizer,
+        layout="model-parallel",
+        codec="int4",
+        share_data=True,
+    )
     torch.manual_seed(rank)
     return gan, generator, g_optimizer
 

@@ -119,7 +119,7 @@ def train(report, rank, options, steps=STEPS):
     arguments, step = report()
     batches = torch.randn(STEPS, 2, SITES, ROWS, 1, 4, 4)[:steps]
     batches[:, 0, 1] += 1
-    gan = Plain() if rank is None else attach(*arguments, **options)
+    gan = Plain() if rank is None else attach(*arguments, share_data=True, **options)
     for real, noise in gan.batches(batches.flatten(2, 3) if rank is None else batches[:, :, rank]):
         step(real, noise)
     gan.close()

@@ -144,51 +144,15 @@ def test_a_column_of_the_table_is_a_label_and_previews_may_interpolate():
         assert not is_refused(None, torch.randn(shape).lerp(torch.randn(shape), shares), is_training=False)
 
 
+def test_vectors_beside_images_are_data_unless_they_are_noise():
+    noise, embeddings = torch.randn(N, 64), torch.rand(N, 64)
+    assert not is_refused((draw_photos(), noise), noise)
+    assert is_refused((draw_photos(), embeddings), embeddings)
+
+
 def test_noise_that_was_overwritten_with_images_is_refused():
     guard = DataGuard()
     noise = torch.randn(N, 3, 16, 16)
     guard.note_noise(noise)
     with pytest.raises(ValueError, match="share_data"):
         guard.check_inputs(noise.copy_(draw_photos()), is_training=True)
-
-
-def check_loss(real, loss):
-    guard = DataGuard()
-    guard.set_batch(real)
-    fake = (0.3 * torch.randn_like(real)).requires_grad_()
-    (feedback,) = torch.autograd.grad(loss(fake), fake)
-    guard.check_feedback(feedback, fake)
-
-
-@pytest.mark.parametrize("distance", [F.mse_loss, F.l1_loss, F.smooth_l1_loss])
-def test_the_feedback_of_a_reconstruction_loss_is_refused(distance):
-    real = draw_photos()
-    with pytest.raises(ValueError, match="share_data"):
-        check_loss(real, lambda fake: 100 * distance(fake, real) + (fake * torch.randn_like(fake)).mean())
-
-
-def test_that_of_rows_is_refused_too():
-    rows = draw_rows(draw_labels())
-    with pytest.raises(ValueError, match="share_data"):
-        check_loss(rows, lambda fake: F.mse_loss(fake, rows))
-
-
-@pytest.mark.parametrize("distance", [F.mse_loss, F.l1_loss])
-def test_a_pull_towards_the_mean_of_a_class_or_of_the_batch_passes(distance):
-    for _ in range(REPEATS):
-        means = draw_photos(3)[draw_labels()]
-        real = means + 0.05 * torch.randn_like(means)
-        check_loss(real, lambda fake: distance(fake, means))  # noqa: B023
-        check_loss(real, lambda fake: distance(fake.mean(0), real.mean(0)))  # noqa: B023
-
-
-@pytest.mark.parametrize("count", [1, 2, 4, N])
-def test_feedback_passes_on_data_that_vary_in_one_direction(count):
-    pattern = torch.zeros(3, 16, 16)
-    pattern[0, 4:12, 4:12] = 1
-    guard = DataGuard()
-    for _ in range(10 * REPEATS):
-        real, fake, feedback = torch.rand(3, count, 1, 1, 1) * pattern
-        guard.set_batch(real)
-        noise = 0.02 * torch.randn(2, *real.shape)
-        guard.check_feedback(feedback - pattern / 2 + noise[0], fake + noise[1])

@@ -96,7 +96,9 @@ def train_attached(rank, habit, recompute):
     if habit == "compiled":
         g.compile(backend="aot_eager")
     g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), RATE) for network in (g, d))
-    gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=LAG, codec="none", recompute=recompute)
+    gan = attach(
+        g, d, g_sgd, d_sgd, method="ac-gan", pipeline=LAG, codec="none", recompute=recompute, share_data=True
+    )
     if habit == "penalty":
         gan.add_generator_loss(lambda step: None if step % 3 else penalize(g))
     autocast = torch.bfloat16 if "autocast" in habit else None
@@ -397,20 +399,25 @@ def reused_tensors(rank):
 
 def lost_parts_are_named(rank):
     g = mlp(4, 8, 3)
-    g.settings = {"alpha": 0}
     g[-1].register_forward_pre_hook(lambda layer, inputs: setattr(layer, "penalty", inputs[0].mean()))
     script = Script(g, main_has_data=False)
     for batch, fake in script.samples():
-        g.train()
-        g.settings["alpha"] = batch
         if batch % 2 == rank % 2:
             descend(script.g_adam, fake.sum())
-        g.eval()
     log = script.finish()
-    for text in (
-        ("generator.train()", "generator.settings") if rank else ("gan.add_generator_loss", "by gan.step")
-    ):
+    for text in () if rank else ("gan.add_generator_loss", "by gan.step"):
         assert text in log
+
+
+def a_changed_container_is_refused(rank):
+    g = mlp(4, 8, 3)
+    g.settings = {"alpha": 0}
+    script = Script(g, main_has_data=False)
+    for batch, fake in script.samples():
+        g.settings["alpha"] = batch + 1
+        with pytest.raises(ValueError, match=r"generator\.settings"):
+            descend(script.g_adam, fake.sum())
+    script.finish()
 
 
 def a_collective_is_named(rank):
@@ -489,6 +496,7 @@ def hidden_noise_is_named(rank):
         writes_to_weights,
         reused_tensors,
         lost_parts_are_named,
+        a_changed_container_is_refused,
         a_collective_is_named,
         what_batch_norm_sees,
         one_nan_costs_one_step,

@@ -75,7 +75,7 @@ ROWS = {
         "copies_error)"
     ),
     "`description` | Its name": (
-        "SiteInfo(name channels class_names value_range holds_out unit num_scored networks)"
+        "SiteInfo(name channels class_names value_range holds_out unit num_scored networks has_layout)"
     ),
 }
 

@@ -103,7 +103,7 @@ class RemoteGenerator:
     """Turns ``generator`` and its ``optimizer`` into stubs that send ``requests``.
 
     ``sectors`` draws the noise of `AttachedGan.randn`, and ``matcher`` learns which samples the script has
-    got. ``guard`` checks the inputs and the feedback.
+    got. ``guard`` checks the inputs.
     """
 
     def __init__(
@@ -261,19 +261,16 @@ class RemoteGenerator:
             output = outputs[index]
             may_depend_on_inputs = inputs_need_grad and output.is_floating_point()
             if index in reply.result.differentiable_indices or may_depend_on_inputs:
-                add_feedback = partial(self._add_feedback, reply.graph, index, output)
+                add_feedback = partial(self._add_feedback, reply.graph, index)
                 outputs[index] = _Sample.apply(add_feedback, inputs_need_grad, output, *dependencies)  # type: ignore[no-untyped-call]
                 dependencies.append(outputs[index])
         return trees.join(structure, outputs)
 
-    def _add_feedback(self, graph: RemoteGraph, index: int, output: Tensor, grad: Tensor) -> None:
+    def _add_feedback(self, graph: RemoteGraph, index: int, grad: Tensor) -> None:
         """As in torch, a parameter that was frozen since the call gets no gradient."""
         trained = [each for each in graph.trainable_parameters if self._parameters[each].requires_grad]
-        if not trained:
-            return
-        if self._guard is not None:
-            self._guard.check_feedback(grad, output)
-        self.gradients.add_feedback(graph, index, grad, trained)
+        if trained:
+            self.gradients.add_feedback(graph, index, grad, trained)
 
     def _fetch_from_noise(self, modes: CallModes, inputs: Inputs) -> _Reply:
         """Returns the reply to a call with ``noise_only``: a prefetched one if that fits, or else a new one.

@@ -1,4 +1,4 @@
-"""`DataGuard` refuses the generator's inputs and feedback that would show a site's real data to rank 0.
+"""`DataGuard` refuses the generator's inputs that would show a site's real data to rank 0.
 
 The *data* of a batch are its first item, its images, and further items too wide to be labels. A *table* is
 such an item that is no image. The guard looks at a sample of the values, and so recognizes data that were
@@ -36,7 +36,6 @@ _MAX_SEARCHED = 16384
 _MIN_IMAGE_SMOOTHNESS = 0.2
 _MIN_SIGNAL_SMOOTHNESS = 0.5
 _INDEPENDENT_PLANES = 4  # the rows of a preview may be interpolated between a few
-_CONSENT = "If this site agrees to that, pass share_data=True to attach"
 
 
 class DataGuard:
@@ -86,21 +85,6 @@ class DataGuard:
         self._trains_on_flat_noise |= is_flat and is_training
         return is_flat and not self._trains_on_flat_noise
 
-    @torch.no_grad()
-    def check_feedback(self, feedback: Tensor, fake: Tensor) -> None:
-        """Raises ValueError if the gradient at ``fake`` is mostly that of its distance to the batch."""
-        for real in self._data:
-            if real.shape[:1] != fake.shape[:1] or real.numel() != fake.numel():
-                continue
-            parts = [_thin_out(tensor).to(fake.device, torch.float32) for tensor in (feedback, fake, real)]
-            values = _read(torch.stack(parts))
-            if resemblance.reconstructs(*values):
-                raise ValueError(
-                    f"attach: the generator's loss compares its output of shape {tuple(fake.shape)} with "
-                    "this site's real data, so rank 0 could compute these images or rows from the feedback. "
-                    f"{_CONSENT}; to keep them here, {USE_DATA_PARALLEL}"
-                )
-
 
 def make_guard(options: Options, rank: int) -> DataGuard | None:
     """Returns None if the site has the generator, or has agreed to send its data there."""
@@ -110,8 +94,8 @@ def make_guard(options: Options, rank: int) -> DataGuard | None:
 def _refuse_input(tensor: Tensor) -> NoReturn:
     raise ValueError(
         f"attach: the generator's input of shape {tuple(tensor.shape)} looks like this site's real data, not "
-        f"like noise or labels, and rank 0 would see these images or rows. {_CONSENT}; to keep them here, "
-        f"{USE_DATA_PARALLEL}"
+        "like noise or labels, and rank 0 would see these images or rows. If this site agrees to that, pass "
+        f"share_data=True to attach; to keep them here, {USE_DATA_PARALLEL}"
     )
 
 
@@ -230,7 +214,9 @@ def _has_rows(tensor: Tensor, data: list[Tensor]) -> bool:
             if may_be_signal and _is_flattened(tensor, item):
                 return True
         elif _is_from_table(tensor, item, is_only_data=len(data) == 1):
-            return True
+            is_loaded_noise = _is_image(data[0]) and resemblance.is_standard(_read(_thin_out(item)))
+            if not is_loaded_noise:
+                return True
     return False
 
 

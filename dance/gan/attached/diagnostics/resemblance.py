@@ -16,14 +16,11 @@ Array: TypeAlias = NDArray[np.float64]
 _EVIDENCE = 22.0
 _TINY = 1e-300
 _COPY_CORRELATION = 0.99995  # of a column that was only scaled and shifted
+_STANDARD_ERRORS = 7.0
 _FLAT_KURTOSIS = 2.1
 _MIN_FLAT_VALUES = 128
 _MIN_COPIED_VALUES = 8
 _MAX_PROBES = 64
-_MIN_RECONSTRUCTION = 0.95  # the correlation of feedback that is mostly a reconstruction loss
-_MIN_DECISIVE_SIGNS = 32
-_MIN_SIGN_SHARE = 0.9
-_LONE_PAIR_COUNT = 8  # so few that only an exact match is significant
 
 
 def correlate(first: Array, second: Array) -> float:
@@ -66,6 +63,12 @@ def measure_smoothness(planes: Array) -> float:
     if planes.shape[1] == 1:
         return across
     return (across + correlate(centred[:, 1:], centred[:, :-1])) / 2
+
+
+def is_standard(values: Array) -> bool:
+    """Returns whether the mean and the deviation of ``values`` fit a standard normal sample."""
+    tolerance = _STANDARD_ERRORS / math.sqrt(values.size)
+    return bool(abs(values.mean()) < tolerance and abs(values.std() - 1) < tolerance)
 
 
 def is_flat(values: Array) -> bool:
@@ -114,62 +117,3 @@ def _standardize(rows: Array) -> Array:
     centred = centre(rows)
     standardized: Array = centred / (np.linalg.norm(centred, axis=0) + _TINY)
     return standardized
-
-
-def reconstructs(feedback: Array, fake: Array, real: Array) -> bool:
-    """Returns whether ``feedback`` is mostly that of a squared or an absolute difference of the other two.
-
-    A discriminator also pulls a sample towards the real ones of its class. So the test takes pairs of similar
-    real samples, and counts only the pull towards what sets them apart. All arrays have two axes.
-    """
-    if len(real) == 1:
-        return _follows_difference(centre(feedback), centre(fake), centre(real), _LONE_PAIR_COUNT)
-    own, other = _pair_up(real)
-    lengths = np.linalg.norm(real[own] - real[other], axis=1, keepdims=True)
-    scales = np.divide(1.0, lengths, out=np.zeros_like(lengths), where=lengths > 0)
-    feedback_gaps, fake_gaps, real_gaps = (
-        (rows[own] - rows[other]) * scales for rows in (feedback, fake, real)
-    )
-    count = _count_directions(real_gaps)
-    if _follows_difference(feedback_gaps, fake_gaps, real_gaps, count):
-        return True
-    is_above = fake > real
-    agrees = (feedback > 0) == is_above
-    decisions = agrees[own][is_above[own] != (fake[own] > real[other])]
-    if min(len(decisions), count) < _MIN_DECISIVE_SIGNS:
-        return False
-    return bool(min(agrees.mean(), decisions.mean()) > _MIN_SIGN_SHARE)
-
-
-def _pair_up(rows: Array) -> tuple[list[int], list[int]]:
-    """Returns the two halves of the closest disjoint pairs, which take two thirds of the rows."""
-    products = rows @ rows.T
-    squares = np.diag(products)
-    distances = squares + squares[:, None] - 2 * products
-    np.fill_diagonal(distances, np.inf)
-    own, other = [], []
-    for _ in range(math.ceil(len(rows) / 3)):
-        first, second = divmod(int(distances.argmin()), len(rows))
-        own.append(first)
-        other.append(second)
-        distances[first] = distances[second] = np.inf
-        distances[:, first] = distances[:, second] = np.inf
-    return own, other
-
-
-def _count_directions(units: Array) -> float:
-    """Returns how many independent values rows of length 1 are worth. Simple data vary in few directions."""
-    count = np.count_nonzero(units.any(1))
-    if count < 2:
-        return _LONE_PAIR_COUNT
-    overlap = (np.square(units @ units.T).sum() - count) / (count * (count - 1))
-    return float(count / max(overlap, 1 / units.shape[1]))
-
-
-def _follows_difference(feedback: Array, fake: Array, real: Array, count: float) -> bool:
-    """Tests the partial correlation of ``feedback`` and ``real``, given ``fake``."""
-    direction = fake / (math.sqrt(np.vdot(fake, fake)) + _TINY)
-    own_feedback = feedback - np.vdot(feedback, direction) * direction
-    own_real = real - np.vdot(real, direction) * direction
-    correlation = -correlate(own_feedback, own_real)
-    return correlation > _MIN_RECONSTRUCTION and is_significant(correlation, count)

@@ -61,7 +61,7 @@ def make_node(setup: RankSetup, aggregation: type[Aggregation]) -> Role:
             )
 
     g_node.add_site = add_site
-    role = add_site() if cluster.main_has_data else g_node
     with g_node.standby.pause():  # its background thread must not use the links while they are set up
+        role = add_site() if cluster.main_has_data else g_node
         cluster.start(role)
     return role

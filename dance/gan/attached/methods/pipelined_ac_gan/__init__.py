@@ -85,12 +85,13 @@ class PipelinedAcGan(AcGan):
         # The link to a rank 0 with data carries both a report and gossip in each step.
         cadence = Cadence(window=2 * (get_max_lag(options) + 2), timing_period=_TIMING_PERIOD)
         links = Links(setup.cluster.node, options.codecs, setup.progress, setup.generators.device, cadence)
-        role: PipelinedDNode | PipelinedGNode
         if setup.cluster.node != MAIN_RANK:
-            role = PipelinedDNode(setup, links)
-        else:
-            g_node = PipelinedGNode(setup, links)
-            g_node.add_site = partial(PipelinedMainSite, setup, links, g_node)
+            d_node = PipelinedDNode(setup, links)
+            setup.cluster.start(d_node)
+            return d_node
+        g_node = PipelinedGNode(setup, links)
+        g_node.add_site = partial(PipelinedMainSite, setup, links, g_node)
+        with g_node.mailboxes.standby.pause():  # its thread must not use the links while they are set up
             role = PipelinedMainSite(setup, links, g_node) if setup.cluster.main_has_data else g_node
-        setup.cluster.start(role)
+            setup.cluster.start(role)
         return role
