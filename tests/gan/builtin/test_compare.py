@@ -345,7 +345,7 @@ def test_the_report_is_whole_and_needs_no_network(compared: Path) -> None:
     page = _Page()
     page.feed(text)
     assert page.open == []
-    assert len(page.addresses) == 3  # real images, and a grid of samples each
+    assert len(page.addresses) == 2  # a grid of samples each
     assert all(address.startswith("data:image/png;base64,") for address in page.addresses)
     assert not re.search(r"url\(|@import|https?://", text)
     for word in ("MD <&> GAN", "FID at equal bytes", "Classes drawn", "Codecs over time", "dance compare"):

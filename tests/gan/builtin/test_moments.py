@@ -135,7 +135,7 @@ def test_figures_and_pictures_come_from_a_test_part_alone(
     done = run(config, data=data)
     assert done.fid is None
     assert "accuracy" not in done.summary
-    assert not (done.folder / "real.png").exists()
+    assert not (done.folder / "private/real.png").exists()
     printed = capsys.readouterr().out
     assert "1,234" not in printed
     assert "1234" not in "".join(path.read_text() for path in done.folder.glob("*.json*"))

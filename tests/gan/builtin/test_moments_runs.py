@@ -171,14 +171,14 @@ def test_local_processes_keep_ledger_and_privacy_of_a_folder_with_the_name_of_a_
     os.rename("photos/node-1", "photos/mnist")
     train(replace(CONFIG, data="photos/mnist", partition="iid", simulate=False))
     assert len(Account("photos/mnist").runs()) == 1
-    assert not Path("run/real.png").exists()
+    assert not Path("run/private/real.png").exists()
 
 
 @pytest.mark.released
 def test_folders_and_loaded_images_have_a_ledger_under_any_name() -> None:
     os.rename("photos", "digits")
     train(replace(CONFIG, data="digits"))
-    assert not Path("run/real.png").exists()
+    assert not Path("run/private/real.png").exists()
     train(replace(CONFIG, data="digits", partition="iid"), data=load("digits/node-1"))
     assert [len(Account(f"digits/{name}").runs()) for name in ("node-1", "node-2", "test")] == [2, 1, 0]
 

@@ -243,7 +243,6 @@ def centred(layer: nn.Module, noise: Tensor) -> Tensor:
     ("generator", "words"),
     [
         (Generator(), None),
-        (nn.Sequential(nn.Linear(LATENT, 64), nn.Sigmoid()), "end it in Tanh"),
         (nn.Linear(LATENT, 64).eval(), r"call .train()"),
         (Counting(), "'calls' changes in training"),
         (Applied(centred, (LATENT, 64)), "depends on the others of its batch"),
@@ -261,6 +260,8 @@ ATTACH = r"dance\.gan\.attach"
     [
         ({"generator": nn.Conv2d(3, 3, 3)}, {}, rf"cannot take \(4, 6\).*{ATTACH}"),  # image to image
         ({"generator": nn.Linear(100, 64)}, {}, "--latent"),
+        ({"generator": nn.Sequential(nn.Linear(LATENT, 64), nn.Sigmoid())}, {}, "end it in Tanh"),
+        ({"generator": Applied(centred, (LATENT, 64))}, {"algorithm": "experts"}, "others of its batch"),
         ({"generator": nn.Linear(LATENT, 81)}, {}, r"gives \(4, 81\).*--image-size"),
         ({"generator": nn.Linear(LATENT, 64).double()}, {}, r"float64; call \.float\(\)"),
         ({"generator": nn.Linear(LATENT, 64).requires_grad_(False)}, {}, "no parameters to train"),

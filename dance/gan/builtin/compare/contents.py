@@ -5,19 +5,22 @@ from __future__ import annotations
 import json
 import platform
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import dance
 from dance.base.threads import count_usable_cores
 from dance.data.common.images import format_count
+from dance.data.sets.sources import list_dataset_names
 from dance.gan.builtin.compare.curves import MEGABYTES, ROUNDS, VIRTUAL, WALL, Axis
 from dance.gan.builtin.compare.folder import Finished, by_label
 from dance.gan.builtin.compare.tables import ResultTable, build_equal_bytes_table, build_results_table
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import make_stand_in
 from dance.gan.builtin.config.named_settings import flatten_settings
 
 # These are not settings of a method, or the report names them elsewhere.
@@ -58,9 +61,13 @@ class Contents:
 def build_contents(runs: Sequence[Finished], command: str, references: Sequence[Finished] = ()) -> Contents:
     """Returns the report of runs. `references` are further rows of results, such as that of real images."""
     title = " · ".join(by_label(runs))
+    for path in {run.config.data for run in runs}:
+        pattern = rf"--data[ =]({re.escape(shlex.quote(path))}|{re.escape(path)})"
+        command = re.sub(pattern, f"--data {make_stand_in(path)}", command)
+    runs = [replace(run, config=replace(run.config, data=make_stand_in(run.config.data))) for run in runs]
     data = _common_setting(runs, "data")
-    if data:
-        title = f"{Path(data).name}: {title}"
+    if data in list_dataset_names():
+        title = f"{data}: {title}"
     time_axis = VIRTUAL if any(run.has_clock for run in runs) else WALL
     return Contents(
         title=title,

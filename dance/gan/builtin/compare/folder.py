@@ -13,6 +13,7 @@ from dance.base.files import write_file
 from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.config.settings import OUTPUT_AND_BUDGET_FIELDS
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.report import read_metrics
@@ -85,7 +86,7 @@ def read_config(folder: Path) -> RunConfig | None:
     if not values:
         return None
     try:
-        return RunConfig.from_json(values)
+        return RunConfig.from_json(reveal_data(values, folder))
     except ValueError:
         return None
 

@@ -129,11 +129,8 @@ def render_html(contents: Contents) -> str:
 
 
 def _collect_pictures(runs: Sequence[Finished]) -> list[_Picture]:
-    """Returns one picture of real images and one of each method's samples, as far as the runs have any."""
+    """Returns one picture of each method's samples, as far as the runs have any."""
     pictures = []
-    run = _find_run_with_file(runs, "real.png")
-    if run is not None:
-        pictures.append(_Picture("real images", "", _to_data_url(run.folder / "real.png")))
     for label, method_runs in by_label(runs).items():
         run = _find_run_with_file(method_runs, "samples.png")
         if run is not None:

@@ -21,9 +21,10 @@ from dance.gan.builtin.compare.folder import DIVERGED_FILE, State, mark_diverged
 from dance.gan.builtin.compare.plan import PlannedRun
 from dance.gan.builtin.compare.progress import Estimate, RunBars
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import PRIVATE
 from dance.gan.builtin.config.named_settings import setting_types
 
-_LOG_FILE = "log.txt"
+_LOG_FILE = f"{PRIVATE}/log.txt"  # it names real files
 _POLL_S = 0.2
 
 
@@ -176,6 +177,7 @@ def _run_in_parallel(
 def _start_process(run: PlannedRun) -> subprocess.Popen[bytes]:
     """Starts `python -m dance.gan.builtin.compare` for the run, with its output appended to the run's log."""
     make_folder(run.folder)
+    (run.folder / PRIVATE).mkdir(0o700, exist_ok=True)
     # A process of its own, not a thread: torch's threads and Ctrl-C belong to a process.
     thread_env = {"OMP_NUM_THREADS": str(run.config.threads)}
     with (

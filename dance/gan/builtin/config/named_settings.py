@@ -15,6 +15,7 @@ from typing import Any
 
 from dance.base.read_text import read_json, read_toml
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.config.settings import choices_of
 from dance.gan.builtin.config.specs import ALIASES, CODEC_KINDS
 
@@ -126,7 +127,7 @@ def read_config_file(path: Path) -> RunConfig:
     Groups are nested or dotted. From a run's own config.json, `out` and `resume` are ignored, so a new run
     starts. Raises ValueError for an unknown name, with the closest valid one, and for a wrong type.
     """
-    values = _read_settings(path)
+    values = reveal_data(_read_settings(path), path.parent)
     hints = setting_types()
     source = f"--config: {path}"
     is_saved_by_run = path.name == _RUN_CONFIG_FILE

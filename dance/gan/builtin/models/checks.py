@@ -76,8 +76,8 @@ def _check_generator(config: RunConfig, image_shape: Sequence[int]) -> Iterator[
     yield from _check_training(name, net, images)
 
     activation = last_operation(images)
-    if activation in ("Sigmoid", "Relu"):
-        yield (
+    if activation in ("Sigmoid", "Relu") and config.resume is None:
+        raise ValueError(
             f"{name} ends in a {activation}, and cannot draw dark pixels: images are in [-1, 1]; "
             "end it in Tanh"
         )
@@ -93,7 +93,7 @@ def _check_generator(config: RunConfig, image_shape: Sequence[int]) -> Iterator[
             f"{name}: in eval mode an image depends on the others of its batch, so samples of one class, or "
             "of one expert, would be wrong; normalize with nn.BatchNorm2d or nn.GroupNorm"
         )
-        if config.conditional:
+        if config.conditional or (config.spec.own_models and config.resume is None):
             raise ValueError(message)
         yield message
 

@@ -32,6 +32,7 @@ from dance.data.sets.sources import list_dataset_names
 from dance.distributed.settings_check import Gather
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig, under_torchrun
+from dance.gan.builtin.config.data_paths import check_revealed
 from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.builtin.nodes.folder_info import (
@@ -123,6 +124,8 @@ def run_data(
     The `history` of a resumed run decides whether an ambiguous table has labels, and in which column.
     Raises ValueError or DanceError that names the problem and the remedy.
     """
+    if data is None:
+        check_revealed(config.data)
     if config.partition == FOLDERS:
         assert not isinstance(data, ImageData)
         name = config.data
@@ -136,6 +139,11 @@ def run_data(
             data = load_as_before(config.data, make_image_fit(config), history.had_labels)
             data = history.restore_reading(data, make_image_fit(config), partial(_divide_labels, config))
         name = data.name
+        if "node-1" in data.class_names and config.resume is None:
+            raise ValueError(
+                f"data {name}: node-1 and the folders beside it would count as classes; add --partition "
+                "folders so that each D-Node reads its own, or rename them"
+            )
         result = _divide_dataset(config, data, is_rank=gather is not None)
     _check_data_fits(config, result, name)
     return result

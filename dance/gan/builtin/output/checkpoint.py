@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 from dance.base.store import CheckpointStore, hash_bytes, read_verified
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import reveal_data
 
 if TYPE_CHECKING:
     import torch
@@ -172,13 +173,13 @@ def config_of(path: Path, saved: Checkpoint, file: Path | None = None) -> RunCon
     """
     file_exists = file is not None and file.is_file()
     if not file_exists and "config" in saved.meta:
-        return RunConfig.from_json(saved.meta["config"])
+        return RunConfig.from_json(reveal_data(saved.meta["config"], path))
     file = file or path.parent.parent / "config.json"
     try:
         values = json.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise DanceError(f"{file} is damaged or missing ({error}); restore it, or start a new run") from None
-    return RunConfig.from_json(values)
+    return RunConfig.from_json(reveal_data(values, file.parent))
 
 
 def newest_readable(

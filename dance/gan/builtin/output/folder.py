@@ -14,11 +14,12 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from dance.base.files import to_json_value, write_atomic, write_file
+from dance.base.files import to_json_value, write_atomic, write_file, write_private_file
 from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.algorithms.base import EvaluatedGenerator
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import PRIVATE, hide_data, make_stand_in
 from dance.gan.builtin.metrics import Evaluation, Evaluator, usefulness
 from dance.gan.builtin.metrics.network import BATCH
 from dance.gan.builtin.metrics.usefulness import MAX_TRAIN_IMAGES, membership
@@ -97,7 +98,7 @@ class RunFolder(RunWriter):
         self.last_line = dict(line)
         if generator is not None:
             with self.guard.saving():
-                samples = self._draw_beside_real(generator, rounds_done)
+                samples = self._draw_latest(generator, rounds_done)
                 self.last_line["variety"] = collapse.variety(samples)
         try:
             if generator is not None and self.evaluator is not None:
@@ -157,7 +158,7 @@ class RunFolder(RunWriter):
         config = self.config
         summary: dict[str, Any] = {
             "algorithm": config.algorithm,
-            "data": config.data,
+            "data": make_stand_in(config.data),
             "partition": config.partition,
             "nodes": config.num_nodes,
             "rounds": line["round"],
@@ -193,7 +194,7 @@ class RunFolder(RunWriter):
                 say(f"the generator has collapsed after round {rounds_done}: {symptom}; {remedy}")
         elif collapse.is_best(self.last_line, history) and not self.config.spec.private:  # which trains once
             try:
-                meta = {"config": self.config.to_json(), "images": self.image_meta}
+                meta = {"config": hide_data(self.config.to_json(), self.out), "images": self.image_meta}
                 collapse.keep(self.out, generator.state_dict(), meta, rounds_done)
             except DanceError as error:  # a full disk
                 say(f"the best generator so far is not kept: {error}")
@@ -254,25 +255,30 @@ class RunFolder(RunWriter):
             return None
         return real_images(self.picture_data, count, by_class=bool(self.image_meta["class_names"]))
 
-    def _draw_beside_real(self, generator: EvaluatedGenerator, rounds_done: int) -> Tensor:
-        """Writes latest.png, and a copy of it in pictures/. Returns the generated images."""
+    def _draw_latest(self, generator: EvaluatedGenerator, rounds_done: int) -> Tensor:
+        """Writes latest.png, a copy in pictures/, and one beside real images. Returns the generated ones."""
         names = self.image_meta["class_names"]
         title = f"generated, after round {rounds_done}"
-        if are_points(self.image_meta["shape"]):
-            images = generator.sample(_POINTS)
-            data = scatter_png(images, self._pick_real_images(_POINTS), f"{title} (grey: real)")
-        else:
-            columns = columns_for(len(names))
-            images = generator.sample(columns * _ROWS)
-            data = beside_png(
-                images, self._pick_real_images(len(images)), title, columns, column_names(names)
-            )
+        columns = columns_for(len(names))
+        is_scatter_plot = are_points(self.image_meta["shape"])
+        images = generator.sample(_POINTS if is_scatter_plot else columns * _ROWS)
+
+        def draw(real_batch: Tensor | None) -> bytes:
+            if is_scatter_plot:
+                return scatter_png(
+                    images, real_batch, title if real_batch is None else f"{title} (grey: real)"
+                )
+            return beside_png(images, real_batch, title, columns, column_names(names))
+
+        data = draw(None)
         write_file(self._picture_path(rounds_done), data)
         write_atomic(self.out / "latest.png", data)
+        if self.picture_data is not None:
+            write_private_file(self.out / PRIVATE / "latest.png", draw(self._pick_real_images(len(images))))
         return images
 
     def _draw_samples(self, generator: EvaluatedGenerator) -> None:
-        """Writes samples.png, real.png and interpolation.png."""
+        """Writes samples.png, private/real.png and interpolation.png."""
         names = self.image_meta["class_names"]
         is_scatter_plot = are_points(self.image_meta["shape"])
         columns = columns_for(len(names), about=10)
@@ -280,7 +286,7 @@ class RunFolder(RunWriter):
         self.samples(generator.sample(count), "samples.png", columns, column_names(names))
         real_batch = self._pick_real_images(count)
         if real_batch is not None:
-            self.samples(real_batch, "real.png", columns, column_names(names))
+            self.samples(real_batch, f"{PRIVATE}/real.png", columns, column_names(names))
         if not is_scatter_plot:
             rows = interpolate(generator.module(), self.config.seed, len(names))
             self.samples(rows, "interpolation.png", STEPS)
@@ -288,11 +294,6 @@ class RunFolder(RunWriter):
 
 def _evaluator(config: RunConfig, real: ImageData) -> Evaluator | None:
     """Returns the evaluator; None if it cannot be built, and the run continues without scores."""
-    if "node-1" in real.class_names:
-        say(
-            f"data {config.data}: node-1 and other sub-folders count as classes and all images are "
-            "divided again; add --partition folders so that each D-Node reads its own"
-        )
     try:
         return Evaluator(real, num_images=config.evaluate_images, on_training=say)
     except ImportError:  # it takes a minute to install what is missing, and nothing is lost yet

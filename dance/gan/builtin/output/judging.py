@@ -26,6 +26,7 @@ from dance.data.guesses.folder_layout import find_test_folder
 from dance.data.sets.sources import BUILT_IN, list_dataset_names
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import make_stand_in
 from dance.gan.builtin.config.process import check_device
 from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
@@ -63,9 +64,10 @@ class Judged:
     images: Mapping[str, Tensor] = field(repr=False, compare=False)
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the scores, settings and notes as JSON values."""
+        """Returns the scores, settings and notes as JSON values, without the path of the real images."""
         rows = {name: asdict(row) for name, row in self.rows.items()}
-        return {**self.settings, "real": asdict(self.real), "rows": rows, "notes": list(self.notes)}
+        settings = {**self.settings, "data": make_stand_in(self.settings["data"])}
+        return {**settings, "real": asdict(self.real), "rows": rows, "notes": list(self.notes)}
 
     def sheet(self) -> bytes:
         """Returns a PNG with a row of uncurated samples for each source. It shows no real image."""

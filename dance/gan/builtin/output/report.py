@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from dance.base.files import clear_leftovers, explain_write_errors, to_json_value, write_atomic
 from dance.base.files import write_file as write_file
 from dance.errors import DanceError, UnavailableError
+from dance.gan.builtin.config.data_paths import PRIVATE, hide_data
 
 # Names that programs import from here.
 from dance.gan.builtin.output.progress import Progress as Progress
@@ -38,12 +39,14 @@ _FILES = (
     "samples.png",
     "curves.png",
     "latest.png",
-    "real.png",
     "interpolation.png",
     "pictures",
     "tensorboard",
+    "exports",
     EVALUATION,
 )
+_EXPORTS = ("generator.pt2", "generator.safetensors")
+_WITH_REAL_IMAGES = ("latest.png", "real.png", "pictures", "tensorboard")  # in a run without `private`
 
 
 class RunWriter:
@@ -65,12 +68,33 @@ class RunWriter:
         with explain_write_errors(self.out):
             self.out.mkdir(parents=True, exist_ok=True)
             clear_leftovers(self.out)
+            self._make_private()
             if resume_round is None:
                 self._set_aside()
             else:
                 self._drop_rounds_after(resume_round)
+                self._keep_exports(resume_round)
             (self.out / EVALUATION).unlink(missing_ok=True)  # of a generator that is about to change
-        self._write_json("config.json", config)
+        self._write_json("config.json", hide_data(config, self.out) if "data" in config else config)
+
+    def _make_private(self) -> None:
+        """Makes the subfolder `private`. The real images of a run of version 0.13 or earlier move there."""
+        marker = self.out / PRIVATE / "README.txt"
+        if marker.exists():
+            return
+        marker.parent.mkdir(0o700, exist_ok=True)
+        for folder in (self.out, *self.out.glob("previous-*")):
+            paths = [folder / name for name in _WITH_REAL_IMAGES]
+            if (folder / "config.json").exists():
+                _move(paths, marker.parent / "earlier" / folder.relative_to(self.out))
+        write_atomic(marker, b"Real images and their paths. Share the run without this folder.\n")
+
+    def _keep_exports(self, resume_round: int) -> None:
+        """Keeps the generator of a finished run, which further rounds, perhaps on other images, replace."""
+        for path in (self.out / name for name in _EXPORTS):
+            copy = self.out / "exports" / f"before-round-{resume_round + 1:08d}{path.suffix}"
+            if path.exists() and not copy.exists():
+                write_file(copy, path.read_bytes())
 
     def _drop_rounds_after(self, resume_round: int) -> None:
         """Removes the metrics and pictures of the rounds that a resumed run will repeat."""
@@ -144,10 +168,17 @@ class RunWriter:
             return
         folders = (self.out / f"previous-{number}" for number in count(1))
         folder = next(path for path in folders if not path.exists())
-        folder.mkdir()
-        for path in old_paths:
-            path.rename(folder / path.name)
+        _move(old_paths, folder)
+        private = self.out / PRIVATE
+        _move([*private.glob("*.png"), private / "earlier"], private / folder.name)
         self.set_aside = folder
+
+
+def _move(paths: Sequence[Path], folder: Path) -> None:
+    for path in paths:
+        if path.exists() and not (folder / path.name).exists():
+            folder.mkdir(parents=True, exist_ok=True)
+            path.rename(folder / path.name)
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:

@@ -15,6 +15,7 @@ from dance.data.common.images import format_shape
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import hide_data
 from dance.gan.builtin.config.simulation import parse_lost_nodes
 from dance.gan.builtin.nodes.label_history import hash_labels
 from dance.gan.builtin.nodes.node_data import RunData
@@ -60,7 +61,7 @@ class LocalNodes:
         exchange = self.exchange
         run_meta: dict[str, object] = {
             "seconds": self.seconds,
-            "config": self.config.to_json(),
+            "config": hide_data(self.config.to_json(), self.config.folder),
             "images": self.image_info,
             "session": self.session,
             "job": os.environ.get("TORCHELASTIC_RUN_ID"),

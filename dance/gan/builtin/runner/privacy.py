@@ -116,6 +116,3 @@ def _describe_private_run(config: RunConfig, data: RunData, *, has_test: bool) -
         yield "--public-test: the test images count as public; figures and pictures reveal them"
     else:
         yield "score and FID are not measured; if anybody may see the test images, add --public-test"
-    if not config.public_test and any(config.folder.glob("**/real.png")):
-        folder = escape_invisible(config.folder)
-        yield f"{folder} holds real images of an earlier run; delete them before you share it"
