@@ -70,7 +70,6 @@ gan = dance.gan.attach(
     layout=options.layout,  # model-parallel: rank 0 runs the only generator; else each site has its own
     checkpoints=options.checkpoints,
 )
-gan.register_for_checkpointing(g_scheduler=g_scheduler, d_scheduler=d_scheduler)
 # gan.epoch is 0 unless the run has resumed. gan.samples repeats short loaders, so all sites take equal steps.
 for epoch in range(gan.epoch, options.epochs):
     for (real, digits), fake in gan.samples(loader, inputs=make_latents):

@@ -245,6 +245,7 @@ def attach(
             builder.load_checkpoint(checkpoints)
         lengths = None
         board = None
+        notes = None
         if not is_alone:
             notes = open_notes(builder.rank, members)
             lengths = LoaderLengths(builder.rank, members, notes)
@@ -267,6 +268,7 @@ def attach(
         discriminators=discriminators,
         lengths=lengths,
         board=board,
+        lasting_notes=None if members is None else notes,
         patches=patches,
         # The saved position within the epoch does not apply to a rank that has joined a run in progress.
         resumed_batches=0 if role.has_joined else start.position.batch,

@@ -202,7 +202,7 @@ class RoleBuilder:
         if not self.is_alone:
             mark_optimizers(self._all_models.optimizers, role.sectors)
             if self._is_d_node:
-                self._constants.list_in_optimizers(role.progress)
+                self._constants.list_in_optimizers()
         if self.checkpoints is not None:
             saved_step = self.checkpoints.position.step
             if role.has_joined:
@@ -230,7 +230,7 @@ class RoleBuilder:
         role = g_node.add_site()
         role.choice = self._options.choice
         self._save_as_site()
-        self._constants.list_in_optimizers(role.progress)
+        self._constants.list_in_optimizers()
         if role.choice.has_replicas:
             log_replicas(self.rank)
         _TRAINED_DISCRIMINATORS.update(self._discriminators.modules)

@@ -31,13 +31,13 @@ from dance.gan.attached.base.sampler import Sampler, use_eval_mode
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance
+from dance.gan.attached.cluster.notes import NoteStore
 from dance.gan.attached.cluster.private_world import find_script_group
 from dance.gan.attached.diagnostics.habits import (
     refuse_idle_loop,
     refuse_main_in_body,
     warn_about_repeated_epochs,
 )
-from dance.gan.attached.diagnostics.privacy import check_private_optimizers
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.evaluation.board import Board
 from dance.gan.attached.evaluation.evaluator import Evaluation, Evaluator
@@ -50,6 +50,7 @@ from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.rescue import Rescue
 from dance.gan.attached.saving.old_states import convert_gan_state
 from dance.gan.attached.saving.resumption import Stateful
+from dance.gan.attached.saving.script_state import ScriptState
 from dance.gan.attached.state import GanState, capture_state, check_state, restore_state
 from dance.gan.attached.step_watch import StepWatch
 from dance.gan.attached.untrained_discriminator import allow_saving, forbid_saving
@@ -79,6 +80,7 @@ class AttachedGan:
         discriminators: ModelSet,
         lengths: LoaderLengths | None,
         board: Board | None,
+        lasting_notes: NoteStore | None,
         resumed_batches: int,
         patches: PatchSet,
     ) -> None:
@@ -95,6 +97,7 @@ class AttachedGan:
         self._weight = weight
         self._lengths = lengths
         self._board = board
+        self._lasting_notes = lasting_notes  # of a run to which sites can return
         self._checkpoints = builder.checkpoints
         self._resumed_batches = resumed_batches  # of the first epoch, before the checkpoint was saved
         self._must_read_epoch = role.progress.epoch > 0  # or a resumed script would repeat its epochs
@@ -123,7 +126,11 @@ class AttachedGan:
         self._match = torch.compiler.disable(role.match)  # type: ignore[no-untyped-call]
         self._progress = role.progress
         self._watch = self._builder.make_watch(role)
-        self._loop = Loop(role, self._watch, self._sample_norms, self._checkpoints, self._resumed_batches)
+        models = self._generators + self._discriminators
+        self._script = ScriptState(role, models, self._checkpoints, self._lasting_notes)
+        self._loop = Loop(
+            role, self._watch, self._script, self._sample_norms, self._checkpoints, self._resumed_batches
+        )
         self._sizes = LoaderSizes(role, self._loop, self._watch, self._lengths, self._weight)
         is_served = self._layout == "model-parallel"
         joint_models = self._generators if is_served else role.models
@@ -298,7 +305,7 @@ class AttachedGan:
 
         Returns:
             The rounded images, through which gradients pass unchanged; ``real`` itself if nothing was
-            rounded.
+            rounded, as at a site that trains with Opacus.
 
         Raises:
             ValueError: ``max_error`` is not positive, or ``rounding`` is unknown.
@@ -314,7 +321,7 @@ class AttachedGan:
                 'codec={"image": "none"} to attach'
             )
         check_one_of("rounding", rounding, ("stochastic", "nearest"))
-        if not self._loop.in_body:
+        if not self._loop.in_body or self._script.is_private:  # its statistics would leave without noise
             return real
         tolerance = Tolerance(float(max_error or math.inf), is_stochastic=rounding == "stochastic")
         return cast(_T, self._match(real, tolerance))
@@ -478,8 +485,6 @@ class AttachedGan:
             self._sizes.name_empty_loader()
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
-        if not self._is_alone:
-            check_private_optimizers(self._role.models)
         self._role.use_sampler(sampler)
         if self._board is not None:
             self._board.pass_epoch(self._loop.next_epoch)
@@ -542,8 +547,9 @@ class AttachedGan:
     def register_for_checkpointing(self, **objects: Stateful) -> None:
         """Adds objects to the ``checkpoints`` of `attach`, and loads them if the run has resumed.
 
-        Call it before the first epoch. Under "synchronous", a site that joins also copies the schedulers,
-        the GradScaler and the modules among them, even without ``checkpoints``.
+        Call it before the first epoch. PyTorch's schedulers and a single copy of a network need no call.
+        Under "synchronous", a site that joins also copies the schedulers, the GradScaler and the modules
+        among the objects, even without ``checkpoints``.
 
         Args:
             objects: Schedulers, a GradScaler, a moving average, or anything else with ``state_dict`` and

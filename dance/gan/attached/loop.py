@@ -19,6 +19,7 @@ from dance.gan.attached.base.role import LOG, Position, Role
 from dance.gan.attached.continued_loader import ContinuedLoader
 from dance.gan.attached.diagnostics.habits import COUNT_STEPS
 from dance.gan.attached.diagnostics.watch import ScriptWatch
+from dance.gan.attached.saving.script_state import ScriptState
 
 if TYPE_CHECKING:
     from dance.gan.attached.saving.checkpoints import Checkpoints
@@ -36,6 +37,7 @@ class Loop:
         self,
         role: Role,
         watch: ScriptWatch,
+        script: ScriptState,
         sample_norms: SampleNorms,
         checkpoints: Checkpoints | None,
         resumed_batches: int,
@@ -50,6 +52,7 @@ class Loop:
         self._progress = role.progress
         self._watch = watch
         self._sample_norms = sample_norms
+        self._script = script
         self._checkpoints = checkpoints
         self._resumed_batches = resumed_batches
         self._continued_loader = ContinuedLoader[object]()
@@ -82,9 +85,8 @@ class Loop:
         try:
             self.finish()
             self.is_working = True
-            if self._checkpoints is not None:
-                # The first call restores the random state and the schedulers of a loaded checkpoint.
-                self._checkpoints.begin_training(self._get_position())
+            # The first call restores the random state and the schedulers of a loaded checkpoint.
+            self._script.begin_epoch(self._get_position())
             self._save_epoch()  # again, since the script has stepped its schedulers and drawn samples
             count = self.batch_counts.find(loader, length)
             until_step = self._begin_epoch(count.length, weight)
@@ -158,7 +160,7 @@ class Loop:
             is_over = self._role.advance(is_done)
             has_skipped = self._role.skips_steps and progress.step > expected_step
             if has_skipped:
-                self._advance_schedulers()
+                self._script.skip_steps()
             if is_over:
                 self._end_epoch()
                 return
@@ -187,11 +189,7 @@ class Loop:
     def _catch_up(self) -> None:
         """Moves the schedulers to the step at which this rank has returned."""
         self._role.was_absent = False
-        self._advance_schedulers()
-
-    def _advance_schedulers(self) -> None:
-        if self._checkpoints is not None:
-            self._checkpoints.skip_to(self._progress.step)
+        self._script.skip_steps()
 
     def _enter_body(self, batch: object) -> None:
         """Records that the script is about to train on ``batch``."""
@@ -203,12 +201,14 @@ class Loop:
         self.has_data = True
         if self._role.guard is not None:
             self._role.guard.set_batch(batch)
+        self._script.begin_batch()
         self._watch.enter_body(batch)
 
     def _leave_body(self) -> None:
         """Records that the script has finished with its batch."""
         self.in_body = False
         self._sample_norms.end_step()
+        self._script.end_batch()
         self._watch.leave_body()
 
     def _leave_loop(self, *, is_sized: bool) -> None:

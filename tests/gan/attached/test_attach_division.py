@@ -1,8 +1,6 @@
 """The sectors of the sites that have a class add up to all of the noise, also after a site has joined."""
 
-import logging
 import os
-from unittest import mock
 
 import faults
 import pytest
@@ -100,12 +98,11 @@ def test_each_class_is_trained_on_all_noise():
 
 
 def check_data_parallel_labels(rank):
-    """Local SGD has sectors and says so. The remedy has none, even if it continues that run."""
-    with mock.patch.object(logging.getLogger("dance.gan"), "warning") as log:
-        sector_mean, state = train(rank, [0, 1], 1, layout="data-parallel")
-        mean, state = train(rank, [0, 1], state=state, method="synchronous")
-    assert sum("takes labels" in call.args[0] for call in log.call_args_list) == (rank == 0)
-    assert mean.abs().max() < MAX_OFFSET < sector_mean.abs().max()
+    """Local SGD divides no noise beside labels, and neither does a synchronous run that continues it."""
+    local_mean, state = train(rank, [0, 1], 1, layout="data-parallel")
+    sector_mean, _ = train(rank, [0, 1], 1, layout="data-parallel", without="label_groups")
+    mean, state = train(rank, [0, 1], state=state, method="synchronous")
+    assert max(mean.abs().max(), local_mean.abs().max()) < MAX_OFFSET < sector_mean.abs().max()
     assert state["method"]["sectors"] is None
 
 

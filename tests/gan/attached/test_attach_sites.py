@@ -428,7 +428,7 @@ def test_on_simulated_gpus_with_nccl_as_the_default_backend():
 
 def test_rank_0_says_why_it_lacks_a_variable_of_the_loop(tmp_path):
     example = Path(__file__).parents[3] / "examples" / "points_sites.py"
-    script = example.read_text().replace(", main_has_data=True", "")
+    script = example.read_text().replace("gan.batches(loader)", "gan.batches(loader if gan.rank else None)")
     (tmp_path / "train.py").write_text(script + "print(fake.mean())")
     command = [
         sys.executable,

@@ -33,7 +33,7 @@ def test_a_conversion_that_changes_nothing_keeps_the_stand_ins(generator):
 
 @pytest.mark.parametrize("target", [torch.float64, "meta"], ids=str)
 def test_a_real_conversion_is_refused_with_advice(generator, target):
-    with pytest.raises(RuntimeError, match=r"before attach.*main_has_data"):
+    with pytest.raises(RuntimeError, match=r"before attach.*a loader"):
         generator.to(target)
 
 

@@ -1,12 +1,9 @@
 """The manual lists every field that leaves a site, and what it says stays does stay."""
 
 import re
-import sys
-import warnings
 from dataclasses import fields, is_dataclass
 from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import get_args, get_type_hints
 
 import faults
@@ -261,22 +258,3 @@ def test_a_returning_site_gets_constants_but_no_statistics(options):
         nodes.signal(9, 2)
         nodes.start(2)
         assert nodes.next(2) == [first] == [second]
-
-
-def with_opacus_marks(rank):
-    sys.modules.setdefault("opacus", ModuleType("opacus"))
-    gan, d, train = start(rank)
-    counts = []
-    for _ in range(3):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            train()
-        counts.append(sum("epsilon" in str(warning.message) for warning in caught))
-        d[1].weight.summed_grad = None  # as the constructor of its optimizer does
-    gan.close()
-    return counts
-
-
-@pytest.mark.processes
-def test_a_site_with_opacus_is_warned_once():
-    assert run_ranks(with_opacus_marks, 2)[1] == [0, 1, 0]

@@ -2,7 +2,7 @@
 
 Nothing here changes a result. `report` writes the log of rank 0, and `watch` follows the script's loop.
 
-    habits, privacy, stalls, unseen_steps   mistakes of scripts, and what other libraries reveal
+    habits, stalls, unseen_steps            mistakes of scripts
     advice, skew_meter                      the bytes of both layouts, equal seeds, and the skew
     comparisons, comparison_probe           discriminators that compare the samples of a batch
     sample_moments                          whether the sites' samples differ

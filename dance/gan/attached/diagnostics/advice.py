@@ -58,14 +58,6 @@ def log_replicas(rank: int) -> None:
     )
 
 
-def log_labels_in_sectors() -> None:
-    LOG.warning(
-        "dance.gan: the generator takes labels or other conditions. If these differ by site, local SGD "
-        "trains each of them only on the noise that gan.randn gives its sites, which spoils other samples; "
-        'then pass method="synchronous", or use torch.randn'
-    )
-
-
 def log_skipped_gossip(sites: list[int], step: int) -> None:
     LOG.warning(
         f"dance.gan: in step {step} only the sites {sites} have stepped their discriminators. AC-GAN skips "

@@ -45,18 +45,24 @@ class RoundAdvice:
         """What this site's calls of the generator would have sent in the other layout, until the log."""
         return 0 if self._traffic_meter is None else self._traffic_meter.nbytes
 
+    def has_seen_conditions(self) -> bool:
+        """Returns whether the generator has had more than noise in the first rounds."""
+        if not self._is_conditional and self._traffic_meter is not None:
+            self._is_conditional = self._traffic_meter.has_seen_conditions()
+        return self._is_conditional
+
     def check_skew(self, sites: Sequence[int], method: Method) -> None:
         """Warns at the first site if the data differ more than these networks and their noise can bear."""
         skew = self.skew_meter.measure(sites)
         if skew is None or self._rank != min(sites):
             return
-        has_sectors = self._sectors.is_used
+        has_sectors = self._sectors.is_used and not self._sectors.unlike_sites
         if has_sectors or skew > SkewMeter.MAX_SKEW:  # with sectors it says little about the data
             warn_about_skew(
                 skew,
                 self._discriminators,
                 num_sectors=len(sites) if has_sectors else 0,
-                has_plain_noise=not has_sectors and not self._is_conditional,
+                has_plain_noise=not has_sectors and not self.has_seen_conditions(),
                 has_local_norm=method.batch_norm == "local" and self._has_generator_norms,
             )
 
@@ -70,10 +76,8 @@ class RoundAdvice:
             len(sites), uses_sectors=self._sectors.is_used
         )
         generator_nbytes = max(row.model_parallel_nbytes for row in rows.values())
-        self._is_conditional = self._traffic_meter.has_seen_conditions()
+        self.has_seen_conditions()  # for the last time
         self.close()
-        if self._is_conditional and self._sectors.is_used and sites[:1] == [self._rank]:
-            advice.log_labels_in_sectors()
         if self._rank == MAIN_RANK and is_averaged:
             nbytes = 2 * sent_nbytes  # a rank receives as much as it sends
             advice.log_layout_traffic("data-parallel", nbytes, sharing_nbytes + generator_nbytes)

@@ -244,6 +244,7 @@ class Worker(Role):
 
         ``is_done`` says that this rank needs no more batches. It still trains on until all ranks are done.
         """
+        self._follow_conditions()
         contributes_to_average = self._weight > 0 and self._only_site is None
         allow_extra_steps = (
             self._max_extra_steps > 0 and contributes_to_average and not self._has_reported_done
@@ -253,6 +254,13 @@ class Worker(Role):
         if is_epoch_over:
             self._training.pause()
         return is_epoch_over
+
+    def _follow_conditions(self) -> None:
+        """Gives this site all of the noise if it has labels or other conditions, which no other may have."""
+        sectors = self.sectors
+        may_change = sectors.is_used and sectors.follows_labels and "label_groups" not in self._choice.without
+        if may_change and self._advice.has_seen_conditions():
+            sectors.unlike_sites = [site for site in sectors.weights if site != self._rank]
 
     def _advance(self, *, is_done: bool, allow_extra_steps: bool) -> bool:
         """Continues or ends the background round, and starts a new round if one is due.
