@@ -65,7 +65,7 @@ PARALLEL := -n auto --dist loadfile --no-loadscope-reorder
 test: $(TESTABLE)  ## the smoke tests: codecs, collectives, estimator, gossip, AC-GAN, and a scenario of each other feature
 	$(PYTEST) $(PARALLEL) --record -m smoke $$(grep -o '^tests[^:]*' tests/ci/smoke.txt | sort -u)
 
-test-rest: $(TESTABLE)  ## all other main tests, and the slow ones of released behaviour
+test-rest: $(TESTABLE)  ## all other main tests, and the slow ones of stored files and of the last release's manual
 	$(PYTEST) $(PARALLEL) --record -m "(released or not slow) and not (smoke or shaped or exhaustive)"
 
 test-fast: $(TESTABLE)  ## the quick tests that start no process, with four cases of each: 90 seconds
@@ -173,7 +173,7 @@ wheel:  ## a tried wheel for this Python: in dist/ for all GPUs if there is an n
 gpu-check:  ## build, test, sanitize and measure on a machine with a GPU
 	bash benchmarks/gpu_check.sh
 
-freeze: .venv/installed  ## at a release: keep its names, flags and files in tests/released, for the tests to hold to
+freeze: .venv/installed  ## at a release: keep what it stores, and the programs of its manual, in tests/released
 	$(BIN)/python -m tests.ci.gate
 	$(BIN)/python tests/released/freeze.py
 	git rev-parse HEAD > .ci/release

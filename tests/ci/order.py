@@ -9,7 +9,9 @@ import pytest
 LONGEST_FILES = (
     "tests/house/test_readme.py",
     "tests/house/test_released.py",
-    "tests/house/test_released_programs.py",
+    "tests/house/test_released_fit.py",
+    "tests/house/test_released_manual.py",
+    "tests/house/test_released_training.py",
     "tests/patches/test_patches_cuda.py",
 )
 

@@ -238,7 +238,7 @@ for codec in (kind.examples[0] for kind in dance.codecs.CODECS):
     residual = np.zeros_like(x)
     p = dance.encode_feedback(x, residual, codec)
     dance.decode(dance.Packet.from_bytes(p.to_bytes()), out=residual, add=True)
-dance.ErrorFeedback("int8").encode(x)
+dance.ErrorFeedback("int8").encode(x, "x")
 dance.topology, dance.bandwidth, dance.policy
 for name in ("gossip", "ChocoGossip"):
     try:

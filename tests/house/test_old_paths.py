@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 import sys
@@ -66,12 +65,3 @@ def test_stubs_show_type_checkers_the_same_modules() -> None:
         name: f"{package}.{module}" for package, module, name in listed if f"dance.{name}" in MOVED_MODULES
     }
     assert moved == {old: MOVED_MODULES[f"dance.{old}"] for old in stubs}
-
-
-def test_released_modules_that_have_moved_have_a_stub() -> None:
-    for surface in (ROOT / "tests" / "released").glob("*/surface.json"):
-        modules = {name.partition(":")[0] for name in json.loads(surface.read_text())["names"]}
-        for old in modules & MOVED_MODULES.keys():
-            assert (ROOT / "dance-stubs" / f"{old.removeprefix('dance.').replace('.', '/')}.pyi").exists(), (
-                old
-            )

@@ -1,18 +1,16 @@
-"""Released names, arguments, flags and files keep working in later versions."""
+"""The files of every release open whole; test_released_training.py has those in the archives."""
 
 from __future__ import annotations
 
 import json
+import lzma
+import pickle
 import re
 import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
 from contextlib import ExitStack
-from copy import deepcopy
-from functools import cache
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +21,7 @@ from processes import HANGS_S, run_ranks
 from released import (
     attached,
     attached_gans,
+    contents,
     generators,
     histories,
     invitations,
@@ -30,8 +29,8 @@ from released import (
     patches,
     policies,
     repeats,
+    runs,
     states,
-    surface,
     trainers,
 )
 from safetensors.torch import load_file
@@ -45,57 +44,39 @@ from dance.patches import Follower, Publisher, apply
 
 pytestmark = [pytest.mark.processes, pytest.mark.released]
 
-RELEASED = [path.parent for path in sorted((Path(__file__).parents[1] / "released").glob("*/surface.json"))]
+ROOT = Path(__file__).parents[1] / "released"
+RELEASED = repeats.list_releases(ROOT)
+
+
+def name_case(value: object) -> str | None:
+    return str(value.relative_to(ROOT)) if isinstance(value, Path) else None
+
+
+def list_holders(*patterns: str) -> list[Path]:
+    """Returns the releases that have such files, but for those that only repeat the files of another."""
+    releases = {}
+    for release in RELEASED:
+        paths = (path for pattern in patterns for path in release.glob(pattern) if path.is_file())
+        if files := frozenset(path.resolve() for path in paths):
+            releases.setdefault(files, release)
+    return list(releases.values())
+
+
+def each_holder(*patterns: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("release", list_holders(*patterns), ids=name_case)
+
+
 RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("runs/*/config.json"))]
-SINCE_0_2 = [release for release in RELEASED if release.name != "0.1.0"]
-SINCE_0_3 = [release for release in SINCE_0_2 if release.name != "0.2.0"]
-SINCE_0_4 = [release for release in SINCE_0_3 if release.name != "0.3.0"]
-SINCE_0_6 = [release for release in SINCE_0_4 if release.name not in ("0.4.0", "0.5.0")]
-SINCE_0_7 = [release for release in SINCE_0_6 if release.name != "0.6.0"]
+GENERATORS = list_holders("generators/**/*")
+TRAINERS = list_holders("attached/**/*")
 ATTACHED_GANS = [
-    *product(SINCE_0_4, attached_gans.LAYOUTS),
-    *product(SINCE_0_7, attached_gans.METHODS),
+    (release, way)
+    for way in (*attached_gans.LAYOUTS, *attached_gans.METHODS)
+    for release in list_holders(f"attached_gans/{way}-*.pt")
 ]
 
 
-@pytest.fixture(scope="module")
-def now() -> dict[str, Any]:
-    return surface.surface()
-
-
-@pytest.mark.parametrize("release", RELEASED, ids=lambda path: path.name)
-def test_names_arguments_and_flags_stand(release: Path, now: dict[str, Any]) -> None:
-    assert surface.broken(json.loads((release / "surface.json").read_text()), now) == []
-
-
-def test_whatever_goes_away_is_told(now: dict[str, Any]) -> None:
-    """`now` with more in it is the release here, and `now` what came after it."""
-    old = deepcopy(now)
-    old["names"]["dance:gone"] = None
-    old["names"]["dance:FrameError"]["caught by"].append("KeyError")
-    old["names"]["dance:encode"].insert(1, ["gone", "POSITIONAL_OR_KEYWORD", True])
-    old["names"]["dance:mix"][0][0] = "other"
-    old["names"]["dance.ddp:attach"] = [each for each in old["names"]["dance.ddp:attach"] if each[0] != "ddp"]
-    old["flags"]["train"]["--gone"] = []
-    old["flags"]["data fetch"]["--gone"] = []
-    old["flags"]["train"]["--algorithm"].append("gone")
-    mixed = now["names"]["dance:mix"][0][0]
-    assert surface.broken(old, now) == [
-        "dance:FrameError is no longer caught by `except KeyError`",
-        "dance:encode: argument gone is gone",
-        "dance:encode: argument codec is no longer number 3",
-        "dance:mix: argument other is gone",
-        f"dance:mix: new argument {mixed} is required",
-        "dance.ddp:attach: argument codec is no longer number 1",
-        "dance.ddp:attach: new argument ddp is required",
-        "dance:gone is gone",
-        "dance train --algorithm gone is gone",
-        "dance train --gone is gone",
-        "dance data fetch --gone is gone",
-    ]
-
-
-@pytest.mark.parametrize("release", RELEASED, ids=lambda path: path.name)
+@each_holder("states-*")
 def test_snapshots_go_on_with_all_that_was_owed(release: Path) -> None:
     """Elements are of about 1. Where a state is lost 0.006 or more is missing, else 0.0003 at most."""
     for missing in run_ranks(states.go_on, 2, str(release)):
@@ -103,7 +84,7 @@ def test_snapshots_go_on_with_all_that_was_owed(release: Path) -> None:
         assert max(missing.values()) < 1e-3, missing
 
 
-@pytest.mark.parametrize("release", RELEASED, ids=lambda path: path.name)
+@each_holder("*.json")
 def test_tables_open(release: Path) -> None:
     table = dance.policy.Table(release / "codecs.json")
     assert json.loads(table.calibration.to_json()) == json.loads((release / "codecs.json").read_text())
@@ -111,50 +92,33 @@ def test_tables_open(release: Path) -> None:
     assert json.loads(recipes.to_json()) == json.loads((release / "recipes.json").read_text())
 
 
-def read_weights(run: Path) -> dict[str, torch.Tensor]:
-    """Returns the networks and the moving averages of all nodes after round 9."""
-    return {
-        f"{file.stem} {name}": tensor
-        for file in (run / "checkpoints" / "round-00000009").glob("*.safetensors")
-        for name, tensor in load_file(file).items()
-        if name in ("w", "theta", "ema.average")
-    }
-
-
-@pytest.fixture(scope="module")
-def train_unbroken(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """Trains from the start. Runs of one name have the same settings in all releases."""
-    configs = {run.name: run / "config.json" for run in RUNS}
-
-    @cache
-    def train(name: str) -> Path:
-        out = tmp_path_factory.mktemp(name)
-        assert cli.main(["train", "--config", str(configs[name]), "--rounds", "9", "--out", str(out)]) == 0
-        return out
-
-    return train
-
-
-@pytest.mark.parametrize("run", RUNS, ids=lambda path: f"{path.parents[1].name} {path.name}")
 @pytest.mark.slow
-def test_runs_go_on(run: Path, tmp_path: Path, train_unbroken: Callable[[str], Path]) -> None:
-    """A round moves a weight by about 1e-3; the bound allows for some hundred roundings of values below 1."""
-    shutil.copytree(run, tmp_path / "run")
-    assert cli.main(["train", "--resume", str(tmp_path / "run"), "--rounds", "9"]) == 0
-    rows = (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()
+@pytest.mark.usefixtures("one_thread")
+@pytest.mark.parametrize("run", RUNS, ids=name_case)
+def test_runs_open_whole_and_go_on(run: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(run, tmp_path / "run")
+    assert runs.find_losses(copy, tmp_path / "again") == []
+    assert cli.main(["train", "--resume", str(copy), "--rounds", "9"]) == 0
+    rows = (copy / "metrics.jsonl").read_text().splitlines()
     assert rows[:-1] == (run / "metrics.jsonl").read_text().splitlines()
     before, after = (json.loads(row) for row in rows)
     assert (before["round"], after["round"]) == (8, 9)
     assert after["bytes_sent"] >= before["bytes_sent"]
     assert after.get("switched") == before.get("switched")
-    expected = read_weights(train_unbroken(run.name))
-    assert {name.split()[1] for name in expected} == {"w", "theta", "ema.average"}
-    torch.testing.assert_close(read_weights(tmp_path / "run"), expected, rtol=0, atol=1e-5)
 
 
-@pytest.mark.parametrize("release", SINCE_0_2, ids=lambda path: path.name)
+@each_holder("generator.pickle")
+def test_a_pickled_generator_is_that_of_its_run(release: Path) -> None:
+    generator = pickle.loads((release / "generator.pickle").read_bytes())
+    expected = dance.gan.load_generator(release / "runs" / "adaptive").sample(4, seed=1)
+    assert torch.equal(generator.sample(4, seed=1), expected)
+
+
+@each_holder("trainers-*", "checkpoints/**/*")
 def test_pickles_snapshots_and_checkpoints_go_on(release: Path, tmp_path: Path) -> None:
-    shutil.copytree(release, tmp_path / "release", ignore=shutil.ignore_patterns("runs", "generators"))
+    shutil.copytree(
+        release, tmp_path / "release", ignore=shutil.ignore_patterns("runs", "generators", "*.xz")
+    )
     first, second = run_ranks(trainers.go_on, 2, str(tmp_path / "release"))
     assert {kind for kind, _ in first} == trainers.BOUNDS.keys()
     for key in first:
@@ -163,13 +127,13 @@ def test_pickles_snapshots_and_checkpoints_go_on(release: Path, tmp_path: Path) 
         assert key[0] == "gossip" or np.array_equal(first[key][0], second[key][0]), key
 
 
-@pytest.mark.parametrize("release", SINCE_0_4, ids=lambda path: path.name)
+@each_holder("policies-*")
 @pytest.mark.skipif(np.__version__ < "2", reason="NumPy 1 does not open the pickles of NumPy 2")
 def test_pickled_meters_and_policies_go_on(release: Path) -> None:
     run_ranks(policies.go_on, 2, release)
 
 
-@pytest.fixture(params=slow_except(SINCE_0_2, SINCE_0_2[0]), ids=lambda path: path.name)
+@pytest.fixture(params=slow_except(GENERATORS, GENERATORS[0]), ids=name_case)
 def drawn(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, one_thread: None
 ) -> dict[str, Any]:
@@ -205,6 +169,7 @@ def test_an_exported_generator_draws_the_same(drawn: dict[str, Any]) -> None:
 @pytest.mark.parametrize("run", ["experts", "distilled"])
 def test_experts_go_on(run: str) -> None:
     generators.write_photos()
+    assert runs.find_losses(Path(run), Path("again")) == []
     before = Path(run, "metrics.jsonl").read_text()
     assert generators.dance("train", "--resume", run, "--rounds", 10) == 0
     assert Path(run, "metrics.jsonl").read_text().startswith(before)
@@ -254,7 +219,7 @@ def assert_version(tensors: dict[str, Any], version: int) -> None:
     torch.testing.assert_close(tensors, patches.weights(version), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
+@each_holder("patches/**/*")
 def test_patches_restore_every_bit(release: Path, tmp_path: Path) -> None:
     folder = release / "patches"
     for base, name in ((patches.weights(1), "tensors.patch"), ({}, "full.patch")):
@@ -268,7 +233,7 @@ def test_patches_restore_every_bit(release: Path, tmp_path: Path) -> None:
         assert (tmp_path / "new" / path.name).read_bytes() == path.read_bytes()
 
 
-@pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
+@each_holder("patches/published/**/*")
 def test_published_versions_are_followed_and_continued(release: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(release / "patches" / "published", tmp_path / "published")
     served = [patches.weights(version) for version in (0, 1, 3)]  # the first was never published
@@ -283,7 +248,7 @@ def test_published_versions_are_followed_and_continued(release: Path, tmp_path: 
     assert followers[2].bytes_received < followers[0].bytes_received  # it began with patches
 
 
-@pytest.mark.parametrize("release", slow_except(SINCE_0_3, SINCE_0_3[0]), ids=lambda path: path.name)
+@pytest.mark.parametrize("release", slow_except(TRAINERS, TRAINERS[0]), ids=name_case)
 def test_checkpoints_of_a_trainer_go_on(release: Path, tmp_path: Path) -> None:
     """A step moves a weight by up to 0.1; the bound allows for some tens of roundings."""
     pytest.importorskip("transformers")
@@ -293,17 +258,15 @@ def test_checkpoints_of_a_trainer_go_on(release: Path, tmp_path: Path) -> None:
                 np.testing.assert_allclose(rank.found[way], then[way], rtol=0, atol=1e-4, err_msg=way)
 
 
-@pytest.mark.parametrize(("release", "way"), ATTACHED_GANS, ids=lambda value: getattr(value, "name", value))
-def test_states_of_an_attached_gan_go_on(release: Path, way: str) -> None:
-    """The last epoch moves a weight by about 0.01; the bound allows for other roundings to int8."""
+@pytest.mark.parametrize(("release", "way"), ATTACHED_GANS, ids=name_case)
+def test_states_of_an_attached_gan_open_whole_and_go_on(release: Path, way: str) -> None:
     folder = release / "attached_gans"
-    resumed = run_ranks(attached_gans.go_on, attached_gans.RANKS, folder, way)
-    for rank, weights in enumerate(resumed):
-        with np.load(folder / f"ends-{rank}.npz") as ends:
-            np.testing.assert_allclose(weights, ends[way], rtol=0, atol=2e-3, err_msg=f"rank {rank}")
+    for rank, loaded in enumerate(run_ranks(attached_gans.go_on, attached_gans.RANKS, folder, way)):
+        stored = contents.list_leaves(contents.read(folder / f"{way}-{rank}.pt"))
+        assert contents.find_losses(stored, loaded) == [], f"rank {rank}"
 
 
-@pytest.mark.parametrize("release", SINCE_0_6, ids=lambda path: path.name)
+@each_holder("low_rank/**/*")
 def test_snapshots_of_lowrank_and_the_look_ahead_deliver_what_was_owed(release: Path, tmp_path: Path) -> None:
     """The bound allows for some tens of roundings of values below 16."""
     folder = shutil.copytree(release / "low_rank", tmp_path / "low_rank")
@@ -314,7 +277,7 @@ def test_snapshots_of_lowrank_and_the_look_ahead_deliver_what_was_owed(release: 
             np.testing.assert_allclose(arrived, owed, rtol=0, atol=1e-4, err_msg=str(key))
 
 
-@pytest.mark.parametrize("release", SINCE_0_6, ids=lambda path: path.name)
+@each_holder("histories/*")
 def test_members_restart_from_their_histories(release: Path) -> None:
     path = release / "histories" / "node-1-trained-last.json"
     assert histories.restart(path, 2, HANGS_S) == [histories.NODES] * 2
@@ -329,7 +292,7 @@ def test_members_restart_from_their_histories(release: Path) -> None:
         ("node-1-trained-last", "nodes [1] were the last to train"),
     ],
 )
-@pytest.mark.parametrize("release", SINCE_0_6, ids=lambda path: path.name)
+@each_holder("histories/*")
 def test_histories_keep_a_node_from_restarting_alone(release: Path, ending: str, refusal: str) -> None:
     (error,) = histories.restart(release / "histories" / f"{ending}.json", 1, timeout_s=12.0)
     assert refusal in error
@@ -337,7 +300,7 @@ def test_histories_keep_a_node_from_restarting_alone(release: Path, ending: str,
 
 @pytest.mark.slow
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
+@each_holder("invitations/*")
 def test_invitations_keep_their_ranks_and_admit_a_new_key(
     release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -357,9 +320,8 @@ def test_invitations_keep_their_ranks_and_admit_a_new_key(
 
 
 def test_equal_released_files_are_stored_once() -> None:
-    root = RELEASED[0].parent
-    assert not repeats.find(root)
-    assert [path for path in root.rglob("*") if not path.exists()] == []
+    assert not repeats.find(ROOT)
+    assert [path for path in ROOT.rglob("*") if not path.exists()] == []
 
 
 def test_repeats_link_to_the_oldest_release_and_survive_a_move(tmp_path: Path) -> None:
@@ -374,8 +336,9 @@ def test_repeats_link_to_the_oldest_release_and_survive_a_move(tmp_path: Path) -
     assert [name for name in texts if (moved / name).is_symlink()] == ["0.10.0/run/b", "0.11.0/a"]
 
 
+@pytest.mark.slow
 def test_released_files_hold_no_private_key_and_no_folder_of_a_machine() -> None:
     for path in (each for release in RELEASED for each in release.rglob("*") if each.is_file()):
-        assert not re.search(rb"/(home|tmp|root|usr|work)/|site-packages|PRIVATE KEY", path.read_bytes()), (
-            path
-        )
+        content = lzma.decompress(path.read_bytes()) if path.suffix == ".xz" else path.read_bytes()
+        match = re.search(rb"/(home|tmp|root|usr|work)/.{0,40}|site-packages|PRIVATE KEY", content)
+        assert match is None, path

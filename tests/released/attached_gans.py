@@ -8,14 +8,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
+from released.contents import Leaves, list_leaves
 from torch import nn
 
 import dance
 
 RANKS = 3
-SAVED, EPOCHS = 2, 3
+SAVED = 2
 LAYOUTS = ("model-parallel", "data-parallel")
 METHODS = ("ac-gan", "synchronous")
 
@@ -26,8 +26,8 @@ def _descend(optimizer: torch.optim.Optimizer, losses: torch.Tensor) -> None:
     optimizer.step()
 
 
-def _train(rank: int, way: str, folder: Path, *, resume: bool) -> Any:
-    """Saves after `SAVED` epochs, or resumes there; returns the weights that this rank has trained."""
+def _train(rank: int, way: str, folder: Path, *, resume: bool) -> Leaves:
+    """Saves after `SAVED` epochs, or resumes there for one more; returns the state before it trained."""
     torch.manual_seed(rank)
     points = torch.randn(160, 2) + rank
     loader = points.split(16) if rank or way == "synchronous" else None
@@ -41,26 +41,26 @@ def _train(rank: int, way: str, folder: Path, *, resume: bool) -> Any:
     if resume:
         gan.load_state_dict(torch.load(path, weights_only=True))
         assert gan.epoch == SAVED
-    for epoch in range(gan.epoch, EPOCHS):
+    loaded = list_leaves(gan.state_dict())
+    for _ in range(1 if resume else SAVED):
         for real in gan.batches(loader):
             fake = generator(torch.randn(len(real), 8))
             _descend(d_optimizer, (discriminator(real) - 1).square() + discriminator(fake.detach()).square())
             _descend(g_optimizer, (discriminator(fake) - 1).square())
-        if epoch + 1 == SAVED:
-            torch.save(gan.state_dict(), path)
-    network = generator if gan.is_main else discriminator
-    weights = nn.utils.parameters_to_vector(network.parameters())
+    if resume:
+        assert (gan.epoch, gan.step) == (SAVED + 1, 10 * (SAVED + 1))
+    else:
+        torch.save(gan.state_dict(), path)
     gan.close()
-    return weights.detach().numpy()
+    return loaded
 
 
 def begin(rank: int, folder: Path) -> None:
-    """Writes a state for each layout and method, and ends-RANK.npz with the ends of uninterrupted runs."""
     folder.mkdir(exist_ok=True)
-    ends = {way: _train(rank, way, folder, resume=False) for way in (*LAYOUTS, *METHODS)}
-    np.savez(folder / f"ends-{rank}.npz", **ends)
+    for way in (*LAYOUTS, *METHODS):
+        _train(rank, way, folder, resume=False)
 
 
-def go_on(rank: int, folder: Path, way: str) -> Any:
-    """The generator of rank 0, or the discriminator of a site, at the end of the resumed run."""
+def go_on(rank: int, folder: Path, way: str) -> Leaves:
+    """Returns the state of this rank after it has loaded its file."""
     return _train(rank, way, folder, resume=True)

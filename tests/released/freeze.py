@@ -1,17 +1,16 @@
-"""`make freeze`, at a release: writes what the installed dance offers and saves, for all later ones to keep.
+"""`make freeze`, at a release: keeps what the installed dance stores, and what its manual shows.
 
-tests/released/VERSION gets the documented names, arguments and flags, snapshots, pickles and checkpoints of
-two ranks, states of `dance.gan.attach` and of "lowrank", the histories of members, short runs, the files that
-nodes exchange offline, patches, invitations without their keys, whole programs with their results, and how it
-reads folders and runs its commands.
+tests/released/VERSION gets a small file of each kind, which all later versions must open whole.
+tests/released/manual is replaced, because only the programs of the last release must keep running.
 """
 
 from __future__ import annotations
 
-import os
 import shutil
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -19,69 +18,91 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 from processes import run_ranks
 from released import (
+    archives,
     attached,
     attached_gans,
-    behaviour,
+    fitted,
     generators,
     histories,
     invitations,
     low_rank,
+    manual,
     patches,
     policies,
     repeats,
+    runs,
     states,
-    surface,
     trainers,
 )
-from released.programs import catalogue, freezing
+from released.training.catalogue import PROGRAMS
 
 import dance
 from dance.cli import main
-from dance.gan import AcganConfig, FlganConfig, RunConfig, run
 
-RUNS = {
-    "adaptive": {
-        "partition": "classes:5",
-        "acgan": AcganConfig(sync_period=2, switch_after=2, switch_above=0.0),
-    },
-    "data-parallel": {"layout": "data-parallel", "acgan": AcganConfig(sync_period=2)},
-    "md-gan": {"algorithm": "md-gan"},
-    "fl-gan": {"algorithm": "fl-gan", "flgan": FlganConfig(deltas=True, up_codec="sign", down_codec="int8")},
-}
+RELEASES = Path(__file__).resolve().parent
 
 
-def freeze() -> None:
-    folder = Path(__file__).resolve().parent / dance.__version__
-    if folder.exists():
-        sys.exit(f"{folder} is there: what was released stays as it is; raise the version first")
-    folder.mkdir()
-    surface.write(folder / "surface.json")
-    behaviour.write(folder / behaviour.RECORD)
+@contextmanager
+def _enter_empty_folder() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as name, chdir(name):
+        yield Path.cwd()
+
+
+def write_states(folder: Path) -> None:
     run_ranks(states.begin, 2, str(folder))
     run_ranks(trainers.begin, 2, str(folder))
     run_ranks(attached.begin, 2, folder / "attached")
     run_ranks(attached_gans.begin, attached_gans.RANKS, folder / "attached_gans")
     run_ranks(low_rank.begin, low_rank.RANKS, folder / "low_rank")
     histories.write(folder / "histories")
-    freezing.write(folder, Path(__file__).resolve().parents[2], catalogue.PROGRAMS)
     patches.write(folder / "patches")
     invitations.write(folder / "invitations")
+
+
+def write_tables(folder: Path) -> None:
     links = ["--mbps", "10", "100", "--deviation", "0"]
     main(["calibrate", "--world", "2", "--numel", "64Ki", *links, "--out", str(folder / "codecs.json")])
-    run_ranks(policies.begin, 2, folder)
     main(["calibrate", "gan", "--d-nodes", "2", *links, "--to", str(folder / "recipes.json")])
-    # Batches of which four make an epoch, so that the rivals exchange models, too.
-    small = {"d_nodes": 2, "rounds": 8, "batch_size": 256, "g_widths": (8,), "d_widths": (8,), "latent": 8}
-    every = {"evaluate_every": 8, "evaluate_images": 100, "checkpoint_every": 8}
-    with tempfile.TemporaryDirectory() as scratch:
-        os.chdir(scratch)
-        for name, settings in RUNS.items():
-            run(RunConfig(simulate=True, out=name, **small, **every, **settings))
-            shutil.copytree(name, folder / "runs" / name, ignore=shutil.ignore_patterns("*.png", "*.pt2"))
-        os.chdir(tempfile.mkdtemp(dir=scratch))
+    run_ranks(policies.begin, 2, folder)
+
+
+def write_runs(folder: Path) -> None:
+    with _enter_empty_folder():
+        runs.write(folder)
+    with _enter_empty_folder():
         generators.write(folder / "generators")
-        os.chdir(folder)
-    repeats.link(folder.parent)
+
+
+def write_training(folder: Path) -> None:
+    with tempfile.TemporaryDirectory() as stored:
+        for name, program in PROGRAMS.items():
+            if program.is_frozen:
+                Path(stored, name).mkdir()
+                program.begin(Path(stored, name))
+        with _enter_empty_folder():
+            runs.write_labelled(Path(stored, "folder-resumed"))
+        archives.pack(Path(stored), folder / "training.tar.xz")
+
+
+def write_fit(folder: Path) -> None:
+    with tempfile.TemporaryDirectory() as scratch, _enter_empty_folder() as stored:
+        fitted.write(Path(scratch))
+        archives.pack(stored, folder / "fit.tar.xz")
+
+
+def freeze() -> None:
+    folder = RELEASES / dance.__version__
+    if folder.exists():
+        sys.exit(f"{folder} is there: what was released stays as it is; raise the version first")
+    folder.mkdir()
+    try:
+        for write in (write_states, write_tables, write_runs, write_training, write_fit):
+            write(folder)
+    except BaseException:
+        shutil.rmtree(folder)
+        raise
+    repeats.link(RELEASES)
+    manual.write(RELEASES.parents[1])
     print(f"{folder}: {sum(path.lstat().st_size for path in folder.rglob('*') if path.is_file()):,} bytes")
 
 

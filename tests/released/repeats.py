@@ -6,12 +6,16 @@ import os
 from pathlib import Path
 
 
+def list_releases(root: Path) -> list[Path]:
+    """Returns their folders, the oldest first."""
+    return sorted(root.glob("[0-9]*"), key=lambda folder: [*map(int, folder.name.split("."))])
+
+
 def find(root: Path) -> dict[Path, Path]:
     """Returns the repeats that are not links yet, each with its first occurrence in the oldest release."""
-    releases = sorted(root.glob("[0-9]*"), key=lambda folder: [*map(int, folder.name.split("."))])
     first_paths: dict[bytes, Path] = {}
     repeats = {}
-    for release in releases:
+    for release in list_releases(root):
         for path in sorted(release.rglob("*")):
             if path.is_file() and not path.is_symlink():
                 first_path = first_paths.setdefault(path.read_bytes(), path)
