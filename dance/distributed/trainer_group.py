@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from importlib.util import find_spec
 
 import torch.distributed as dist
 
+from dance.base.launch import loopback_interface
 from dance.base.patching import PatchSet
 
+_INTERFACE = "GLOO_SOCKET_IFNAME"
 _stand_in: _StandIn | None = None
 _is_late = False
 
@@ -25,8 +28,21 @@ def init_own_group() -> None:
     """Makes a group of this process alone the default group."""
     init = dist.distributed_c10d.init_process_group
     hook = sys.excepthook
-    init("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+    with _listen_on_loopback():
+        init("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
     sys.excepthook = hook  # torch would mark the tracebacks of every node as those of rank 0
+
+
+@contextmanager
+def _listen_on_loopback() -> Iterator[None]:
+    """Keeps the gloo groups that its block makes off the network, unless an interface has been chosen."""
+    was_set = _INTERFACE in os.environ
+    os.environ.setdefault(_INTERFACE, loopback_interface())
+    try:
+        yield
+    finally:
+        if not was_set:
+            del os.environ[_INTERFACE]
 
 
 def expect_trainer(patches: PatchSet, *, all_start: bool) -> None:

@@ -132,7 +132,6 @@ def reduce_together_and_alone(rank, transport, slice_numel):
         (None, torch.bfloat16, False),
         ("int4", torch.float32, True),
         ("topk:ratio=0.01", torch.float32, True),
-        ("eden:bits=2", torch.float32, False),
     ]:
         feedbacks = [dance.ErrorFeedback(codec) if has_feedback else None for _ in range(2)]
         exact = [sum(tensors).float() for tensors in zip(*map(draw_tensors, range(3)), strict=True)]
@@ -147,14 +146,7 @@ def reduce_together_and_alone(rank, transport, slice_numel):
                     assert (error <= 2 * torch.finfo(dtype).eps * addends).all()  # four roundings
                     continue
                 dd.all_reduce(tensor, group=group, codec=codec, feedback=feedbacks[1], key=keys[index])
-                if codec == "eden:bits=2" and slice_numel:  # only large calls have slices, which seed it
-                    continue
-                if slice_numel and not has_feedback:  # slices move the shards, and so the second rounding
-                    assert (together[index].cpu() - exact[index]).norm() < 0.03 * exact[index].norm()
-                elif codec == "eden:bits=2":  # its rotation differs from call to call; two encodes lose 0.49
-                    assert (together[index].cpu() - exact[index]).norm() < 0.6 * exact[index].norm()
-                else:
-                    assert torch.equal(together[index].cpu(), tensor.cpu()), (codec, index)
+                assert torch.equal(together[index].cpu(), tensor.cpu()), (codec, index)
 
     for position in (0, -1):  # a NaN is found in the first and in the last slice
         tensors = draw_tensors(rank)

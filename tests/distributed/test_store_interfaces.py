@@ -19,6 +19,7 @@ from processes import HANGS_S, run_ranks
 
 from dance.base.rendezvous import host_store
 from dance.distributed.members import Members
+from dance.distributed.trainer_group import init_own_group
 
 pytestmark = [
     pytest.mark.processes,
@@ -26,6 +27,7 @@ pytestmark = [
 ]
 CLONE_NEWNET = 0x40000000
 CLONE_NEWNS = 0x00020000
+CLONE_NEWUTS = 0x04000000
 PORT = 29500
 HUB = "10.77.0.1"
 SITE = "10.77.0.2"
@@ -47,8 +49,9 @@ def run(command):
 
 def become_machine(rank, folder):
     """Moves both ranks into unnamed namespaces joined by a cable; returns whether that is permitted."""
-    if ctypes.CDLL(None).unshare(CLONE_NEWNET | CLONE_NEWNS):
+    if ctypes.CDLL(None).unshare(CLONE_NEWNET | CLONE_NEWNS | CLONE_NEWUTS):
         return False
+    socket.sethostname(("hub", "site")[rank])
     hosts = folder / f"hosts-{rank}"
     hub_address = "127.0.1.1" if rank == 0 else HUB
     hosts.write_text(f"127.0.0.1 localhost\n::1 localhost\n{hub_address} hub\n{HUB} hub-lan\n{SITE} site\n")
@@ -125,6 +128,23 @@ def test_a_store_in_the_hubs_process(case, tmp_path):
     if listeners is None:
         pytest.skip("needs network namespaces")
     assert listeners == {(HUBS[case][1], PORT)}
+
+
+def make_own_group(rank, folder):
+    if not become_machine(rank, folder):
+        return None
+    dist.destroy_process_group()
+    os.environ.pop("GLOO_SOCKET_IFNAME", None)
+    init_own_group()
+    assert "GLOO_SOCKET_IFNAME" not in os.environ
+    return list_listeners()
+
+
+def test_a_group_of_one_process_listens_on_loopback(tmp_path):
+    _, listeners = run_ranks(make_own_group, 2, tmp_path)
+    if listeners is None:
+        pytest.skip("needs network namespaces")
+    assert {host for host, _ in listeners} == {"127.0.0.1"}
 
 
 def meet_as_members(rank, case, folder):

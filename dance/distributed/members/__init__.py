@@ -44,7 +44,6 @@ with needed_by(__name__):
     from dance.distributed.members.machine import Machine as Machine
     from dance.distributed.members.members import Members
     from dance.distributed.members.operations import Operations as Operations
-    from dance.distributed.members.operations import is_called_by as is_called_by
     from dance.distributed.members.outliers import OutlierError, outliers, size_of
     from dance.distributed.members.seat import DroppedError as DroppedError
     from dance.distributed.members.seat import Group

@@ -73,7 +73,6 @@ class Board:
     Attributes:
         num_skipped: The calls of this rank that a live rank has not made.
         needs_siblings: Whether a barrier raises PeerError if another rank of this machine has failed.
-        on_result: Called with the name and the result of each exchange.
         on_stall: Called during a long wait, since the awaited ranks may need this one to regroup.
         time_wait: Returns the context of each exchange.
     """
@@ -82,7 +81,6 @@ class Board:
         self.presence = presence
         self.num_skipped = 0
         self.needs_siblings = True
-        self.on_result: Callable[[str, Mapping[int, bytes]], None] = lambda _name, _parts: None
         self.on_stall: Callable[[], None] = lambda: None
         self.time_wait: Callable[[], AbstractContextManager[None]] = nullcontext
         self._placement = presence.placement
@@ -126,7 +124,6 @@ class Board:
                 f"{name.split()[0]} goes on without ranks {missing}, which are absent or do not make this "
                 "call; all ranks should make the same calls"
             )
-        self.on_result(name, parts)
         return parts
 
     def _await_sibling(self, rank: int) -> bool:
