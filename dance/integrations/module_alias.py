@@ -8,6 +8,7 @@ unwraps until there is no ``module`` would never end.
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
 from functools import cache
 from typing import Any, SupportsIndex
 
@@ -33,7 +34,8 @@ def make_alias(prepared: nn.Module, module: nn.Module) -> nn.Module:
     """Returns ``prepared`` with ``module``, the model before a trainer compiled it, unless it has one."""
     if hasattr(prepared, "module"):
         return prepared
-    alias: nn.Module = object.__new__(_make_alias_class(type(prepared)))
+    model_class: type = type(prepared)
+    alias: nn.Module = object.__new__(_make_alias_class(model_class))
     object.__setattr__(alias, "__dict__", vars(prepared))
     object.__setattr__(alias, "module", module)
     object.__setattr__(alias, "_aliased", prepared)
@@ -44,6 +46,13 @@ def resolve_alias(model: nn.Module) -> nn.Module:
     """Returns the model of an alias, and any other model as it is."""
     aliased: nn.Module = getattr(model, "_aliased", model) if isinstance(model, _Alias) else model
     return aliased
+
+
+def unwrap_model(
+    original: Callable[..., nn.Module], model: nn.Module, *args: object, **kwargs: object
+) -> nn.Module:
+    """Replaces the method of an Accelerator, which then removes an alias as it removes DDP."""
+    return original(resolve_alias(model), *args, **kwargs)
 
 
 @cache

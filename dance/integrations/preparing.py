@@ -14,7 +14,7 @@ from dance.base import slurm
 from dance.base.patching import PatchSet
 from dance.integrations import sharded
 from dance.integrations.members import leave_default_group
-from dance.integrations.module_alias import make_alias, resolve_alias
+from dance.integrations.module_alias import make_alias, resolve_alias, unwrap_model
 from dance.integrations.patching import ANY_PROGRAM, check_library, check_not_launched
 from dance.integrations.run import Run
 
@@ -98,6 +98,7 @@ class Preparation:
         self._is_local = run.is_local
         self._on_prepared = on_prepared
         run.patches.wrap(accelerator, "prepare_model", self._prepare_model)
+        run.patches.wrap(accelerator, "unwrap_model", unwrap_model)
         run.patches.after(accelerator, "prepare", self._after_prepare)
 
     def _prepare_model(

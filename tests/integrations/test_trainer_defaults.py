@@ -79,8 +79,8 @@ def run_loop(rank, entrance, kind=list, own_loop=False, victim=None, resumes=Fal
     accelerator.wait_for_everyone()
     accelerator.log({"loss": 0.0})
     found["is_main"] = [accelerator.is_main_process, bool(accelerator.on_main_process(lambda: True)())]
-    assert model.module is net
-    assert list(model.state_dict()) == list(accelerator.unwrap_model(model).state_dict()) == NAMES
+    assert model.module is accelerator.unwrap_model(model) is net
+    assert list(model.state_dict()) == NAMES
     accelerator.end_training()
     assert accelerator.is_main_process == found["is_main"][0]
     return found

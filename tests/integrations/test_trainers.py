@@ -279,7 +279,7 @@ def looped(how: str, out: Path) -> Run:
     else:
         attachment.sync()
     if how == "prepared again":
-        assert accelerator.prepare(model) is model
+        assert accelerator.prepare(model).module is model
         assert attachment.states == [local]
     run.seen["end"], run.rounds = trained(model), local.round
     if how == "prepared again without attach":

@@ -215,7 +215,7 @@ def test_with_members_a_lost_node_does_not_end_the_trainer(line: Any, returns: b
         assert saved
     assert nodes[0][3] != nodes[1][3]  # each node has its own order
     if returns:
-        assert nodes[2][2][0] > 16
+        assert nodes[2][2][0] > 14  # it starts again once that step is saved
         assert nodes[2][1] >= 30  # its scheduler has caught up
 
 

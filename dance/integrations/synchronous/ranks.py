@@ -23,7 +23,7 @@ from dance.integrations.members import (
     replace_state,
     update_state,
 )
-from dance.integrations.module_alias import make_alias, resolve_alias
+from dance.integrations.module_alias import make_alias, resolve_alias, unwrap_model
 
 
 class View(NamedTuple):
@@ -81,6 +81,7 @@ class Ranks:
 
     def leave_ddp_out(self, patches: PatchSet) -> None:
         """Makes the accelerator prepare models without DDP, whose gradients the run averages."""
+        patches.wrap(self._accelerator, "unwrap_model", unwrap_model)
 
         @patches.around(self._accelerator, "prepare_model")
         def prepare_model(
