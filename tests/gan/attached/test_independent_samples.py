@@ -138,6 +138,7 @@ def train(rank, way, is_declared):
         pipeline=2,
         codec="none",
         independent_samples=is_declared,
+        share_data=True,
         **options,
     )
     batches = torch.randn(3, STEPS, 5, 4)[rank].unbind() if rank or options["main_has_data"] else None

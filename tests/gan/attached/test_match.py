@@ -145,7 +145,7 @@ def denoise(rank, codec, matches):
 
     networks = Denoiser(1, 1, 3, padding=1, bias=False), nn.Linear(1, 1)
     optimizers = [torch.optim.Adam(network.parameters()) for network in networks]
-    gan = attach(*networks, *optimizers, method="ac-gan", pipeline=0, codec=codec)
+    gan = attach(*networks, *optimizers, method="ac-gan", pipeline=0, codec=codec, share_data=True)
     for rows, fake in gan.samples(torch.arange(400).split(2) if rank else None, lambda rows: noisy[rows]):
         optimizers[0].param_groups[0]["lr"] = 0.03 * (1 - gan.step / 200)
         real = clean[rows].requires_grad_()

@@ -116,7 +116,9 @@ def train_attached(rank, case):
     site = rank - (not case.main_has_data)
     options = {"main_has_data": case.main_has_data, "every": EVERY, "weight": max(1, site + 1)}
     options["recompute"] = case.recompute
-    gan = attach(g, d, g_sgd, d_sgd, method="ac-gan", pipeline=case.lag, codec="none", **options)
+    gan = attach(
+        g, d, g_sgd, d_sgd, method="ac-gan", pipeline=case.lag, codec="none", share_data=True, **options
+    )
     for epoch in range(EPOCHS):
         loader = make_batches(site, epoch) if site >= 0 else None
         for (real, noise), fake in gan.samples(loader, lambda batch: batch[1].to(case.device)):
