@@ -63,7 +63,7 @@ class FitConfig(Layout):
     share_generator: bool = False
     """At the hub, send each invited site the generator and the report. At a site, give others its style."""
     new_images: bool = False
-    """Resume a run although most of its images have been replaced."""
+    """Resume a run although most of its images have been replaced, or a flag that read them is dropped."""
     start_from: str | None = None
     """At the hub, an earlier run whose generator a new one inherits. Sites and classes may come and go."""
     site_names: tuple[str, ...] = ()

@@ -7,6 +7,8 @@ from pathlib import Path
 from dance.base.transcript import say
 from dance.data.common.class_names import match_spellings
 from dance.gan.fitting.config import FitConfig
+from dance.gan.fitting.history import History
+from dance.gan.fitting.known_copies import describe_copies
 from dance.gan.styled import Generator
 from dance.gan.styled.generator import transfer_weights
 from dance.gan.styled.runs import Parent, RunInfo, load_network, read_info
@@ -24,6 +26,11 @@ def describe_parent(config: FitConfig) -> Parent | None:
             f"pass --image-size {info.image_size}"
         )
     _, step = load_network(folder, info)
+    if texts := describe_copies(History.read(folder, info), info, step):
+        raise ValueError(
+            f"--start-from: the new run would inherit real images from {folder}: {texts[0]}; start from its "
+            "folder `best`, or drop the flag"
+        )
     return Parent(info.number, step)
 
 

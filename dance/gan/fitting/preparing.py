@@ -20,7 +20,7 @@ from dance.gan.common.pretrained import WEIGHTS as NETWORK_FILE
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import keep_range
 from dance.gan.fitting.inheriting import check_resumed_parent, describe_parent
-from dance.gan.fitting.records import compare_with_record, digest_files
+from dance.gan.fitting.records import compare_with_record
 from dance.gan.styled.legend import adopt_numbers
 from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
 
@@ -73,7 +73,7 @@ def resume_site(
 ) -> tuple[FolderIndex, list[str]]:
     """Returns a site's images as the run takes them, and warnings. Raises ValueError for other images."""
     site = info.sites[info.find_site(name)]
-    warnings = compare_with_record(config, info, name, digest_files(index))
+    warnings = compare_with_record(config, info, name, index)
     index, range_warnings = keep_range(adopt_numbers(index, info), site)
     spellings = match_spellings(index.class_names, site.class_names)
     spellings = match_spellings(index.class_names, info.class_names) | spellings

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -14,7 +14,7 @@ from dance.base.files import write_private_file
 from dance.data.common.reading import reading
 from dance.data.sites.folder_index import FolderIndex, IndexedImage
 from dance.data.sites.held_out import group_by_patient, hold_out
-from dance.data.sites.layout import copy_layout
+from dance.data.sites.layout import Layout, copy_layout
 from dance.gan.fitting.config import PRIVATE, FitConfig, name_flag
 from dance.gan.styled.runs import RunInfo
 
@@ -31,10 +31,6 @@ class _Record:
     trained: list[str] = field(default_factory=list)  # the digests of all files that the run has trained on
 
 
-def digest_files(index: FolderIndex) -> frozenset[str]:
-    return frozenset(_digest(index.train).values())
-
-
 def _digest(images: Iterable[IndexedImage]) -> dict[str, str]:
     """Digests the start and the middle of each file, so that moving or renaming it changes nothing."""
     digests = {}
@@ -46,12 +42,13 @@ def _digest(images: Iterable[IndexedImage]) -> dict[str, str]:
     return digests
 
 
-def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Collection[str]) -> list[str]:
+def compare_with_record(config: FitConfig, info: RunInfo, name: str, index: FolderIndex) -> list[str]:
     """Returns warnings of what has changed. Raises ValueError for other images."""
     path = _locate(Path(config.out), info.number, info.find_site(name))
     if not path.exists():
         return []
     record = _read_record(path)
+    digests = set(_digest(index.train).values())
     num_kept = sum(digest in digests for digest in record.digests)
     last_digest = max(record.digests, default="")
     num_sampled = sum(digest <= last_digest for digest in digests)
@@ -61,6 +58,8 @@ def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Co
             f"the run in {config.out} was trained on other images of {name}; choose another --out for a new "
             "generator, or pass --new-images to continue this one with them"
         )
+    if not (config.new_images or index.is_table):
+        _check_layout_is_repeated(config, record)
     warnings = [
         f"{name_flag(setting)} was {record.settings[setting]}, and is now {value}; the run takes that"
         for setting, value in _list_settings(config).items()
@@ -69,6 +68,16 @@ def compare_with_record(config: FitConfig, info: RunInfo, name: str, digests: Co
     if num_kept < len(record.digests) or record.num_files != len(digests):
         warnings.append(f"the images have changed, from {record.num_files:,} files to {len(digests):,}")
     return warnings
+
+
+def _check_layout_is_repeated(config: FitConfig, record: _Record) -> None:
+    """Without a flag such as --skip-files, the run would train on files that it was kept from."""
+    for setting, default in asdict(Layout()).items():
+        if getattr(config, setting) == default != (earlier := record.settings.get(setting, default)):
+            raise ValueError(
+                f"{name_flag(setting)}: the run in {config.out} has read its images with {earlier!r}; repeat "
+                "the flag, or pass --new-images to continue without it"
+            )
 
 
 def write_record(config: FitConfig, info: RunInfo, name: str, index: FolderIndex) -> None:

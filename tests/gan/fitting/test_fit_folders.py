@@ -115,6 +115,15 @@ def test_a_resume_notices_other_images_and_settings_and_keeps_its_range(here):
         resume("chest")
 
 
+def test_a_resume_needs_the_flags_that_have_kept_files_out(here):
+    fill("a")
+    info, index = describe_run([]), index_folder("a")
+    write_record(FitConfig(folders=("a",), skip_files="1.png"), info, "a", index)
+    with pytest.raises(ValueError, match=r"--skip-files: .* repeat the flag"):
+        resume_site(FitConfig(folders=("a",)), info, "a", index)
+    resume_site(FitConfig(folders=("a",), new_images=True), info, "a", index)
+
+
 @pytest.mark.parametrize("change", ["add", "remove", "move"])
 def test_a_resume_holds_out_no_image_that_the_run_has_trained_on(here, change):
     def list_names(images):

@@ -10,11 +10,12 @@ import torch
 from fitted_runs import describe_run, write_run
 
 from dance.cli import main
-from dance.gan import MixedBatches, load_generator
+from dance.gan import FitConfig, MixedBatches, load_generator
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.judge import Judgement
 from dance.gan.fitting.findings import ClassCopies, Findings
 from dance.gan.fitting.history import History
+from dance.gan.fitting.inheriting import describe_parent
 from dance.gan.fitting.outputs import export_generator, save_generator
 from dance.gan.fitting.report import Report
 from dance.gan.fitting.sharing import Sender
@@ -59,6 +60,8 @@ def test_nothing_is_drawn_exported_or_taught(copying_run, capsys):
     for call in (load_generator, lambda run: MixedBatches(run, "a")):
         with pytest.raises(ValueError, match="allow_copies"):
             call("run")
+    with pytest.raises(ValueError, match="inherit real images"):
+        describe_parent(FitConfig(folders=(), image_size=32, start_from="run"))
     export_generator(RUN)
     assert sorted(Path().rglob("*")) == before
     assert len(load_generator("run", allow_copies=True).sample(2)) == 2
