@@ -81,9 +81,14 @@ class UnsavableWarmUp(WarmUp):
         return super().state_dict() | {"state": {"schedule": self.step}}
 
 
-@pytest.mark.parametrize("wrap", [UnloadableWarmUp, UnsavableWarmUp])
-def test_the_inner_optimizer_resumes_if_its_wrapper_cannot(tmp_path, wrap):
-    with pytest.warns(UserWarning, match=f"only the optimizer inside of {wrap.__name__}"):
-        _, wrapper = (train(wrap, tmp_path, epochs) for epochs in (1, 2))
-    assert wrapper.steps == 3
-    assert wrapper.inner.state_dict()["state"][0]["step"] == 6
+def test_a_wrapper_that_cannot_be_saved_is_refused_at_the_first_start(tmp_path):
+    with pytest.raises(ValueError, match=r"UnsavableWarmUp cannot be saved.*the optimizer inside"):
+        train(UnsavableWarmUp, tmp_path, 1)
+    assert train(UnsavableWarmUp, None, 1).steps == 3
+
+
+def test_a_wrapper_that_cannot_be_loaded_does_not_start_anew(tmp_path):
+    train(UnloadableWarmUp, tmp_path, 1)
+    with pytest.raises(ValueError, match=r"UnloadableWarmUp cannot be loaded.*the optimizer inside"):
+        train(UnloadableWarmUp, tmp_path, 2)
+    assert train(lambda optimizer: optimizer, tmp_path, 2).state_dict()["state"][0]["step"] == 6

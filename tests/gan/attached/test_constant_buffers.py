@@ -1,6 +1,7 @@
 """A new site gets the constants of a resumed discriminator, or is told which buffers it lacks."""
 
 import logging
+from copy import deepcopy
 from unittest import mock
 
 import pytest
@@ -9,6 +10,11 @@ import torch.distributed.checkpoint as dcp
 from own_gans import adams, descend
 from processes import run_ranks
 from torch import nn
+from torch.distributed.checkpoint.state_dict import (
+    StateDictOptions,
+    get_optimizer_state_dict,
+    set_optimizer_state_dict,
+)
 
 from dance.base.packing import pack
 from dance.gan import attach
@@ -42,7 +48,7 @@ class Script:
         return self.d.projection.tolist(), names
 
 
-def resumes_by_itself(rank, old_site, has_mark):
+def resumes_by_itself(rank, old_site, form):
     """The first run has two stages."""
     first, second = Script(rank), Script(10 + rank)
     for _ in range(2):
@@ -50,24 +56,25 @@ def resumes_by_itself(rank, old_site, has_mark):
         first.train(gan)
         gan.close()
     state = first.adam.state_dict()
-    if not has_mark:  # as before version 0.12
-        state["param_groups"][0].pop("dance_constants", None)
+    words = state["param_groups"][0].pop("dance_constants", {})
+    if form is not None:  # versions before 0.12 wrote none
+        state["param_groups"][0]["dance_constants"] = form(words)
     if rank == old_site:
         second.d.load_state_dict(first.d.state_dict())
         second.adam.load_state_dict(state)
     return second.resume()
 
 
-@pytest.mark.parametrize("old_site", [1, 2])
-def test_the_scripts_own_checkpoint_lists_the_constants(old_site):
-    results = run_ranks(resumes_by_itself, 3, old_site, True)
+@pytest.mark.parametrize(("old_site", "form"), [(1, dict), (2, " ".join)], ids=["today", "0.13"])
+def test_the_scripts_own_checkpoint_lists_the_constants(old_site, form):
+    results = run_ranks(resumes_by_itself, 3, old_site, form)
     projection, names = results[old_site]
     assert names == []
     assert results[3 - old_site] == (projection, ["fade"])
 
 
 def test_without_that_list_every_new_site_is_warned():
-    results = run_ranks(resumes_by_itself, 4, 2, False)
+    results = run_ranks(resumes_by_itself, 4, 2, None)
     assert ["projection" in names for _, names in results] == [False, True, False, True]
 
 
@@ -91,19 +98,45 @@ def test_a_buffer_that_an_old_checkpoint_leaves_as_it_was_built_is_a_constant(tm
     assert new == (projection, ["fade"])
 
 
-def loads_distributed_checkpoint(rank, folder):
-    g, d = nn.Linear(1, 1), nn.BatchNorm1d(1)
-    g_optimizer, d_optimizer = (torch.optim.SGD(net.parameters(), 0.1) for net in (g, d))
-    gan = attach(g, d, g_optimizer, d_optimizer, method="ac-gan", pipeline=1)
-    if rank:
-        state = d_optimizer.state_dict()
-        state["param_groups"][0].pop("dance_constants", None)
-        state["param_groups"][0]["lr"] = 0.5
-        dcp.save({"optimizer": state}, checkpoint_id=folder, no_dist=True)
-        dcp.load({"optimizer": d_optimizer}, checkpoint_id=folder, no_dist=True)
+def rolls_back(rank, folder):
+    """Returns the rates after loading each kind of checkpoint into a trained optimizer."""
+    g, d = nn.Linear(2, 2), nn.Linear(2, 1)
+    d.register_buffer("mean", torch.ones(2))
+    g_optimizer, d_optimizer = (torch.optim.SGD(net.parameters(), 0.5) for net in (g, d))
+    states = {"before attach": d_optimizer.state_dict()}
+    gan = attach(g, d, g_optimizer, d_optimizer, method="ac-gan")
+    states["step 0"] = d_optimizer.state_dict()
+    for real, _ in gan.samples(torch.rand(2, 8, 2) if rank else None, lambda _: torch.ones(8, 2)):
+        descend(d_optimizer, d(real).square().mean())
+    states["trained"] = d_optimizer.state_dict()
+    old_marks = {
+        "0.11": {"dance_sectors": "directions"},
+        "0.13": {"dance_sectors": "directions", "dance_constants": "12 345"},
+    }
+    for name, marks in old_marks.items():
+        states[name] = deepcopy(states["before attach"])
+        states[name]["param_groups"][0].update(marks)
+    rates = []
+    for name, state in states.items() if rank else ():
+        dcp.save({"optimizer": state}, checkpoint_id=folder / name, no_dist=True)
+        d_optimizer.param_groups[0]["lr"] = 9.0
+        dcp.load({"optimizer": d_optimizer}, checkpoint_id=folder / name, no_dist=True)
+        rates.append(d_optimizer.param_groups[0]["lr"])
+        torch.save(state, folder / "state.pt")
+        d_optimizer.param_groups[0]["lr"] = 9.0
+        d_optimizer.load_state_dict(torch.load(folder / "state.pt"))
+        rates.append(d_optimizer.param_groups[0]["lr"])
+    for flatten in (False, True) if rank else ():
+        options = StateDictOptions(flatten_optimizer_state_dict=flatten)
+        state = get_optimizer_state_dict(d, d_optimizer, options=options)
+        dcp.save(state, checkpoint_id=folder / str(flatten), no_dist=True)
+        d_optimizer.param_groups[0]["lr"] = 9.0
+        dcp.load(state, checkpoint_id=folder / str(flatten), no_dist=True)
+        set_optimizer_state_dict(d, d_optimizer, state, options=options)
+        rates.append(d_optimizer.param_groups[0]["lr"])
     gan.close()
-    return d_optimizer.param_groups[0]["lr"]
+    return rates
 
 
-def test_a_distributed_checkpoint_without_constants_loads_after_attach(tmp_path):
-    assert run_ranks(loads_distributed_checkpoint, 2, tmp_path)[1] == 0.5
+def test_a_script_loads_its_checkpoints_of_any_step_and_release(tmp_path):
+    assert run_ranks(rolls_back, 2, tmp_path)[1] == [0.5] * 12

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from weakref import WeakKeyDictionary
 
 import torch
@@ -13,7 +12,8 @@ from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.distributed.model_tensors import digest
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.base.role import Notices, Progress
+from dance.gan.attached.base.role import Notices
+from dance.gan.attached.base.sector_marks import put_words, take_words
 
 _KEY = "dance_constants"  # in the first group of an optimizer's state, which `load_state_dict` brings back
 _DIGESTS: WeakKeyDictionary[nn.Module, dict[Tensor, int]] = WeakKeyDictionary()  # for a later `attach`
@@ -36,20 +36,19 @@ class ConstantBuffers:
         """Whether this site has trained or resumed its discriminator before `attach`."""
         self._take_loaded_digests()
 
-    def list_in_optimizers(self, progress: Progress) -> None:
+    def list_in_optimizers(self) -> None:
         """Adds the constants' digests to the optimizers' states, for a script that resumes by itself."""
         if self._discriminators.list_buffers():
             for optimizer in self._discriminators.optimizers:
-                optimizer.register_state_dict_post_hook(partial(self._add_digests, progress))
+                optimizer.register_state_dict_post_hook(self._add_digests)
 
-    def _add_digests(self, progress: Progress, _: Optimizer, state: StateDict) -> None:
-        """An untrained state gets none: `torch.distributed.checkpoint.load` demands each key that it has."""
-        if (self.has_own_values or progress.step > 0) and self.list_indices():
-            state["param_groups"][0][_KEY] = " ".join(map(str, sorted(self._digests.values())))
+    def _add_digests(self, _: Optimizer, state: StateDict) -> None:
+        if self.list_indices():
+            put_words(state["param_groups"][0], _KEY, map(str, sorted(self._digests.values())))
 
     def _take_loaded_digests(self) -> None:
         groups = [optimizer.param_groups[0] for optimizer in self._discriminators.optimizers]
-        loaded = {int(word) for group in groups for word in group.pop(_KEY, "").split()}
+        loaded = {int(word) for group in groups for word in take_words(group, _KEY)}
         if loaded:
             digests = {x: digest(x) for x in self._discriminators.list_buffers() if _has_digest(x)}
             self._digests.update({buffer: value for buffer, value in digests.items() if value in loaded})

@@ -8,7 +8,7 @@ Versions 0.5 and 0.6 wrote none, and differ in their sectors, so for their optim
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
 from torch.optim.optimizer import Optimizer, StateDict
@@ -21,15 +21,31 @@ _KEY = "dance_sectors"
 _SECTORS: WeakKeyDictionary[Optimizer, Sectors] = WeakKeyDictionary()  # of the latest run of each
 
 
+def put_words(group: dict[str, Any], key: str, words: Iterable[str]) -> None:
+    """Adds an entry to a group of an optimizer's state, as the keys of empty dictionaries.
+
+    `torch.distributed.checkpoint.load` demands a stored value for every value in the present state, so a
+    plain one would refuse each checkpoint that lacks it. Empty dictionaries have no values.
+    """
+    group[key] = {word: {} for word in words}
+
+
+def take_words(group: dict[str, Any], key: str) -> list[str]:
+    """Removes such an entry, and returns its words. Up to version 0.13 it was a string."""
+    entry = group.pop(key, "")
+    return entry.split() if isinstance(entry, str) else list(entry)
+
+
 def take_mark(optimizers: Iterable[Optimizer]) -> SectorKind | None:
     """Returns the kind of sectors that ``optimizers`` were trained with, and removes their loaded marks."""
     kind: SectorKind | None = None
     for optimizer in optimizers:
         # In the group it would pass for a hyperparameter.
-        loaded_kind = optimizer.param_groups[0].pop(_KEY, None)
+        loaded_kinds = take_words(optimizer.param_groups[0], _KEY)
         if optimizer in _SECTORS:
             kind = kind or _get_kind(optimizer)
-        kind = loaded_kind or kind
+        if loaded_kinds:
+            kind = cast(SectorKind, loaded_kinds[0])
     return kind
 
 
@@ -53,4 +69,4 @@ def _get_kind(optimizer: Optimizer) -> SectorKind:
 
 def _add_mark(optimizer: Optimizer, state: StateDict) -> None:
     if optimizer in _SECTORS:  # a copy of the optimizer may have the hook too
-        state["param_groups"][0][_KEY] = _get_kind(optimizer)
+        put_words(state["param_groups"][0], _KEY, [_get_kind(optimizer)])

@@ -5,60 +5,74 @@ Version 0.7 saved only the wrapper's ``state_dict``, and version 0.8 only that o
 
 from __future__ import annotations
 
-import warnings
-
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.base.packing import pack
 
 _KEY = "dance_wrapper"
 _TYPE_KEY = "dance_wrapper_type"
+_ERROR_KEY = "dance_wrapper_error"
 _TORCH_KEYS = {"state", "param_groups"}
 
 
-def save_wrapper(wrapper: Optimizer) -> StateDict:
-    """Returns the entries to add to the state of the inner optimizer; none if that is all there is."""
+def check_wrapper(wrapper: Optimizer) -> None:
+    """Raises ValueError if a checkpoint could not hold the state of ``wrapper``."""
+    try:
+        pack(_read_own_state(wrapper), "its state")
+    except Exception as error:  # the wrapper is the script's
+        raise ValueError(
+            f"attach: the state of {type(wrapper).__name__} cannot be saved, because of {error!r}; let its "
+            "state_dict return a dictionary of tensors and plain values, or pass the optimizer inside of it"
+        ) from error
+
+
+def _read_own_state(wrapper: Optimizer) -> StateDict:
+    """Returns nothing if the state of the inner optimizer is all there is."""
     if not (_defines(wrapper, "state_dict") and _defines(wrapper, "load_state_dict")):
         return {}
+    state = wrapper.state_dict()
+    return {} if state.keys() <= _TORCH_KEYS else state
+
+
+def save_wrapper(wrapper: Optimizer) -> StateDict:
+    """Returns the entries to add to the state of the inner optimizer.
+
+    A state that cannot be stored must not keep the networks from being saved or sent. `load_wrapper` refuses
+    to resume without it.
+    """
     try:
-        state = wrapper.state_dict()
-        if state.keys() <= _TORCH_KEYS:
-            return {}
-        pack(state, "its state")
-    except Exception as error:  # the wrapper is the script's
-        warnings.warn(
-            f"attach: only the optimizer inside of {type(wrapper).__name__} is saved, because of {error!r}; "
-            "let its state_dict return a dictionary of tensors and plain values",
-            stacklevel=1,
-        )
-        return {}
-    return {_KEY: state, _TYPE_KEY: type(wrapper).__name__}
+        check_wrapper(wrapper)
+    except ValueError as error:
+        return {_ERROR_KEY: str(error)}
+    state = _read_own_state(wrapper)
+    return {_KEY: state, _TYPE_KEY: type(wrapper).__name__} if state else {}
 
 
 def load_wrapper(wrapper: Optimizer, state: StateDict) -> None:
     """Gives ``wrapper`` its part of a saved ``state``. Load the inner optimizer afterwards."""
+    if _ERROR_KEY in state:
+        raise ValueError(state[_ERROR_KEY])
     if state.get(_TYPE_KEY) == type(wrapper).__name__:
-        _load_or_warn(wrapper, state[_KEY])
+        _load(wrapper, state[_KEY])
         return
     own_keys = save_wrapper(wrapper).get(_KEY, {}).keys()
     if own_keys and own_keys <= state.keys():  # version 0.7
-        _load_or_warn(wrapper, state)
+        _load(wrapper, state)
 
 
-def _load_or_warn(wrapper: Optimizer, state: StateDict) -> None:
+def _load(wrapper: Optimizer, state: StateDict) -> None:
     try:
         wrapper.load_state_dict(dict(state))
     except Exception as error:  # the wrapper is the script's
-        warnings.warn(
-            f"attach: only the optimizer inside of {type(wrapper).__name__} resumes, because of {error!r}; "
-            "let its load_state_dict accept the result of its state_dict",
-            stacklevel=1,
-        )
+        raise ValueError(
+            f"attach: the state of {type(wrapper).__name__} cannot be loaded, because of {error!r}; let its "
+            "load_state_dict accept the result of its state_dict, or pass the optimizer inside of it"
+        ) from error
 
 
 def drop_wrapper(state: StateDict) -> StateDict:
     """Returns a saved ``state`` without the entries of `save_wrapper`."""
-    return {key: value for key, value in state.items() if key not in (_KEY, _TYPE_KEY)}
+    return {key: value for key, value in state.items() if key not in (_KEY, _TYPE_KEY, _ERROR_KEY)}
 
 
 def _defines(wrapper: Optimizer, name: str) -> bool:

@@ -2,6 +2,7 @@
 
 FOLDER/gan-step-00000120/rank-0002.safetensors   the packed `Checkpoint`
 FOLDER/gan-step-00000120/rank-0002.json          the manifest: its version and SHA-256
+FOLDER/privacy-rank-0002.json                    the history of Opacus' accountants, after every step
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
 from dance.base.files import make_folder
 from dance.base.packing import pack, unpack
@@ -44,8 +46,9 @@ class Checkpoint:
         sectors: The division of the noise of `AttachedGan.randn` among the ranks.
         param_groups: The hyperparameters of every optimizer, even if its network is at another rank.
         random: The states of the global random number generators.
-        objects: The state dicts of the objects that the script has registered, by name.
-        schedule_units: For each registered scheduler, whether it steps per "epoch" or per "step".
+        objects: The state dicts of the schedulers and the registered objects, by name.
+        paces: The fields of each scheduler's `Pace`, by name.
+        has_all_schedulers: Whether ``objects`` has the schedulers that were not registered; since 0.14.
         script: The settings that the script began with; None in older checkpoints.
         batch_counts: The numbers of batches of the loaders whose length is wrong.
         method: The fields of the `Method`.
@@ -61,7 +64,8 @@ class Checkpoint:
     param_groups: list[Hyperparameters] = field(default_factory=list)
     random: RandomState = field(default_factory=dict)
     objects: Mapping[str, object] = field(default_factory=dict)
-    schedule_units: dict[str, str] = field(default_factory=dict)
+    paces: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    has_all_schedulers: bool = False
     script: ScriptSettings | None = None
     batch_counts: dict[str, int] = field(default_factory=dict)
     method: Mapping[str, object] = field(default_factory=dict)
@@ -76,6 +80,7 @@ class CheckpointFiles:
         self.root = Path(root).expanduser().absolute()
         self._rank = rank
         self._file_name = _STORE.manifest_path(self.root, rank).with_suffix(".safetensors").name
+        self.ledger_path = self.root / f"privacy-rank-{rank:04d}.json"
         self._kept_steps: list[int] = []
         make_folder(self.root)
 

@@ -2,11 +2,11 @@
 
 Between two epochs a rank saves the whole state of its role. Such a checkpoint is exact if all ranks have it.
 At other times a rank saves only its networks and optimizers, so it needs no message from a peer. Both kinds
-include the offsets of BatchNorm, and the script's state: hyperparameters, random generators, and registered
-objects such as schedulers.
+include the offsets of BatchNorm, and the script's state: hyperparameters, random generators, schedulers,
+copies of the networks, and registered objects.
 
 A checkpoint is loaded in four stages, as the things to load come to exist: the constructor of `Checkpoints`,
-`load_role`, `register` and `begin_training`.
+`load_role`, `register` and `begin_epoch`.
 """
 
 from __future__ import annotations
@@ -15,30 +15,34 @@ import os
 import signal
 import threading
 import time
-import warnings
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from copy import deepcopy
+from dataclasses import asdict, replace
 from functools import partial
 from typing import cast
 
-from torch.optim.lr_scheduler import LRScheduler
+from torch import Tensor
+from torch.optim.lr_scheduler import LambdaLR
 
 from dance.base.packing import pack
 from dance.distributed.optimizer_states import save_state
 from dance.distributed.scaled_rates import restore_rates
 from dance.errors import DanceError
-from dance.gan.attached.base.arguments import unwrap_optimizer
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.loaders import BatchCounts
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
+from dance.gan.attached.base.wrappers import check_wrapper
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.diagnostics.advice import log_method_change
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
-from dance.gan.attached.saving.lr_schedulers import advance_scheduler, find_schedulers
+from dance.gan.attached.saving.lr_schedulers import find_schedulers
+from dance.gan.attached.saving.network_copies import NetworkCopies
 from dance.gan.attached.saving.resumption import Resumption, Stateful
+from dance.gan.attached.saving.schedule import Pace, Schedule, Snapshot
+from dance.gan.attached.saving.schedules import Schedules
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
 
 __all__ = ["Checkpoints", "Stateful"]
@@ -51,6 +55,7 @@ class Checkpoints:
 
     Args:
         files: The folder.
+        checkpoint: Its newest checkpoint, if it has one.
         models: The networks that this rank trains.
         all_models: All networks and optimizers of the script, whose settings are saved.
         constants: The constants among the buffers of this rank's discriminator.
@@ -62,6 +67,7 @@ class Checkpoints:
     def __init__(
         self,
         files: CheckpointFiles,
+        checkpoint: Checkpoint | None,
         models: ModelSet,
         all_models: ModelSet,
         constants: ConstantBuffers,
@@ -79,7 +85,8 @@ class Checkpoints:
         self._script = read_script_settings(all_models)
         self._settings = dict(settings)
         self._objects: dict[str, Stateful] = {}
-        self._schedule_units: dict[str, str] = {}
+        self._loaded_schedules: dict[str, Snapshot] = {}  # of the registered ones
+        self._copies = NetworkCopies(models)
         self._resumption: Resumption | None = None  # until training begins
         self._has_begun_training = False
         self._pid = os.getpid()
@@ -93,7 +100,11 @@ class Checkpoints:
         """The position of the newest checkpoint."""
         self.exact_nodes: list[int] = []
         """The ranks with which the loaded checkpoint resumes bit for bit; empty if it does not."""
-        checkpoint = files.read_newest()
+        self.schedules = Schedules(self._optimizers, is_saved=True)
+        self.ledger_path = files.ledger_path
+        for wrapper in models.wrappers.values():
+            check_wrapper(wrapper)
+        self._copies.search()
         if checkpoint is not None:
             self._load_networks(checkpoint)
 
@@ -113,7 +124,7 @@ class Checkpoints:
         if checkpoint.constant_buffers is not None:
             self._constants.mark(checkpoint.constant_buffers)
         self._record_position(checkpoint.position)
-        self._schedule_units = checkpoint.schedule_units
+        self._load_copies()  # for a script that has no epochs left, and only exports them
         if self._are_same_settings(checkpoint.settings, self._settings):
             self.exact_nodes = checkpoint.exact_nodes
 
@@ -123,6 +134,11 @@ class Checkpoints:
         cluster = self._cluster
         if cluster is not None and (cluster.node == MAIN_RANK or self._settings["layout"] == "data-parallel"):
             cluster.record_checkpoint(position.step)
+
+    def admit_main(self, models: ModelSet) -> None:
+        """Notes that rank 0 has become a site, and that this rank trains ``models`` from now on."""
+        self._models = models
+        self._settings["main_has_data"] = True
 
     def load_role(self, role: Role, *, is_exact: bool) -> None:
         """Loads the hyperparameters, and the whole state of ``role`` if all ranks can resume exactly."""
@@ -148,68 +164,112 @@ class Checkpoints:
         """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
         if self._has_begun_training:
             raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
+        self._add_objects(objects)
+        schedules = self.schedules.add(find_schedulers(objects), self.position)
+        self._record_groups(schedules)
+        if self._resumption is not None:
+            lost = self._select_lost(self._resumption, schedules)
+            self._resumption.load_objects({name: each for name, each in objects.items() if name not in lost})
+            for name in schedules.keys() - lost.keys():
+                self._loaded_schedules[name] = schedules[name].take_snapshot()
+
+    def _add_objects(self, objects: Mapping[str, Stateful]) -> None:
         for name, target in objects.items():
             # Serialize the state on trial, so that one that cannot be saved raises now, not after an epoch.
             state = target.state_dict()
             pack(state, f"attach: the state of {name}")
             self._script.objects[name] = {"type": type(target).__name__, **list_settings(state)}
-        for scheduler in find_schedulers(objects).values():
-            optimizer = unwrap_optimizer(scheduler.optimizer)
-            if optimizer in self._optimizers:
-                index = self._optimizers.index(optimizer)
-                groups = reset_rates(read_hyperparameters(optimizer))
-                self._script.scheduled_groups.setdefault(index, list_settings(groups))
         self._objects.update(objects)
-        if self._resumption is not None:
-            self._resumption.load_objects(objects)
 
-    def begin_training(self, position: Position) -> None:
-        """Restores the random state, which the script may have reset since `attach`, and moves the schedules.
+    def _record_groups(self, schedules: Mapping[str, Schedule]) -> None:
+        for schedule in schedules.values():
+            groups = reset_rates(read_hyperparameters(self._optimizers[schedule.index]))
+            self._script.scheduled_groups.setdefault(schedule.index, list_settings(groups))
 
-        ``position`` is where the run continues. Only the first call has an effect.
+    def _select_lost(self, resumption: Resumption, schedules: Mapping[str, Schedule]) -> dict[str, Schedule]:
+        """Returns those of which the checkpoint has only the rates."""
+        return {
+            name: schedule
+            for name, schedule in schedules.items()
+            if name not in resumption.checkpoint.objects and resumption.had_scheduler(schedule.index)
+        }
+
+    def begin_epoch(self, found: Mapping[str, Schedule], position: Position) -> None:
+        """Adds the schedulers that were ``found`` for this epoch, and before the first one ends the resume.
+
+        That includes the random state, which the script may have reset since `attach`. ``position`` is where
+        the run continues.
         """
+        for name, schedule in found.items():
+            settings = list_settings(schedule.state_dict())
+            self._script.objects[name] = {"type": type(schedule.scheduler).__name__, **settings}
+        self._record_groups(found)
         if self._has_begun_training:
             return
         self._has_begun_training = True
-        self._warn_about_unregistered_schedulers()
+        self._add_copies()
         if self._resumption is not None:
             set_random_state(self._resumption.checkpoint.random, self._models.device)
             # Not earlier, so that a schedule is built from the same epoch length as in the first run.
             self.batch_counts.load_state_dict(self._resumption.checkpoint.batch_counts)
-            self._resumption.restore_scheduled_rates()
+            self._resume_schedules(self._resumption, found, position)
             self._resumption = None
-            self._advance_schedules(position)
-        elif position.step > 0 and self._objects:
+        elif position.step > 0 and (names := self._objects.keys() - self.schedules.by_name.keys()):
             LOG.warning(
                 f"dance.gan: the run is at step {position.step}, but this rank has no checkpoint, so "
-                f"these start anew: {', '.join(self._objects)}"
+                f"these start anew: {', '.join(sorted(names))}"
             )
 
-    def _warn_about_unregistered_schedulers(self) -> None:
-        """Warns if no scheduler is registered, although one has left its "initial_lr" in an optimizer."""
-        if find_schedulers(self._objects):
+    def _add_copies(self) -> None:
+        """Saves the copies of the networks too, unless the script registers its moving averages itself."""
+        if any(_has_weights(target.state_dict()) for target in self._objects.values()):
             return
-        if any("initial_lr" in optimizer.param_groups[0] for optimizer in self._optimizers):
-            warnings.warn(
-                "attach: the checkpoints lack the learning rate schedulers, which would start anew after a "
-                "resume; call gan.register_for_checkpointing(g_scheduler=..., d_scheduler=...)",
-                stacklevel=5,
-            )
+        self._copies.search()
+        self._copies.check_distinct()
+        self._add_objects(self._copies.name_copies())
+        self._load_copies()
 
-    def _advance_schedules(self, position: Position) -> None:
-        """Advances the schedulers to the ``position`` of the run."""
-        for name, scheduler in find_schedulers(self._objects).items():
-            unit = self._schedule_units.get(name)
-            if unit == "step":
-                advance_scheduler(scheduler, position.step)
-            elif unit == "epoch":
-                advance_scheduler(scheduler, position.epoch)
+    def _load_copies(self) -> None:
+        if self._resumption is not None:
+            states = self._resumption.checkpoint.objects
+            for name, copy in self._copies.name_copies().items():
+                if name in states:
+                    copy.load_state_dict(cast(Mapping[str, object], states[name]))
 
-    def skip_to(self, step: int) -> None:
-        """Advances the schedulers that count steps, after this rank has missed some."""
-        for name, scheduler in find_schedulers(self._objects).items():
-            if self._schedule_units.get(name) == "step":
-                advance_scheduler(scheduler, step)
+    def _resume_schedules(
+        self, resumption: Resumption, found: Mapping[str, Schedule], position: Position
+    ) -> None:
+        """Gives every scheduler its count at ``position``, whatever steps the script has taken itself."""
+        checkpoint = resumption.checkpoint
+        schedules = self.schedules.by_name
+        paces = {name: Pace(**deepcopy(fields)) for name, fields in checkpoint.paces.items()}
+        for name, snapshot in self._loaded_schedules.items():
+            if schedules[name].count != snapshot.num_steps:
+                schedules[name].restore(snapshot)
+        lost = self._select_lost(resumption, schedules)
+        for schedule in lost.values():
+            schedule.infer(checkpoint.param_groups[schedule.index], checkpoint.position)
+        saved = {}
+        for name, schedule in found.items():
+            pace = paces.get(name)
+            if pace is not None and pace.is_renewed and pace.epoch < position.epoch:
+                paces[name] = replace(schedule.pace, is_renewed=True)
+                resumption.adopt_rates(schedule.index)
+            elif pace is not None and schedule.adopt_shift(pace, position):
+                if isinstance(schedule.scheduler, LambdaLR):  # the others go on from the saved rate
+                    resumption.adopt_rates(schedule.index)
+                resumption.load_rates(schedule.index)
+            elif name not in lost:
+                saved[name] = schedule
+        for index in {schedule.index for schedule in lost.values()}:
+            if not self.schedules.has_plateau(index):  # its reductions cannot be computed again
+                resumption.adopt_rates(index)
+            resumption.load_rates(index)
+        resumption.load_objects(saved)
+        resumption.restore_scheduled_rates()
+        for name, schedule in schedules.items():
+            if name not in lost:
+                schedule.continue_pace(paces.get(name), position)
 
     def is_due(self) -> bool:
         """Returns whether it is time for a periodic save within an epoch."""
@@ -288,34 +348,26 @@ class Checkpoints:
         )
 
     def _add_script_state(self, checkpoint: Checkpoint, position: Position) -> Checkpoint:
-        """Returns ``checkpoint`` with the current hyperparameters, random state and registered objects."""
-        for name, scheduler in find_schedulers(self._objects).items():
-            self._infer_schedule_unit(name, scheduler, position)
+        """Returns ``checkpoint`` with the current hyperparameters, random state, schedulers and objects."""
+        param_groups = [read_hyperparameters(optimizer) for optimizer in self._optimizers]
+        objects = {name: save_state(target) for name, target in self._objects.items()}
+        paces = {}
+        for name, schedule in self.schedules.by_name.items():
+            snapshot, pace = schedule.save(position)
+            objects[name] = snapshot.state
+            param_groups[schedule.index] = snapshot.param_groups
+            paces[name] = asdict(pace)
         return replace(
             checkpoint,
             position=position,
-            param_groups=[read_hyperparameters(optimizer) for optimizer in self._optimizers],
+            param_groups=param_groups,
             random=get_random_state(self._models.device),
-            objects={name: save_state(target) for name, target in self._objects.items()},
-            schedule_units=self._schedule_units,
+            objects=objects,
+            paces=paces,
+            has_all_schedulers=True,
             script=self._script,
             batch_counts=self.batch_counts.state_dict(),
         )
-
-    def _infer_schedule_unit(self, name: str, scheduler: LRScheduler, position: Position) -> None:
-        """Records whether the script steps ``scheduler`` per step or per epoch, judging by its count.
-
-        Right after an epoch, the script may not have stepped it yet. If neither unit fits between two epochs,
-        the unit is forgotten, and a resume does not advance that scheduler.
-        """
-        count = getattr(scheduler, "last_epoch", 0)
-        is_between_epochs = position.batch == 0
-        if count in (position.step, position.started_steps):
-            self._schedule_units[name] = "step"
-        elif count == position.epoch or (is_between_epochs and count == position.epoch - 1):
-            self._schedule_units[name] = "epoch"
-        elif is_between_epochs:
-            self._schedule_units.pop(name, None)
 
     def save_on_sigterm(self, save_now: Callable[[], None]) -> None:
         """Arranges for ``save_now`` to run on SIGTERM, unless the script has its own handler.
@@ -329,6 +381,8 @@ class Checkpoints:
     def close(self) -> None:
         """Removes the handler of `save_on_sigterm`, and explains a resumed run without an epoch."""
         if self._resumption is not None:
+            self._copies.search()
+            self._load_copies()
             LOG.warning(
                 f"dance.gan: this run has trained nothing; the checkpoints in {self._files.root} have "
                 f"{self.position.epoch} epochs already. Ask for more, or pass another folder to start anew"
@@ -350,6 +404,14 @@ class Checkpoints:
         if self._is_terminated:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
+
+
+def _has_weights(state: object) -> bool:
+    if isinstance(state, Mapping):
+        state = list(state.values())
+    if isinstance(state, (list, tuple)):
+        return any(map(_has_weights, state))
+    return isinstance(state, Tensor) and state.dim() > 1
 
 
 def _is_main_thread() -> bool:

@@ -1,16 +1,24 @@
-"""Finds a script's learning rate schedulers, and moves them to the point at which a run continues."""
+"""Finds a script's learning rate schedulers, reads them, and replays their steps."""
 
 from __future__ import annotations
 
+import inspect
 import math
 import warnings
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
+from dance.base.packing import pack
+from dance.gan.attached.base.arguments import unwrap_optimizer
+from dance.gan.attached.saving.instances import find_instances
+from dance.gan.attached.saving.script_settings import list_settings
+
+_ENDS = ("T_max", "total_iters", "milestones")
 _PLATEAU_PROGRESS = ("best", "num_bad_epochs", "cooldown_counter", "last_epoch")
 
 
@@ -24,13 +32,80 @@ def find_schedulers(objects: Mapping[str, object]) -> dict[str, LRScheduler]:
     return schedulers
 
 
-def advance_scheduler(scheduler: LRScheduler, count: int) -> None:
-    """Steps the scheduler of a rank whose checkpoint is older than the run, until it has ``count`` steps."""
-    if isinstance(scheduler, ReduceLROnPlateau) or not hasattr(scheduler, "last_epoch"):
-        return
-    if scheduler.last_epoch == count + 1:  # it has stepped in the interrupted batch, which is repeated
-        scheduler.last_epoch = count
-    _take_steps(scheduler, count - scheduler.last_epoch)
+def search_schedulers(optimizers: Sequence[Optimizer], *, with_frozen: bool) -> list[list[LRScheduler]]:
+    """Returns the schedulers of each optimizer, except the parts of a SequentialLR or ChainedScheduler."""
+    found = [
+        each for each in find_instances(LRScheduler, with_frozen=with_frozen) if hasattr(each, "optimizer")
+    ]
+    parts = {part for scheduler in found for part in getattr(scheduler, "_schedulers", ())}
+    roots = [scheduler for scheduler in found if scheduler not in parts]
+    return [[root for root in roots if unwrap_optimizer(root.optimizer) is each] for each in optimizers]
+
+
+def describe_scheduler(scheduler: LRScheduler) -> str:
+    """Returns a text by which the schedulers of one optimizer have the same order in every run."""
+    functions = getattr(scheduler, "lr_lambdas", ())
+    lines = [f"{each.__code__.co_firstlineno:08}" for each in functions if inspect.isfunction(each)]
+    return f"{type(scheduler).__name__} {lines} {list_settings(read_state(scheduler))}"
+
+
+def read_state(scheduler: LRScheduler) -> dict[str, Any]:
+    """Returns its state without the entries that the script builds again, such as a function."""
+    return {name: value for name, value in scheduler.state_dict().items() if _can_store(value)}
+
+
+def _can_store(value: object) -> bool:
+    if isinstance(value, (int, float, str)):
+        return True
+    if isinstance(value, list):
+        return all(map(_can_store, value))
+    try:
+        pack(value)
+    except ValueError:
+        return False
+    return True
+
+
+def list_landmarks(scheduler: LRScheduler) -> dict[str, int]:
+    """Returns the integers through which a script can build only the rest of a schedule.
+
+    Those are its ends and milestones, and the variables that the function of a `LambdaLR` reads.
+    """
+    landmarks = {}
+    for name in _ENDS:
+        value = getattr(scheduler, name, None)
+        if isinstance(value, Collection):
+            value = max(value, default=None)
+        if isinstance(value, int):
+            landmarks[name] = value
+    for function in getattr(scheduler, "lr_lambdas", ())[:1]:
+        variables = _list_variables(function)
+        landmarks |= {f"variable {name}": value for name, value in variables.items() if type(value) is int}
+    return landmarks
+
+
+def _list_variables(function: Callable[..., float]) -> dict[str, Any]:
+    """Returns the values that ``function`` can read, and their attributes."""
+    variables = {"self": getattr(function, "__self__", function), **getattr(function, "keywords", {})}
+    if inspect.isfunction(function):
+        with suppress(ValueError):  # a variable has no value yet
+            closure = inspect.getclosurevars(function)
+            variables |= {**closure.globals, **closure.nonlocals}
+        variables |= {str(index): value for index, value in enumerate(function.__defaults__ or ())}
+    for name, value in list(variables.items()):
+        attributes = getattr(value, "__dict__", {})
+        variables |= {f"{name}.{key}": attribute for key, attribute in attributes.items()}
+    return variables
+
+
+def select_first(landmarks: Mapping[str, int]) -> dict[str, int]:
+    """Returns the ends, and the variables that could be the first epoch of a new run."""
+    return {name: value for name, value in landmarks.items() if name in _ENDS or value in (0, 1)}
+
+
+def is_shifted(old: Mapping[str, int], new: Mapping[str, int], shift: int) -> bool:
+    """Returns whether an end has come ``shift`` steps nearer, or a first epoch has grown by so many."""
+    return any(new.get(name) == value + (-shift if name in _ENDS else shift) for name, value in old.items())
 
 
 def has_new_function(scheduler: LRScheduler, saved_state: Mapping[str, Any]) -> bool:
@@ -76,18 +151,22 @@ def restart_schedulers(optimizer: Optimizer, schedulers: Collection[LRScheduler]
 def replay_scheduler(scheduler: LRScheduler, saved_state: Mapping[str, Any]) -> None:
     """Takes a new ``scheduler`` as far as the one of ``saved_state`` had come, which had other settings."""
     if not isinstance(scheduler, ReduceLROnPlateau):
-        _take_steps(scheduler, _count_steps(saved_state) - _count_steps(scheduler.state_dict()))
+        take_steps(scheduler, _count_saved_steps(saved_state) - count_steps(scheduler))
     elif saved_state.get("mode") == scheduler.mode:
         vars(scheduler).update({name: saved_state[name] for name in _PLATEAU_PROGRESS})
 
 
-def _count_steps(state: Mapping[str, Any]) -> int:
+def count_steps(scheduler: LRScheduler) -> int:
+    return int(getattr(scheduler, "last_epoch", None) or _count_saved_steps(scheduler.state_dict()))
+
+
+def _count_saved_steps(state: Mapping[str, Any]) -> int:
     if "last_epoch" not in state and "_schedulers" in state:  # of a ChainedScheduler
-        return _count_steps(state["_schedulers"][0])
+        return _count_saved_steps(state["_schedulers"][0])
     return int(state.get("last_epoch", 0))
 
 
-def _take_steps(scheduler: LRScheduler, num_steps: int) -> None:
+def take_steps(scheduler: LRScheduler, num_steps: int) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the optimizer has not stepped yet
         for _ in range(num_steps):

@@ -24,7 +24,27 @@ def convert_checkpoint(fields: Mapping[str, Any]) -> dict[str, Any]:
     converted = convert_gan_state(fields)
     if settings.get("pipeline") is not None and "patience_s" not in settings:
         _pin_joining(converted["role"])
+    if "schedule_units" in converted:  # up to 0.13
+        units = converted.pop("schedule_units")
+        converted["paces"] = _convert_units(units)
+        _undo_interrupted_steps(units, converted)
     return {**converted, "settings": _LATER_SETTINGS | settings}
+
+
+def _convert_units(units: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+    """A registered scheduler took one step per "step" or per "epoch", from the beginning of the run."""
+    per_step = {"batches": 1, "batch_steps": 1}
+    per_epoch = {"batches": 1, "epoch_steps": [1]}
+    return {name: per_step if unit == "step" else per_epoch for name, unit in units.items()}
+
+
+def _undo_interrupted_steps(units: Mapping[str, str], fields: Mapping[str, Any]) -> None:
+    """A scheduler was saved with its step in the interrupted batch, which a resume repeats."""
+    step = fields["position"]["step"]
+    for name, unit in units.items():
+        state = fields["objects"].get(name, {})
+        if unit == "step" and state.get("last_epoch") == step + 1:
+            state["last_epoch"] = step
 
 
 def convert_gan_state(state: Mapping[str, Any]) -> dict[str, Any]:

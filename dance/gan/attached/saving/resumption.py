@@ -111,7 +111,7 @@ class Resumption:
         It also has the saved "initial_lr", which a scheduler with a ``last_epoch`` needs, and which includes
         what the script does to the rate before it builds the scheduler.
         """
-        if index not in self._old_script.scheduled_groups:
+        if not self.had_scheduler(index):
             return deepcopy(self._param_groups[index])
         groups = deepcopy(self._script.param_groups[index])
         for group, resumed_group in zip(groups, deepcopy(self._param_groups[index]), strict=True):
@@ -120,22 +120,43 @@ class Resumption:
                 group.setdefault("initial_lr", deepcopy(group["lr"]))
         return groups
 
+    def had_scheduler(self, index: int) -> bool:
+        """Earlier releases saved only registered schedulers. Others have left their "initial_lr"."""
+        if index in self._old_script.scheduled_groups:
+            return True
+        saved_group = self.checkpoint.param_groups[index][0]
+        return "initial_lr" in saved_group and not self.checkpoint.has_all_schedulers
+
+    def adopt_rates(self, index: int) -> None:
+        """Continues with the present rates of an optimizer, instead of the saved ones."""
+        self._param_groups[index] = deepcopy(read_hyperparameters(self._optimizers[index]))
+
     def load_hyperparameters(self) -> None:
         for index, optimizer in enumerate(self._optimizers):
             set_hyperparameters(optimizer, self._list_initial_groups(index))
 
+    def load_rates(self, index: int) -> None:
+        """Gives an optimizer the hyperparameters with which the run continues."""
+        set_hyperparameters(self._optimizers[index], deepcopy(self._param_groups[index]))
+
     def restore_scheduled_rates(self) -> None:
-        """Undoes changes since a scheduler was registered, as the saved rates include them already."""
-        for index in self._script.scheduled_groups:
-            optimizer = self._optimizers[index]
-            groups = self._param_groups[index]
+        """Undoes changes since a scheduler was loaded, as the saved rates include them already.
+
+        An optimizer whose scheduler is none of torch's gets its saved rates too, unless that has set others.
+        """
+        for index, optimizer in enumerate(self._optimizers):
             settings = list_settings(read_hyperparameters(optimizer))
-            set_hyperparameters(optimizer, groups)
-            if changes := describe_changes(settings, settings | list_settings(groups)):
-                LOG.warning(
-                    f"dance.gan: the saved schedule changes {changes} in {self._name_optimizer(index)}; "
-                    "to use other values, set them before attach"
-                )
+            if index in self._script.scheduled_groups:
+                self.load_rates(index)
+                if changes := describe_changes(settings, settings | list_settings(self._param_groups[index])):
+                    LOG.warning(
+                        f"dance.gan: the saved schedule changes {changes} in {self._name_optimizer(index)}; "
+                        "to use other values, set them before attach"
+                    )
+            elif index not in self._old_script.scheduled_groups:
+                is_untouched = list_settings(self._list_initial_groups(index)).items() <= settings.items()
+                if is_untouched:
+                    self.load_rates(index)
 
     def load_objects(self, objects: Mapping[str, Stateful]) -> None:
         """Loads newly registered ``objects``, whose settings have been added to those of the script."""
@@ -154,7 +175,7 @@ class Resumption:
                 )
                 self._replay_schedule(index, schedulers)
                 replayed_names.update(schedulers)
-            set_hyperparameters(optimizer, deepcopy(self._param_groups[index]))
+            self.load_rates(index)
         for name, target in objects.items():
             if name not in self.checkpoint.objects:
                 warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=4)
@@ -203,4 +224,4 @@ class Resumption:
             replay_scheduler(scheduler, self._get_scheduler_state(name))
         # Reductions on a plateau cannot be computed again.
         if not any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in schedulers.values()):
-            self._param_groups[index] = read_hyperparameters(optimizer)
+            self.adopt_rates(index)

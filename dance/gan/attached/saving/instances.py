@@ -1,0 +1,27 @@
+"""Finds objects that a script has made, but has not passed to dance."""
+
+from __future__ import annotations
+
+import gc
+from typing import TypeVar, cast
+
+_T = TypeVar("_T")
+
+
+def find_instances(base: type[_T], *, with_frozen: bool = False) -> list[_T]:
+    """Returns the instances of ``base`` and its subclasses, in no fixed order. It takes tens of milliseconds.
+
+    To see those that `gc.freeze` has hidden, ``with_frozen`` unfreezes all objects and freezes them again.
+    """
+    classes: list[type] = [base]
+    for each in classes:
+        classes.extend(type.__subclasses__(each))
+    known_classes = set(classes)
+    must_unfreeze = with_frozen and gc.get_freeze_count() > 0
+    if must_unfreeze:
+        gc.collect()  # garbage must not be frozen
+        gc.unfreeze()
+    instances = [cast(_T, each) for each in gc.get_objects() if type(each) in known_classes]
+    if must_unfreeze:
+        gc.freeze()
+    return instances

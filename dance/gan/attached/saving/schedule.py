@@ -1,0 +1,220 @@
+"""`Schedule` follows one learning rate scheduler, and moves it to the point at which a run continues."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+
+from dance.gan.attached.base.modes import Hyperparameters, read_hyperparameters, set_hyperparameters
+from dance.gan.attached.base.role import Position
+from dance.gan.attached.saving.lr_schedulers import (
+    count_steps,
+    is_shifted,
+    list_landmarks,
+    read_state,
+    restart_schedulers,
+    select_first,
+    take_steps,
+)
+
+_BATCHES_TO_KNOW = 2  # after so many it is clear whether the script steps a scheduler in every batch
+
+
+@dataclass
+class Pace:
+    """How a script steps a scheduler. The names of the fields are stored keys.
+
+    Attributes:
+        epoch: With ``step``, the latest point of the run at which the scheduler was seen.
+        step: See ``epoch``.
+        count: The steps that the scheduler had taken at that point.
+        batches: The batches that were watched.
+        batch_steps: The scheduler's steps within them.
+        epoch_steps: Its steps between two epochs, for the last two such times.
+        missed_steps: The steps of the run that it lacks if it turns out to step in every batch.
+        landmarks: The result of `list_landmarks` in the first run.
+        is_renewed: Whether the script makes it anew for every epoch.
+    """
+
+    epoch: int = 0
+    step: int = 0
+    count: int = 0
+    batches: int = 0
+    batch_steps: int = 0
+    epoch_steps: list[int] = field(default_factory=list)
+    missed_steps: int = 0
+    landmarks: dict[str, int] = field(default_factory=dict)
+    is_renewed: bool = False
+
+    def predict_count(self, epoch: int, step: int) -> int:
+        """Returns the count before a batch. Until the script has shown otherwise, it steps once an epoch."""
+        per_batch = self.batch_steps / max(self.batches, 1)
+        per_epoch = min(self.epoch_steps, default=int(self.batch_steps == 0))
+        return self.count + round(per_batch * (step - self.step)) + per_epoch * (epoch - self.epoch)
+
+
+class Snapshot(NamedTuple):
+    """The state of a scheduler, and the values that it has given to its optimizer."""
+
+    state: dict[str, Any]
+    param_groups: Hyperparameters
+    num_steps: int
+
+
+class Schedule:
+    """A scheduler of the optimizer at ``index``, with its `Pace`.
+
+    Its ``state_dict`` is that of the scheduler, so that a site can copy it from a peer.
+    """
+
+    def __init__(self, scheduler: LRScheduler, index: int, position: Position) -> None:
+        self.scheduler = scheduler
+        self.index = index
+        self.first_epoch = position.epoch
+        self.before_batch: Snapshot | None = None
+        self.is_copied = False  # from a peer, since the last batch
+        self._offset = 0  # the steps that the script has subtracted from its schedule itself
+        self.pace = Pace(
+            position.epoch, position.step, self.count, landmarks=select_first(list_landmarks(scheduler))
+        )
+
+    @property
+    def count(self) -> int:
+        return self._offset + count_steps(self.scheduler)
+
+    def state_dict(self) -> dict[str, Any]:
+        return read_state(self.scheduler)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self._offset == 0:
+            self.scheduler.load_state_dict(self.scheduler.state_dict() | deepcopy(dict(state)))
+        self.is_copied = True
+
+    def take_snapshot(self) -> Snapshot:
+        param_groups = read_hyperparameters(self.scheduler.optimizer)
+        return Snapshot(deepcopy(self.state_dict()), deepcopy(param_groups), self.count)
+
+    def restore(self, snapshot: Snapshot) -> None:
+        state, param_groups, _ = deepcopy(snapshot)
+        self.scheduler.load_state_dict(self.scheduler.state_dict() | state)
+        set_hyperparameters(self.scheduler.optimizer, param_groups)
+
+    def mark(self, epoch: int, step: int) -> None:
+        """Notes that the present count is the right one for this point of the run."""
+        self.pace.epoch = epoch
+        self.pace.step = step
+        self.pace.count = self.count
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Counts the steps since the last epoch."""
+        pace = self.pace
+        if epoch == pace.epoch + 1 and self.count >= pace.count:
+            pace.epoch_steps = [*pace.epoch_steps[-1:], self.count - pace.count]
+        self.mark(epoch, pace.step)
+
+    def end_batch(self, step: int) -> None:
+        """Counts the steps within the batch of ``step``."""
+        pace = self.pace
+        if step + 1 != pace.step:  # else it was an extra step
+            pace.batches += 1
+            pace.batch_steps += max(self.count - pace.count, 0)
+        if pace.batches >= _BATCHES_TO_KNOW:
+            if pace.batch_steps >= pace.batches:
+                self._advance(self.count + pace.missed_steps)
+            pace.missed_steps = 0
+        self.mark(pace.epoch, step + 1)
+
+    def skip_to(self, epoch: int, step: int) -> None:
+        """Takes the steps that the script would have taken since the last `mark`."""
+        pace = self.pace
+        count = pace.predict_count(epoch, step)
+        if pace.batches == 0:
+            pace.missed_steps += max(step - pace.step - (count - pace.count), 0)
+        self._advance(count)
+        self.mark(epoch, step)
+
+    def _advance(self, count: int) -> None:
+        if not isinstance(self.scheduler, ReduceLROnPlateau):  # its steps need the script's metric
+            take_steps(self.scheduler, count - self.count)
+
+    def save(self, position: Position) -> tuple[Snapshot, Pace]:
+        """Returns what a resume from ``position`` needs. An interrupted batch is repeated, with its steps."""
+        if position.is_interrupted and self.before_batch is not None:
+            count = self.before_batch.num_steps
+            return self.before_batch, replace(
+                self.pace, epoch=position.epoch, step=position.step, count=count
+            )
+        pace = self.pace
+        if self.count != pace.count:  # the script has stepped it since its loop
+            pace = replace(pace, epoch=position.epoch, step=position.step, count=self.count)
+        return self.take_snapshot(), pace
+
+    def adopt_shift(self, pace: Pace, position: Position) -> bool:
+        """Returns whether the script has built only the rest of its schedule, and then counts from there."""
+        shift = pace.predict_count(position.epoch, position.step) - self.count
+        if shift <= 0 or not is_shifted(pace.landmarks, list_landmarks(self.scheduler), shift):
+            return False
+        self._offset += shift
+        return True
+
+    def continue_pace(self, pace: Pace | None, position: Position) -> None:
+        """Takes the ``pace`` of a checkpoint or a peer. Without one, the count is right for ``position``."""
+        self.is_copied = False
+        if pace is None:
+            self.mark(position.epoch, position.step)
+            return
+        if self._offset == 0:  # else later runs compare with the first one
+            pace.landmarks = self.pace.landmarks
+        self.pace = pace
+
+    def infer(self, saved_groups: Hyperparameters, position: Position) -> None:
+        """Moves to the ``position`` of a checkpoint that has only the rates of this scheduler.
+
+        If they fit both a step per epoch and a step per batch, the next batches decide.
+        """
+        count = self.count
+        num_calls = getattr(self.scheduler, "_step_count", 0)
+        if count > 0 and num_calls == 1:  # it was given a `last_epoch`, so its rate lacks the earlier steps
+            restart_schedulers(self.scheduler.optimizer, [self.scheduler])
+        elif count == 1 and position.epoch > 1:  # the script steps it before each epoch
+            count += position.epoch
+        if count == 0:
+            count = self._search_count(saved_groups, position)
+        self._advance(count)
+        self.mark(position.epoch, position.step)
+        if self.count <= position.epoch:
+            self.pace.missed_steps = position.step - self.count
+
+    def _search_count(self, saved_groups: Hyperparameters, position: Position) -> int:
+        """Returns the count that gives the saved rates. The scheduler must be at count 0, and stays there."""
+        start = self.take_snapshot()
+        counts = []
+        with suppress(ValueError):  # OneCycleLR has ended
+            for count in range(position.started_steps + 1):
+                self._advance(count)
+                if _have_equal_factors(saved_groups, read_hyperparameters(self.scheduler.optimizer)):
+                    counts.append(count)
+        self.restore(start)
+        if position.epoch in counts or position.epoch - 1 in counts:
+            return position.epoch
+        if counts == [0] and isinstance(self.scheduler, LambdaLR):  # its function adds the earlier steps
+            self._offset = position.step
+            return position.step
+        return min(max(counts, default=position.epoch), position.step)
+
+
+def _have_equal_factors(first: Hyperparameters, second: Hyperparameters) -> bool:
+    """Returns whether the rates have fallen equally from their initial ones."""
+    return all(
+        math.isclose(*map(_compute_factor, pair), rel_tol=1e-6) for pair in zip(first, second, strict=True)
+    )
+
+
+def _compute_factor(group: Mapping[str, Any]) -> float:
+    return float(group["lr"]) / (float(group.get("initial_lr", 0.0)) or 1.0)

@@ -1,0 +1,75 @@
+"""`Schedules` finds and names the learning rate schedulers of the optimizers that `attach` has got."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from weakref import WeakSet
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from dance.gan.attached.base.arguments import unwrap_optimizer
+from dance.gan.attached.base.role import Position
+from dance.gan.attached.saving.lr_schedulers import describe_scheduler, search_schedulers
+from dance.gan.attached.saving.schedule import Schedule
+
+
+class Schedules:
+    """The schedules of ``optimizers``, which are in checkpoints if ``is_saved``.
+
+    An optimizer does not know its schedulers, so the garbage collector is asked for them.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], *, is_saved: bool) -> None:
+        self.is_saved = is_saved
+        self.by_name: dict[str, Schedule] = {}
+        self._optimizers = optimizers
+        self._seen = WeakSet[LRScheduler]()
+        self._found_names: dict[int, list[str]] = {}  # by the index of the optimizer
+        self._has_searched = False
+
+    def add(self, schedulers: Mapping[str, LRScheduler], position: Position) -> dict[str, Schedule]:
+        """Follows those of ``schedulers`` that belong to the optimizers, and returns their schedules."""
+        schedules = {}
+        for name, scheduler in schedulers.items():
+            optimizer = unwrap_optimizer(scheduler.optimizer)
+            if optimizer in self._optimizers:
+                schedules[name] = Schedule(scheduler, self._optimizers.index(optimizer), position)
+                self._seen.add(scheduler)
+        self.by_name.update(schedules)
+        return schedules
+
+    def search(self, position: Position) -> dict[str, Schedule]:
+        """Adds the schedulers that the script has made since the last epoch, in place of the earlier ones."""
+        is_first = not self._has_searched
+        self._has_searched = True
+        is_scheduled = ["initial_lr" in optimizer.param_groups[0] for optimizer in self._optimizers]
+        if not is_first and not (self.is_saved and any(is_scheduled)):
+            return {}
+        found = search_schedulers(self._optimizers, with_frozen=False)
+        if is_first and any(is_scheduled[index] and not each for index, each in enumerate(found)):
+            found = search_schedulers(self._optimizers, with_frozen=True)
+        schedules: dict[str, Schedule] = {}
+        for index, schedulers in enumerate(found):
+            if new := [scheduler for scheduler in schedulers if scheduler not in self._seen]:
+                schedules |= self._replace(index, new, position)
+        return schedules
+
+    def _replace(self, index: int, schedulers: list[LRScheduler], position: Position) -> dict[str, Schedule]:
+        if self.is_saved and len(set(map(describe_scheduler, schedulers))) < len(schedulers):
+            raise ValueError(
+                f"attach: an optimizer has equal {type(schedulers[0]).__name__} schedulers, which a resume "
+                "could not tell apart; name them, as in gan.register_for_checkpointing(first=..., second=...)"
+            )
+        earlier = [self.by_name.pop(name) for name in self._found_names.get(index, ())]
+        ordered = enumerate(sorted(schedulers, key=describe_scheduler))
+        named = {f"scheduler {number} of optimizer {index}": scheduler for number, scheduler in ordered}
+        schedules = self.add(named, position)
+        for schedule in schedules.values():
+            schedule.pace.is_renewed = any(each.first_epoch == position.epoch - 1 for each in earlier)
+        self._found_names[index] = list(schedules)
+        return schedules
+
+    def has_plateau(self, index: int) -> bool:
+        schedulers = [schedule.scheduler for schedule in self.by_name.values() if schedule.index == index]
+        return any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in schedulers)
