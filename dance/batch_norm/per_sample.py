@@ -3,10 +3,11 @@
 With plain noise, a site's real batch has only its own data, but its generated batch has those of all sites.
 BatchNorm would shift and scale the two differently, so that samples which resemble no site's data score best.
 
-Such a layer first applies its running statistics, as in eval mode, which preserves a pretrained network. Each
-sample then normalizes itself in part, as under LayerNorm. Without that part the network learns more slowly,
-and with all of it a network without biases could not see a sample's contrast. The running statistics follow
-the samples by one shift and one factor for all channels, so that eval mode stays close to training.
+Such a layer applies its running statistics, as in eval mode, which preserves a pretrained network. For rows of
+features that is all, since more made GANs on points worse. An image or a signal then normalizes itself in
+part, as under LayerNorm. Without that part a convolutional network learns more slowly, and with all of it one
+without biases could not see a sample's contrast. The running statistics follow these samples by one shift and
+one factor for all channels, so that eval mode stays close to training.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from dance.batch_norm.finding import is_batch_norm, is_own_call, refuse_scripted
 from dance.batch_norm.stub import Stub
 from dance.batch_norm.transforms import find_transform
 
-SHARE = 0.9  # of a sample in its own mean and variance
+SHARE = 0.75  # of a sample in its own mean and variance
 MOMENTUM = 0.25  # per step
 
 
@@ -81,19 +82,21 @@ class _SampleLayer:
         if running_mean is not None and running_var is not None:
             self._running = running_mean, running_var, eps
             values = F.batch_norm(values, running_mean.to(values), running_var.to(values), eps=eps)
-        variance, mean = torch.var_mean(values, list(range(1, values.ndim)), correction=0, keepdim=True)
-        if self.is_in_step and find_transform([values]) is None:
-            self._moments.append(torch.stack([mean.mean(), (variance + mean.square()).mean()]).detach())
-
-        # These are the moments of a mixture of the sample and of standard normal values.
-        mixed_variance = SHARE * variance + (1 - SHARE) * (1 + SHARE * mean.square())
-        output = (values - SHARE * mean) * mixed_variance.rsqrt()
+        output = self._normalize_samples(values) if input.ndim > 2 else values
         channel_shape = (-1, *(1 for _ in input.shape[2:]))
         if weight is not None:
             output = output * weight.view(channel_shape)
         if bias is not None:
             output = output + bias.view(channel_shape)
         return output.to(input.dtype)
+
+    def _normalize_samples(self, values: Tensor) -> Tensor:
+        """Takes the moments of a mixture of each sample and of standard normal values."""
+        variance, mean = torch.var_mean(values, list(range(1, values.ndim)), correction=0, keepdim=True)
+        if self.is_in_step and find_transform([values]) is None:
+            self._moments.append(torch.stack([mean.mean(), (variance + mean.square()).mean()]).detach())
+        mixed_variance = SHARE * variance + (1 - SHARE) * (1 + SHARE * mean.square())
+        return (values - SHARE * mean) * mixed_variance.rsqrt()
 
     def end_step(self) -> None:
         moments = self._moments

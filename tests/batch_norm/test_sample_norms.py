@@ -30,9 +30,9 @@ def test_it_equals_layer_norm_over_the_sample_and_standard_values():
         nn.init.uniform_(tensor, 0.5, 2)
     batch = BATCH.clone().requires_grad_()
     standardized = functional.batch_norm(batch, layer.running_mean, layer.running_var).flatten(1)
-    rows = torch.cat([standardized, batch.new_tensor([-1, 1]).expand(5, 2)], 1)
+    rows = torch.cat([standardized, batch.new_tensor([-1, 1] * 3).expand(5, 6)], 1)
     assert standardized.shape[1] / rows.shape[1] == SHARE
-    normalized = functional.layer_norm(rows, [20], eps=0)[:, :18].view_as(batch)
+    normalized = functional.layer_norm(rows, [24], eps=0)[:, :18].view_as(batch)
     expected = normalized * layer.weight.view(3, 1, 1) + layer.bias.view(3, 1, 1)
     start(layer)
 
@@ -65,6 +65,16 @@ def test_eval_mode_follows_the_training_and_survives_an_overflow():
     norms.remove()
     assert "forward" not in vars(layer)
     torch.testing.assert_close(layer.eval()(batch), output)
+
+
+def test_rows_of_features_get_the_running_statistics():
+    layer = nn.BatchNorm1d(18).double()
+    layer(BATCH.flatten(1))
+    expected = copy.deepcopy(layer).eval()(BATCH.flatten(1))
+    norms = start(layer)
+    layer(BATCH.flatten(1))
+    norms.end_step()
+    torch.testing.assert_close(layer(BATCH.flatten(1)), expected)
 
 
 def test_copies_are_plain():
