@@ -29,7 +29,7 @@ class PlainLocalSGD:
 
     def sync(self):
         change = self.start - parameters_to_vector(self.weights)  # this rank's pseudo-gradient
-        dance.distributed.all_reduce(change, dist.ReduceOp.AVG, feedback=self.feedback, min_bytes=0)
+        dance.distributed.all_reduce(change, dist.ReduceOp.AVG, feedback=self.feedback, key="w", min_bytes=0)
         self.start.grad = change
         self.outer.step()  # with averaging: start -= change
         self.begin_round()

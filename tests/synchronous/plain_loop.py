@@ -40,6 +40,7 @@ class Script:
     optimizer: str = "AdamW"
     has_scaler: bool = False
     accumulates: int = 1
+    habit: str = ""  # or "masks", "discards"
     step_s: float = 0.05
     timeout_s: float = 10.0
     min_ranks: int = 1
@@ -93,6 +94,8 @@ class Learner:
         torch.manual_seed(seed)
         self.script = script
         self.model = nn.Sequential(nn.Linear(48, 64), nn.Tanh(), nn.Linear(64, 48)).to(script.dtype)
+        if script.habit == "masks":
+            self.model[0].weight.register_hook(torch.triu)
         params = self.model.parameters()
         if script.optimizer == "SGD":
             self.optimizer = torch.optim.SGD(params, 0.05, momentum=0.5)
@@ -102,6 +105,10 @@ class Learner:
         self.scaler = torch.amp.GradScaler("cpu", 64.0, growth_interval=3, enabled=script.has_scaler)
 
     def compute(self, step, nodes):
+        if self.script.habit == "discards":
+            self.model(torch.ones(48)).sum().backward()
+            self.model[0].weight.grad.sum()  # a run averages what is read
+            self.model.zero_grad()
         seeds = [torch.Generator().manual_seed(10 * step + node) for node in nodes]
         rows = torch.cat([torch.randn(8, 48, generator=seed) for seed in seeds]).to(self.script.dtype)
         loss = (self.model(rows) - rows).square().sum(1).mean()

@@ -26,6 +26,8 @@ HABITS = {
     "SGD": {"codec": "lowrank:bits=1", "optimizer": "SGD"},
     "int8": {"codec": "int8"},
     "steps that only accumulate": {"codec": "lowrank:bits=1", "accumulates": 3},
+    "a masked gradient": {"codec": "lowrank:bits=1", "habit": "masks"},
+    "discarded gradients": {"codec": "lowrank:bits=1", "habit": "discards"},
 }
 
 
