@@ -10,6 +10,7 @@ import torch.distributed as dist
 
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_op, check_tensors
+from dance.distributed.eager import run_eagerly
 from dance.distributed.execution import submit
 from dance.distributed.group import get_state
 from dance.distributed.hierarchy import GroupLike, process_group
@@ -20,6 +21,7 @@ from dance.distributed.work import Work
 ReduceOp = dist.ReduceOp
 
 
+@run_eagerly
 def all_reduce(
     tensor: torch.Tensor,
     op: Any = ReduceOp.SUM,
@@ -90,6 +92,7 @@ def all_reduce(
     return work
 
 
+@run_eagerly
 def all_reduce_coalesced(
     tensors: Sequence[torch.Tensor],
     op: Any = ReduceOp.SUM,
@@ -147,6 +150,7 @@ def all_reduce_coalesced(
     return submit(request, group)
 
 
+@run_eagerly
 def reduce_scatter_tensor(
     output: torch.Tensor,
     input: torch.Tensor,

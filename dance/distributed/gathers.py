@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
+from dance.distributed.eager import run_eagerly
 from dance.distributed.execution import submit
 from dance.distributed.group import get_group_and_state, get_state
 from dance.distributed.hierarchy import GroupLike, process_group
@@ -19,6 +20,7 @@ from dance.distributed.request import MIN_BYTES, CodecLike, Request, make_bundle
 from dance.distributed.work import Work
 
 
+@run_eagerly
 def all_gather_into_tensor(
     output: torch.Tensor | None = None,
     input: torch.Tensor | None = None,
@@ -76,6 +78,7 @@ def _pick_alias(caller: str, **names: torch.Tensor | None) -> torch.Tensor:
     return tensors[0]
 
 
+@run_eagerly
 def all_gather(
     tensor_list: Sequence[torch.Tensor],
     tensor: torch.Tensor,
@@ -123,6 +126,7 @@ def all_gather(
     return submit(request, group)
 
 
+@run_eagerly
 def broadcast(
     tensor: torch.Tensor,
     src: int | None = None,

@@ -8,6 +8,7 @@ import torch
 
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
+from dance.distributed.eager import run_eagerly
 from dance.distributed.execution import submit
 from dance.distributed.group import get_group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
@@ -15,6 +16,7 @@ from dance.distributed.request import MIN_BYTES, NONE, CodecLike, Request, is_po
 from dance.distributed.work import Work
 
 
+@run_eagerly
 def all_to_all_single(
     output: torch.Tensor,
     input: torch.Tensor,
@@ -97,6 +99,7 @@ def _split_into_spans(name: str, tensor: torch.Tensor, sizes: list[int], world: 
     return spans
 
 
+@run_eagerly
 def neighbor_exchange(
     tensor_list: Sequence[torch.Tensor],
     tensor: torch.Tensor,

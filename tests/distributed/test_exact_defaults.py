@@ -173,6 +173,26 @@ def test_a_policy_keeps_coalesced_tensors_apart():
     run_ranks(reduce_with_policy, 2)
 
 
+def call_in_compiled_function(rank):
+    @torch.compile(backend="eager")
+    def step(x):
+        gathered = x.new_empty(2, len(x))
+        dd.all_gather_into_tensor(gathered, 2 * x)
+        sums = [x.clone(), x[:200] / 1024]
+        dd.all_reduce_coalesced(sums)
+        return gathered / 2, sums[1]
+
+    rows = torch.stack([draw_tensors(peer)[0] for peer in range(2)])
+    for _ in range(2):
+        gathered, small_sum = step(rows[rank])
+        assert torch.equal(gathered, rows)
+        assert torch.equal(small_sum, rows[:, :200].sum(0) / 1024)
+
+
+def test_a_compiled_function_may_make_the_calls():
+    run_ranks(call_in_compiled_function, 2)
+
+
 def call_without_key(rank):
     feedback = dance.ErrorFeedback("int8")
     x = torch.ones(4)
