@@ -1,8 +1,9 @@
-"""Progress lines, and warnings about scripts that would go wrong in silence.
+"""Progress lines, and warnings and refusals for scripts that would go wrong in silence.
 
 Nothing here changes a result. `report` writes the log of rank 0, and `watch` follows the script's loop.
 
     habits, stalls, unseen_steps            mistakes of scripts
+    data_guard, resemblance                 real data among the generator's inputs
     advice, skew_meter                      the bytes of both layouts, equal seeds, and the skew
     comparisons, comparison_probe           discriminators that compare the samples of a batch
     sample_moments                          whether the sites' samples differ

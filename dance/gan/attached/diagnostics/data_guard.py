@@ -185,8 +185,8 @@ def _is_resized(images: Tensor, item: Tensor) -> bool:
         return is_same_size and resemblance.are_alike(_read(_thin_out(images)), _read(_thin_out(item)))
     count = min(len(images), len(item), _MAX_IMAGES)
     both = [_select_channels(each[:count]) for each in (images, _to_images(item))]
-    size = [min(both[0].shape[axis], both[1].shape[axis], _MAX_SIDE) for axis in (2, 3)]
-    own, real = (_read(adaptive_avg_pool2d(each.float(), size)).swapaxes(0, 1) for each in both)
+    height, width = (min(both[0].shape[axis], both[1].shape[axis], _MAX_SIDE) for axis in (2, 3))
+    own, real = (_read(adaptive_avg_pool2d(each.float(), (height, width))).swapaxes(0, 1) for each in both)
     # Without the mean of each plane, a label that is spread over a plane has nothing left.
     own, real = (each - each.mean((2, 3), keepdims=True) for each in (own, real))
     return any(resemblance.are_alike(first, second) for first in own for second in real)
