@@ -20,7 +20,7 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.codecs import DTYPES
-from dance.ddp.algorithm import UNCOMPRESSED, Algorithm, warn_if_harmful
+from dance.ddp.algorithm import Algorithm, warn_if_harmful
 from dance.ddp.broadcast_buffers import warn_of_broadcast_buffers
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket
 from dance.ddp.futures import run_after
@@ -186,16 +186,11 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
         if description is None:
             future = _reduce_uncompressed(state.module.group, bucket)
         else:
-            if dist.get_world_size(state.module.group) > 1 and state.codec != UNCOMPRESSED:
-                state.masked.inspect(
-                    description,
-                    parameters,
-                    bucket.buffer(),
-                    state.module.group,
-                    checks_weights=state.step == 0,
-                )
+            if state.masked.is_watching:
+                state.masked.inspect(description, parameters, bucket.buffer(), state.module.group)
             future = _reduce_bucket(state, description, bucket.buffer())
-            state.masked.add_reduction(future)
+            if state.masked.is_watching:
+                state.masked.add_reduction(future)
         if bucket.is_last():
             _finish_step(state)
     end_stall(stall, future, is_last=bucket.is_last())

@@ -41,10 +41,13 @@ class MaskedParameters:
 
     Attributes:
         names: Those parameters; equal at all ranks.
+        is_watching: Whether the buckets of this pass need `inspect` and `add_reduction`.
     """
 
     def __init__(self) -> None:
         self.names: set[str] = set()
+        self.is_watching = False
+        self._checks_weights = False
         self._prefix = ""
         self._num_passes = 0
         self._suspects: list[_Suspects] = []
@@ -57,21 +60,20 @@ class MaskedParameters:
         self._suspects = []
         self._futures = []
 
+    def begin_pass(self, params: Sequence[Tensor], *, checks_weights: bool) -> None:
+        """Watches this pass if any of ``params`` has a hook, or with ``checks_weights`` may be pruned."""
+        self._checks_weights = checks_weights
+        self.is_watching = checks_weights or has_script_hook(*params)
+
     def inspect(
-        self,
-        bucket: Bucket,
-        params: Sequence[Tensor],
-        buffer: Tensor,
-        group: dist.ProcessGroup | None,
-        *,
-        checks_weights: bool,
+        self, bucket: Bucket, params: Sequence[Tensor], buffer: Tensor, group: dist.ProcessGroup | None
     ) -> None:
         """Names the suspects among the gradients in ``buffer``, before that is reduced."""
         views = {}
         for name, param, (start, stop) in zip(bucket.names, params, bucket.spans, strict=True):
-            if (checks_weights or has_script_hook(param)) and name not in self.names:
+            if name not in self.names:
                 grad = buffer[start:stop] if param.grad is None else param.grad
-                if is_masked(param, grad, checks_weights=checks_weights):
+                if is_masked(param, grad, checks_weights=self._checks_weights):
                     views[name] = buffer[start:stop]
         if not views:
             return
@@ -103,6 +105,7 @@ class MaskedParameters:
                 new_names.add(name)
         if new_names:
             _wait_for_device(suspects[0])  # DDP waits only for the futures, which are complete
+        self.is_watching = False
         self._num_passes += 1
         self.names |= new_names
         return new_names

@@ -149,6 +149,11 @@ class ModuleRef:
         for bucket in self._buckets.values():
             bucket.forget_parts()
 
+    def list_parameters(self) -> list[torch.Tensor]:
+        """Returns those that were bound, without a walk through the module."""
+        params = [ref() for ref in self._params.values()]
+        return [param for param in params if param is not None]
+
     def list_with_gradients(self) -> list[str]:
         """Returns the names of the parameters that have a gradient."""
         params = {self._names[key]: ref() for key, ref in self._params.items()}

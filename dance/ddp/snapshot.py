@@ -77,8 +77,8 @@ class SnapshotOrigin:
                 sizes[name] = None
         for name in snapshot["factors"]["factors"]:
             sizes[name] = None
-        for name, residual in snapshot["residuals"]["residuals"].items():
-            sizes[name] = residual.numel()
+        for key, residual in snapshot["residuals"]["residuals"].items():
+            sizes[str(key)] = residual.numel()
         rank_and_world = (snapshot["rank"], snapshot["world"]) if snapshot["world"] else None
         return cls(rank_and_world, sizes, rank_states)
 

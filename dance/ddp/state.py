@@ -358,6 +358,8 @@ class CompressionState(HasRankState):
 
         Raises ValueError if the residuals belong to another world size.
         """
+        if self._in_step:
+            return
         group = self.module.group
         world = dist.get_world_size(group)
         if self._world not in (0, world):
@@ -367,8 +369,6 @@ class CompressionState(HasRankState):
             )
         self._rank = dist.get_rank(group)
         self._world = world
-        if self._in_step:
-            return
         self._in_step = True
         if parameter is not None:
             self.norms.start_round(self.step, group, parameter.device)
@@ -378,6 +378,8 @@ class CompressionState(HasRankState):
         if _is_in_backward() and world > 1:  # a rank that waits in DDP's `join` has no pass of its own
             self._follow_discards()
         self._follow_masks()
+        if world > 1 and self._codec != UNCOMPRESSED:
+            self.masked.begin_pass(self.module.list_parameters(), checks_weights=self.step == 0)
         if self.look_ahead is not None:
             self.look_ahead.note_pass(self.low_rank.find_bits(self._codec))
         # Backward passes that accumulate into the same gradients are forgotten together.

@@ -17,12 +17,13 @@ _SAMPLED_NUMEL = 1024
 _MIN_PRUNED_SHARE = 1 / 32
 
 
-def has_script_hook(param: Tensor) -> bool:
-    """Returns whether the script has a hook that may change the gradient of ``param``."""
-    for hooks in (param._backward_hooks, param._post_accumulate_grad_hooks):
-        for hook in hooks.values() if hooks else ():
-            if not isinstance(hook, WeakHook):
-                return True
+def has_script_hook(*params: Tensor) -> bool:
+    """Returns whether the script has a hook that may change the gradient of any of ``params``."""
+    for param in params:
+        for hooks in (param._backward_hooks, param._post_accumulate_grad_hooks):
+            for hook in hooks.values() if hooks else ():
+                if not isinstance(hook, WeakHook):
+                    return True
     return False
 
 
