@@ -263,7 +263,10 @@ def test_states_of_an_attached_gan_open_whole_and_go_on(release: Path, way: str)
     folder = release / "attached_gans"
     for rank, loaded in enumerate(run_ranks(attached_gans.go_on, attached_gans.RANKS, folder, way)):
         stored = contents.list_leaves(contents.read(folder / f"{way}-{rank}.pt"))
-        assert contents.find_losses(stored, loaded) == [], f"rank {rank}"
+        losses = contents.find_losses(stored, loaded)
+        # A resume clears the ranks' reports of the last round, and counts the bytes of its own start.
+        renewed = ("role/shared/rows", "/bytes_sent")
+        assert [path for path in losses if not path.endswith(renewed)] == [], f"rank {rank}"
 
 
 @each_holder("low_rank/**/*")

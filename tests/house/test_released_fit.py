@@ -27,15 +27,21 @@ PROBE = """
 import os, torch
 from dance.gan import AttachedGan
 
-samples = AttachedGan.samples
+register, samples = AttachedGan.register_for_checkpointing, AttachedGan.samples
+registered = {}
+
+def note_and_register(gan, **objects):
+    registered.update(objects)
+    return register(gan, **objects)
 
 def save_and_sample(gan, *args, **options):
     path = os.path.join(os.path.dirname(__file__), f"rank-{gan.rank:04}.pt")
     if not os.path.exists(path):
-        torch.save(gan.state_dict(), path)
+        objects = {name: each.state_dict() for name, each in registered.items()}
+        torch.save(gan.state_dict() | {"objects": objects}, path)
     return samples(gan, *args, **options)
 
-AttachedGan.samples = save_and_sample
+AttachedGan.register_for_checkpointing, AttachedGan.samples = note_and_register, save_and_sample
 """
 
 
@@ -69,7 +75,8 @@ def assert_resumes_whole(words: tuple[object, ...], monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("PYTHONPATH", os.path.abspath("probe"), prepend=os.pathsep)
     assert dance("fit", *words, "--steps", before.round + 2, "--out", "run") == 0
     loaded = {path.stem: contents.read(path) for path in Path("probe").glob("*.pt")}
-    assert contents.find_losses(contents.list_leaves(stored), contents.list_leaves(loaded)) == []
+    losses = contents.find_losses(contents.list_leaves(stored), contents.list_leaves(loaded))
+    assert [path for path in losses if "/random/" not in path] == []  # those are set at the first batch
     after = gan.load_generator("run")
     assert (after.round, after.class_names) == (before.round + 2, before.class_names)
     assert not torch.equal(after.sample(2, seed=0), before.sample(2, seed=0))

@@ -56,7 +56,9 @@ def draw(generator: Any) -> Any:
 
 
 def compute_outputs() -> dict[str, Any]:
-    outputs = {folder: draw(gan.load_generator(folder)) for folder in ("run", "run/best", "copy")}
+    outputs = {
+        folder: draw(gan.load_generator(folder, all_classes=False)) for folder in ("run", "run/best", "copy")
+    }
     outputs["south"] = draw(gan.load_generator("run", site="south", all_classes=True))
     images = torch.from_numpy(np.random.RandomState(1).rand(2, 3, 32, 32)).float()
     for name in ("classifier", "segmenter"):
@@ -145,7 +147,7 @@ def write(scratch: Path) -> None:
     gan.learn("run", "north.csv", out="classifier.pt2", masks=False, steps=2, compare=False)
     gan.learn("run", "north.csv", out="segmenter.pt2", steps=2, compare=False)
     _write_verdicts()
-    Path("generator.pickle").write_bytes(pickle.dumps(gan.load_generator("run")))
+    Path("generator.pickle").write_bytes(pickle.dumps(gan.load_generator("run", all_classes=False)))
     np.savez("outputs.npz", **compute_outputs())
     for older in sorted(Path("run").glob("checkpoints/*/*"))[:-1]:
         shutil.rmtree(older)
