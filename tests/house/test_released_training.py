@@ -54,7 +54,8 @@ def test_a_run_opens_whole_and_goes_on(name: str, unpacked: Path, tmp_path: Path
     for folder in folders:
         stored = [program.read(folder, rank) for rank in range(program.ranks)]
         for rank, outcome in enumerate(program.resume(folder)):
-            assert program.step == outcome.first_step < outcome.last_step, folder
+            assert program.step in (outcome.first_step, None), folder
+            assert 0 < outcome.first_step < outcome.last_step, folder
             loaded = outcome.loaded or program.read(folder / AGAIN, rank)
             paths = contents.find_losses(stored[rank], loaded)
             losses += [f"{folder.parent.name}/{name}/{rank}/{path}" for path in paths]

@@ -18,7 +18,7 @@ class Program:
     """A function that all ranks call, and what they have saved when it has run in an empty folder.
 
     Attributes:
-        step: The step of the newest complete checkpoint.
+        step: The step of the newest complete checkpoint; None if it differs between releases.
         files: The files of a rank, by the path of their content in its state. A name is a pattern with the
             fields ``rank`` and ``step``.
         is_killed: Whether a signal ends a new run.
@@ -26,7 +26,7 @@ class Program:
     """
 
     function: Callable[[], Outcome]
-    step: int
+    step: int | None
     files: Mapping[str, str]
     ranks: int = 2
     launcher: Launcher = "torchrun"
@@ -111,7 +111,7 @@ PROGRAMS = {
     ),
     "transformers-own-data-resumed": Program(partial(trainers.train_transformers, "local"), 5, _TRANSFORMERS),
     "accelerate-own-data-resumed": Program(trainers.train_accelerate, 8, _ACCELERATE),
-    "lightning-own-data-resumed": Program(trainers.train_lightning, 8, _LIGHTNING),
+    "lightning-own-data-resumed": Program(trainers.train_lightning, None, _LIGHTNING),
     "gan-model-parallel-own-resume": Program(partial(gans.train_with_own_file, "model-parallel"), 12, _OWN),
     "gan-data-parallel-own-resume": Program(partial(gans.train_with_own_file, "data-parallel"), 12, _OWN),
     "gan-model-parallel-preempted": _preempt_gan(layout="model-parallel"),
@@ -131,6 +131,8 @@ RENEWED = (
     r"^0\.6\.0/.*-lowrank-resumed/.*/offsets/",
     # Version 0.6 stored whole residuals. test_released.py checks that their shards deliver what was owed.
     r"^0\.6\.0/hsdp-lowrank-resumed/\d/compression/residuals/",
+    # These count the steps of one process, and only tell whether the ranks' files belong together.
+    r"/\d/dance/steps$",
     # A GAN sets the random generators at its first batch, and repeats the scheduler's step after the save.
     r"/gan-[^/]*/\d/random/",
     r"/gan-(pipelined|synchronous-lowrank)/\d/role/.*/lr$",
