@@ -94,7 +94,7 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
         if has_start and name in trained_names:
             former_names[name] = former_name
 
-    masked_names = _agree_on_masks(shared, reports, own_report)
+    _agree_on_masks(shared, reports, own_report)
     if any(report.is_replaced for report in reports):
         new_starts = {name: get_real_values(survey.parameters[name]) for name in former_names}
         peers.average_unequal(list(new_starts.values()), contributes=model.is_replaced)
@@ -108,7 +108,8 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
         new_starts = _average_loaded_weights(model, sorted(loaded_by_all), former_names, peers)
         # Later loads of single ranks are averaged like updates.
         initial_names = loaded_by_any - loaded_by_all if schedule.round == 0 else set()
-        for name in sorted((initial_names | masked_names) & former_names.keys()):
+        pruned_names = _union(report.pruned for report in reports)  # a codec would round their move to zero
+        for name in sorted((initial_names | pruned_names) & former_names.keys()):
             new_starts[name] = get_real_values(survey.parameters[name])
             contributes = name in own_report.loaded or name not in initial_names
             peers.average_unequal([new_starts[name]], contributes=contributes)
@@ -203,8 +204,8 @@ def _average_fresh_tensors(
     return {name for name, weight in fresh_weights.items() if id(weight) in encodable_ids}
 
 
-def _agree_on_masks(shared: SharedModel, reports: list[_Report], own_report: _Report) -> set[str]:
-    """Gives a fine codec to the parameters that all ranks suspect. Returns those to be averaged exactly."""
+def _agree_on_masks(shared: SharedModel, reports: list[_Report], own_report: _Report) -> None:
+    """Gives a fine codec to the parameters that all ranks suspect."""
     known_names = _union(report.masked for report in reports)
     new_names: set[str] = set()
     if shared.is_coarse():
@@ -214,7 +215,6 @@ def _agree_on_masks(shared: SharedModel, reports: list[_Report], own_report: _Re
     if new_names:
         report_masks(new_names)
     shared.masked_names = frozenset(known_names | new_names)
-    return new_names | _union(report.pruned for report in reports)
 
 
 def _average_loaded_weights(

@@ -296,7 +296,9 @@ class SharedModel:
         if self.placement.sharded:
             return set()
         checks_weights = self.model.device.type == "cpu" or self.num_applied == 0
-        return find_suspects(self.model, names, self.judged_names, checks_weights=checks_weights)
+        return find_suspects(
+            self.model, names, self.tensors, self.judged_names, checks_weights=checks_weights
+        )
 
     def is_coarse(self) -> bool:
         """Returns whether ordinary messages may change elements whose update is zero."""
