@@ -65,8 +65,8 @@ def _unpacked(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     archives.unpack(request.param, tmp_path)
 
 
-def assert_resumes_whole(words: tuple[object, ...], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs `dance fit` for two more steps of run/."""
+def assert_resumes_whole(words: tuple[object, ...], monkeypatch: pytest.MonkeyPatch, *renewed: str) -> None:
+    """Runs `dance fit` for two more steps of run/. Paths with a part in ``renewed`` may differ."""
     checkpoint = max(Path("run").glob("checkpoints/*/gan-step-*"))
     stored = {path.stem: contents.read(path) for path in checkpoint.glob("*.safetensors")}
     before = gan.load_generator("run")
@@ -76,7 +76,8 @@ def assert_resumes_whole(words: tuple[object, ...], monkeypatch: pytest.MonkeyPa
     assert dance("fit", *words, "--steps", before.round + 2, "--out", "run") == 0
     loaded = {path.stem: contents.read(path) for path in Path("probe").glob("*.pt")}
     losses = contents.find_losses(contents.list_leaves(stored), contents.list_leaves(loaded))
-    assert [path for path in losses if "/random/" not in path] == []  # those are set at the first batch
+    renewed += ("/random/",)  # the random generators are set at the first batch
+    assert [path for path in losses if not any(part in path for part in renewed)] == []
     after = gan.load_generator("run")
     assert (after.round, after.class_names) == (before.round + 2, before.class_names)
     assert not torch.equal(after.sample(2, seed=0), before.sample(2, seed=0))
@@ -99,7 +100,9 @@ def test_an_early_run_of_one_site_opens_whole_and_goes_on(
         Image.fromarray(np.full((32, 32), 150 * (index % 2) + index, "uint8")).save(folder / f"{index}.png")
     assert_generator_has_its_file("run")
     flags = ("--image-size", 32, "--labels", "--turn", "--no-evaluate", "--device", "cpu")
-    assert_resumes_whole(("site", *flags), monkeypatch)
+    # Version 0.11 had extra steps. After a change of that setting, the pipeline predicts and counts anew.
+    renewed = ("/role/velocity/", "/role/generator/steps") if version == "0.11.0" else ()
+    assert_resumes_whole(("site", *flags), monkeypatch, *renewed)
 
 
 def read_sent_parts(site: str) -> list[dict[str, object]]:
