@@ -189,7 +189,8 @@ class SharedModel:
         """
         # With `may_lag`, a write to a frozen CUDA parameter may be found one message late.
         survey = self.model.survey(buffers=buffers, may_lag=delay > 0)
-        is_ready = self._is_ready(survey) and not self._has_new_masks(part)
+        follows_receipt = delay < schedule.delay
+        is_ready = self._is_ready(survey) and not self._has_new_masks(part, follows_receipt=follows_receipt)
         flushes = codec is not None
         update = self.make_update()
         update.folds_errors = self.options.folds_errors and not flushes
@@ -304,10 +305,14 @@ class SharedModel:
         """Returns whether ordinary messages may change elements whose update is zero."""
         return bool(self.options.low_rank) or not is_fine(self.options.codec)
 
-    def _has_new_masks(self, part: Spans) -> bool:
-        """Returns whether the ranks must agree on masks before they send ``part``."""
+    def _has_new_masks(self, part: Spans, *, follows_receipt: bool) -> bool:
+        """Returns whether the ranks must agree on masks before they send ``part``.
+
+        With ``follows_receipt`` no step has followed the last delayed part, whose zeros may be a sparse
+        codec's.
+        """
         suspects = self.list_suspects(self.select_fitting(part))
-        if self.is_coarse() and not suspects <= self.judged_names:
+        if self.is_coarse() and not follows_receipt and not suspects <= self.judged_names:
             return True
         return bool(suspects and find_newly_pruned(self.model, suspects, self.tensors))
 
