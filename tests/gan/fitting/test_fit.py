@@ -136,7 +136,8 @@ def test_the_report_keeps_the_best_step_and_warns(run, tmp_path, capsys):
         ({1: good, 2: replace(good, kid=3.0)}, {}, True, "scans is left behind: its KID"),
         ({1: replace(good, kid=1.5)}, {2: 0.5}, False, "trained in 50%"),
         ({}, {}, False, ""),
-        ({1: good, 2: replace(good, copies=0.2)}, {}, True, "copy"),
+        ({1: good, 2: replace(good, copies=0.2)}, {}, False, "copy"),
+        ({1: good, 2: good}, {}, True, ""),
     ]
     for step, (sites, shares, is_best, words) in enumerate(history, 1):
         report = Report(tmp_path, read_info(run))
