@@ -129,10 +129,12 @@ PROGRAMS = {
 RENEWED = (
     # The weights of 0.6 did not contain these offsets of the look-ahead, so they have no meaning on loading.
     r"^0\.6\.0/.*-lowrank-resumed/.*/offsets/",
-    # Version 0.6 stored whole residuals. test_released.py checks that their shards deliver what was owed.
-    r"^0\.6\.0/hsdp-lowrank-resumed/\d/compression/residuals/",
+    # These versions stored whole residuals. test_released.py checks that their shards deliver what was owed.
+    r"^0\.[67]\.0/hsdp-lowrank-resumed/\d/compression/residuals/",
     # These count the steps of one process, and only tell whether the ranks' files belong together.
     r"/\d/dance/steps$",
+    # Lightning completes the epoch at whose end it has saved.
+    r"/lightning-[^/]*/\d/trainer/(epoch|loops/fit_loop/epoch_progress/)",
     # A GAN sets the random generators at its first batch, and repeats the scheduler's step after the save.
     r"/gan-[^/]*/\d/random/",
     r"/gan-(pipelined|synchronous-lowrank)/\d/role/.*/lr$",
