@@ -58,9 +58,12 @@ def list_running_statistics(norm: nn.Module) -> list[Tensor]:
     return [norm.running_mean.data, norm.running_var.data]
 
 
+def is_scripted_norm(module: nn.Module) -> bool:
+    return isinstance(module, torch.jit.ScriptModule) and "BatchNorm" in module.original_name
+
+
 def refuse_scripted_norms(layers: Iterable[nn.Module]) -> None:
-    scripted = [layer for layer in layers if isinstance(layer, torch.jit.ScriptModule)]
-    if any("BatchNorm" in layer.original_name and layer.training for layer in scripted):
+    if any(is_scripted_norm(layer) and layer.training for layer in layers):
         raise ValueError(
             "dance: BatchNorm within TorchScript would see only this site's batch, which gives a wrong model "
             'if the sites\' data differ; train the network without torch.jit, or pass batch_norm="local" if '

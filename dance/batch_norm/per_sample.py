@@ -3,8 +3,8 @@
 With plain noise, a site's real batch has only its own data, but its generated batch has those of all sites.
 BatchNorm would shift and scale the two differently, so that samples which resemble no site's data score best.
 
-Such a layer applies its running statistics, as in eval mode, which preserves a pretrained network. For rows of
-features that is all, since more made GANs on points worse. An image or a signal then normalizes itself in
+Such a layer applies its running statistics, as in eval mode, which preserves a pretrained network. For rows
+of features that is all, since more made GANs on points worse. An image or a signal then normalizes itself in
 part, as under LayerNorm. Without that part a convolutional network learns more slowly, and with all of it one
 without biases could not see a sample's contrast. The running statistics follow these samples by one shift and
 one factor for all channels, so that eval mode stays close to training.

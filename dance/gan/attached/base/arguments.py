@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.jit._script import RecursiveScriptModule
 from torch.optim import Optimizer
 
+from dance.batch_norm.finding import is_batch_norm, is_scripted_norm
 from dance.codecs import Like
 from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
@@ -282,7 +283,7 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
     return replace(
         choice,
         has_batch_norm=bool(norms),
-        has_discriminator_norms=bool(discriminators.list_batch_norms()),
+        has_discriminator_norms=any(is_batch_norm(x) or is_scripted_norm(x) for x in discriminators.layers()),
         has_unfrozen_norms=lambda: any(_is_unfrozen(norm, unfrozen) for norm in norms),
         has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),

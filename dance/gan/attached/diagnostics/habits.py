@@ -171,15 +171,6 @@ def refuse_main_in_body() -> NoReturn:
     )
 
 
-def warn_about_batch_norm() -> None:
-    warnings.warn(
-        "attach: the discriminator has BatchNorm, which normalizes by one site's data and can ruin the "
-        "samples if the sites' data differ. If the generator takes only noise, draw it with gan.randn in "
-        "place of torch.randn; otherwise pass method='synchronous' to attach",
-        stacklevel=5,
-    )
-
-
 def refuse_third_optimizer(optimizer: Optimizer, *, is_served: bool) -> NoReturn:
     """Refuses an optimizer that the script steps in its loop, but has not passed to `attach`."""
     remedy = f", and for a second generator or an encoder also {USE_DATA_PARALLEL}" if is_served else ""

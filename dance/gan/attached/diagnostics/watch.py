@@ -121,12 +121,7 @@ class ScriptWatch:
             return
         if sectors.rank != min(sites - {MAIN_RANK}):  # one site warns for all
             return
-        choice = self._role.choice
-        may_see_all_sites = choice.batch_norm == "auto" and not choice.has_replicas
-        has_own_statistics = may_see_all_sites and self._role.method.batch_norm == "local"
-        if has_own_statistics and any(layer.training for layer in self._role.models.list_batch_norms()):
-            habits.warn_about_batch_norm()
-        elif self._input_watch.has_seen_noise:
+        if self._input_watch.has_seen_noise:
             LOG.warning(
                 "dance.gan: the generator gets plain noise, which blurs its samples if the sites' data "
                 "differ; draw it with gan.randn in place of torch.randn"

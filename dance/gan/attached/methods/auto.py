@@ -50,6 +50,9 @@ class Auto(MethodSpec):
         self.refuse_exact_batch_norm(options)
 
     def resolve(self, choice: Choice, history: History) -> Method:
+        if _needs_offsets(choice, history):
+            joined = replace(choice, batch_norm="all-sites", every=1)
+            return self.resolve(joined, history)
         sharing = _choose_sharing(choice, history)
         every = choice.every or (1 if sharing == "gossip" else AVERAGE_EVERY)
         corrects_steps = sharing == "local-sgd" and choice.every is None and not history.is_old
@@ -99,6 +102,15 @@ class Auto(MethodSpec):
         from dance.gan.attached.methods.local_sgd.worker import Worker  # it loads local SGD
 
         return Worker(setup.generators, setup.discriminators, setup.progress, setup.cluster, setup.options)
+
+
+def _needs_offsets(choice: Choice, history: History) -> bool:
+    """Returns whether the discriminators get offsets, and are averaged in every step.
+
+    With plain noise they must all judge by the data of all sites. Offsets come too late before a head.
+    """
+    is_default = choice.layout == "model-parallel" and choice.batch_norm == "auto" and choice.every is None
+    return is_default and history.sectors is None and choice.has_batch_norm and not choice.has_head_norms
 
 
 def _choose_sharing(choice: Choice, history: History) -> SharingKind:

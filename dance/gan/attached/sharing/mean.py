@@ -80,7 +80,7 @@ class MeanSite:
         self._norms = norms
         self._site = site
         self._codec = codec
-        self._every = every
+        self._every = every  # the longest interval that the method may have
         self._layout = PaddedLayout(models.trained_parameters())
         self._last_step: int | None = None  # of the last change; None before the first batch
         self._batches = 0  # since then
@@ -100,7 +100,7 @@ class MeanSite:
                 self._send_next_exactly()
         if self._last_step is None:
             self._last_step = step
-        due_step = step - step % self._every
+        due_step = step - step % method.every
         is_far = self._batches > _MAX_ROUNDS_APART * self._every
         if has_peers and method.sharing == "mean" and due_step > self._last_step:
             change = weights.compute_change(self._models.trained_parameters(), self.shared)
@@ -109,7 +109,7 @@ class MeanSite:
             self._last_packet = encode(self._layout.pad(change), codec, seed=seed, nonfinite="zero")
             steps_per_batch = 1.0 if is_far else (step - self._last_step) / self._batches
             moments = None
-            if method.moments and due_step % (MOMENT_ROUNDS * self._every) == 0:
+            if method.moments and due_step % (MOMENT_ROUNDS * method.every) == 0:
                 moments = _pack_codes(second_moments.pack_moments(self._models))
             data = pack_packet(self._last_packet)
             self._unsent_change = WeightChange(

@@ -1,6 +1,6 @@
 """The BatchNorm layers of a site's discriminators, in the model parallel layout.
 
-With ``batch_norm="all-sites"``, or if they were saved with offsets, they see the batches of all sites through
+If the method gives them offsets, they see the batches of all sites through
 `AllSitesNorm`. Its summaries travel with the changes and the means of `discriminator_mean`. The layout of a
 summary changes from round to round, so it carries the number of its round, and only those of one round are
 averaged.
@@ -43,6 +43,7 @@ class SiteNorms:
             self._offsets = discriminators.make_all_sites_norm(has_replicas=choice.has_replicas)
         self._offsets.set_active(False)
         self._first_layout = self._offsets.shared_state()
+        self._follows_noise = choice.batch_norm == "auto"
         self._uses_offsets = False
         self._is_in_batch = False
         self._blended = BlendedNorms(discriminators, choice, sectors)
@@ -54,9 +55,10 @@ class SiteNorms:
     def start_batch(self, step: int, method: Method, *, has_peers: bool) -> None:
         self._end_batch()
         self._is_in_batch = True
-        self._uses_offsets = method.batch_norm == "all-sites" and has_peers
+        is_known = step > 0 or not self._follows_noise  # the first batch shows the noise
+        self._uses_offsets = method.batch_norm == "all-sites" and has_peers and is_known
         self._offsets.set_active(self._uses_offsets)
-        if step == 0 or method.blending:  # the first batch shows the noise
+        if step == 0 or method.blending:
             self._blended.install()
         else:
             self._blended.remove()
