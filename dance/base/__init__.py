@@ -8,6 +8,6 @@ launch, forking, rendezvous, slurm   local processes, their store, and Slurm as 
 program, startup, site_names         a user's program under `dance run` or `dance join`
 threads, interrupts                  the usable cores, and blocks that Ctrl-C must not end
 tcp, outbox                          measurements of connections, and counts of sent messages
-patching                             changes to foreign objects, and their undoing
+patching, instances                  changes to foreign objects and their undoing; the search for such objects
 lazy, moved, spelling                lazy names, old import paths, and aliases of arguments
 """

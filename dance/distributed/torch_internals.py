@@ -27,6 +27,7 @@ from torch._C._distributed_c10d import Store as Store
 from torch._C._distributed_c10d import TCPStore as TCPStore
 from torch.nn.parallel import DistributedDataParallel
 
+from dance.base.instances import find_instances
 from dance.base.patching import FOR_PROCESS
 from dance.base.tcp.connection import Address, normalize_address
 
@@ -292,25 +293,15 @@ def all_ddp_modules(*, with_frozen: bool = True) -> Iterator[DistributedDataPara
     ``with_frozen``: to see them it must unfreeze and freeze again, which also freezes all younger objects.
     So a caller stops at the module that it looks for.
     """
-    visible_modules = _search_ddp_modules()
+    visible_modules = _search_ddp_modules(with_frozen=False)
     yield from visible_modules
-    if not with_frozen or gc.get_freeze_count() == 0:
-        return
-    gc.collect()  # garbage must not be frozen
-    gc.unfreeze()
-    try:
-        all_modules = _search_ddp_modules()
-    finally:
-        gc.freeze()
-    yield from (ddp for ddp in all_modules if ddp not in visible_modules)
+    if with_frozen and gc.get_freeze_count() > 0:
+        yield from (ddp for ddp in _search_ddp_modules(with_frozen=True) if ddp not in visible_modules)
 
 
-def _search_ddp_modules() -> list[DistributedDataParallel]:
-    ddp_classes: list[type] = [DistributedDataParallel]
-    for ddp_class in ddp_classes:
-        ddp_classes.extend(ddp_class.__subclasses__())
-    referrers = gc.get_referrers(*ddp_classes)
-    return [each for each in referrers if type(each) in ddp_classes and hasattr(each, "module")]
+def _search_ddp_modules(*, with_frozen: bool) -> list[DistributedDataParallel]:
+    modules = find_instances(DistributedDataParallel, with_frozen=with_frozen)
+    return [ddp for ddp in modules if hasattr(ddp, "module")]
 
 
 def count_collectives(group: dist.ProcessGroup | None = None) -> int:

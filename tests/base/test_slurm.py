@@ -164,7 +164,7 @@ def test_world_size_joins_the_tasks(environment):
 
 def test_a_trainer_that_ignores_srun_is_refused(environment):
     environment.update(make_step(1, BLOCK))
-    with pytest.raises(ValueError, match="4 processes were launched.* use torchrun"):
+    with pytest.raises(ValueError, match=r"4 processes were launched.* use torchrun"):
         check_not_launched("a remedy", remedy_under_srun="use torchrun")
 
 

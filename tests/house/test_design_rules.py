@@ -25,8 +25,8 @@ def test_only_torch_internals_uses_private_parts_of_c10d() -> None:
     assert files_with(private_parts) == {TORCH_INTERNALS}
 
 
-def test_only_torch_internals_searches_the_garbage_collector() -> None:
-    assert files_with(r"gc\.get_(objects|referrers)") <= {TORCH_INTERNALS}
+def test_only_one_module_searches_the_garbage_collector() -> None:
+    assert files_with(r"gc\.get_(objects|referrers)") == {"base/instances.py"}
 
 
 def test_the_library_does_not_ask_whether_it_runs_under_an_invitation() -> None:

@@ -29,7 +29,8 @@ Each folder imports only those below it:
     protocol              what these two say to each other
     sharing               how the discriminators combine: by gossip, or by a mean
     saving                checkpoints
-    cluster, diagnostics  who takes part; warnings and progress lines
+    diagnostics           refusals, warnings and progress lines
+    cluster               who takes part
     links                 messages as bytes, in codecs that suit the measured link
     coding                tensors as bytes, by their shapes
     base                  the settings of a run, and the script's networks and loaders
@@ -142,7 +143,8 @@ def attach(
         batch_norm: Whose batches a BatchNorm at a site sees. "all-nodes", or its alias "all-sites": those of
             all sites, by offsets that cost no round trip. "exact": the same without delay, for "synchronous"
             only. "local": the layer stays as it is. "auto" is "all-nodes", but "local" in discriminators
-            unless they are synchronous. With a pipeline it concerns the generator at rank 0 instead.
+            with sectors, and with plain noise these may score each sample by itself. With a pipeline,
+            "all-nodes" concerns only the generator at rank 0.
         without: The rules to turn off: "moments", "blending", "label_groups", "drift", "scaled_rates" and
             "untrained"; and "probe", the check whether a synchronous discriminator compares samples.
         min_nodes: The run saves and raises an error once fewer nodes with data than this are left.

@@ -4,6 +4,5 @@
 script has since changed, which `script_settings` finds. `old_states` converts what earlier releases saved.
 
 `script_state` follows the loop. `schedules` finds the script's schedulers, and `schedule` moves one of them,
-with the help of `lr_schedulers`. `network_copies` finds a moving average, and `dp_sgd` the parts of Opacus;
-all three search through `instances`.
+with the help of `lr_schedulers`. `network_copies` finds a moving average, and `dp_sgd` the parts of Opacus.
 """

@@ -13,9 +13,9 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
+from dance.base.instances import find_instances
 from dance.base.packing import pack
 from dance.gan.attached.base.arguments import unwrap_optimizer
-from dance.gan.attached.saving.instances import find_instances
 from dance.gan.attached.saving.script_settings import list_settings
 
 _ENDS = ("T_max", "total_iters", "milestones")

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
+from dance.base.instances import find_instances
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.saving.instances import find_instances
 
 
 class NetworkCopies:

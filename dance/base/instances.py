@@ -16,12 +16,11 @@ def find_instances(base: type[_T], *, with_frozen: bool = False) -> list[_T]:
     classes: list[type] = [base]
     for each in classes:
         classes.extend(type.__subclasses__(each))
-    known_classes = set(classes)
     must_unfreeze = with_frozen and gc.get_freeze_count() > 0
     if must_unfreeze:
         gc.collect()  # garbage must not be frozen
         gc.unfreeze()
-    instances = [cast(_T, each) for each in gc.get_objects() if type(each) in known_classes]
+    instances = [cast(_T, each) for each in gc.get_referrers(*classes) if type(each) in classes]
     if must_unfreeze:
         gc.freeze()
     return instances
