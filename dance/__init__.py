@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from dance import operators as operators
     from dance import plan as plan
     from dance import policy as policy
-    from dance import race as race
     from dance import synchronous as synchronous
     from dance import topology as topology
     from dance.attaching import attach as attach

@@ -76,7 +76,6 @@ MODULES = [
     "dance.gan",
     "dance.gan.styled",
     "dance.gan.by_hand",
-    "dance.race",
     "dance.errors",
 ]
 # Names that need torch, and so are not in the `__all__` of a module that does without it.

@@ -27,6 +27,7 @@ from torch import Tensor
 import dance
 from benchmarks.findings import RESULTS, Findings, findings, heading, save, say
 from benchmarks.markdown import table, write_page
+from benchmarks.race import TASKS, Link, Network, Point, Strategy, Workers, train
 from dance.bandwidth import LinkMeter, Trace, parse_trace, read_trace
 from dance.bandwidth.reading import read_slowest
 from dance.codecs.speed import Speed
@@ -36,7 +37,6 @@ from dance.local_sgd.message import Message
 from dance.local_sgd.outer import choose_decay, choose_outer_rate
 from dance.local_sgd.tuner import Tuner, make_sketch
 from dance.plan import adds_again, for_two_hops
-from dance.race import TASKS, Link, Network, Point, Strategy, Workers, train
 
 MODULE = "benchmarks.local_sgd.auto_training"
 AUTO = "auto"

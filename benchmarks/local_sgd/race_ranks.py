@@ -73,10 +73,10 @@ def _lines(found: Findings) -> list[list[str]]:
 
 def simulated(ranks: int, seed: int) -> list[dict[str, Any]]:
     """Returns how the race's own workers end."""
-    from dance.race import TASKS, Network
-    from dance.race.running import train_all
-    from dance.race.strategies import Alone, Dance, Ddp
-    from dance.race.sweep import tuned
+    from benchmarks.race import TASKS, Network
+    from benchmarks.race.running import train_all
+    from benchmarks.race.strategies import Alone, Dance, Ddp
+    from benchmarks.race.sweep import tuned
 
     task = TASKS["digits"]()
     ways = [tuned(each, "digits") for each in (Alone, Ddp, Dance)]
@@ -99,12 +99,13 @@ def learn(seed: int) -> dict[str, Any]:
     import torch
     import torch.distributed as dist
 
+    from benchmarks.race import TASKS, Workers
+    from benchmarks.race.running import schedule
+    from benchmarks.race.strategies import Dance
+    from benchmarks.race.strategy import Muon
+    from benchmarks.race.sweep import tuned
+    from benchmarks.race.tasks import split_examples
     from dance.local_sgd import LocalSGD
-    from dance.race import TASKS, Workers
-    from dance.race.running import schedule
-    from dance.race.strategies import Dance
-    from dance.race.strategy import Muon
-    from dance.race.sweep import tuned
 
     task, settings = TASKS["digits"](), vars(tuned(Dance, "digits"))
     torch.manual_seed(seed)
@@ -112,7 +113,7 @@ def learn(seed: int) -> dict[str, Any]:
     weights = workers.weights
     optimizer = Muon(weights, workers, settings["rate"])
     local = LocalSGD({"weights": weights}, every=settings["every"], codec=settings["codec"])
-    parts = task.parts(dist.get_world_size(), by_class=False, seed=seed)
+    parts = split_examples(task, dist.get_world_size(), by_class=False, seed=seed)
     batches = torch.Generator().manual_seed(seed + 1)
     for step in range(1, task.steps + 1):
         drawn = [part[torch.randint(len(part), (task.batch,), generator=batches)] for part in parts]

@@ -7,7 +7,7 @@ data, sites                            `dance data`; `dance invite` and `dance j
 measuring, bench, roofline, codecs     `dance info`, `dance bench` with its baseline, and `dance codecs`
 calibrate, calibrate_gan               `dance calibrate`, for codecs and for a GAN's recipes
 gans, run_summary, evaluate, by_hand   `dance train`, its last lines, and the commands around it
-run, patches, race                     `dance run`; `dance diff` and `dance patch`; `dance race`
+run, patches                           `dance run`; `dance diff` and `dance patch`
 """
 
 from dance.cli.commands import COMMANDS, main

@@ -18,7 +18,7 @@ from dance.base.site_names import add_site_names
 from dance.base.write_text import escape_invisible, make_stdout_lenient
 from dance.cli import fit, measuring
 from dance.cli.dispatch import EXIT_BAD_ARGUMENTS, EXIT_FAILURE, Command, NoConfig, dispatch
-from dance.cli.parsing import merge_repeats, parse
+from dance.cli.parsing import parse
 from dance.errors import DanceError, remedy
 from dance.gan.fitting.config import FitConfig
 
@@ -165,17 +165,6 @@ def _run_compare(arguments: list[str]) -> int:
     return gans.compare(arguments)
 
 
-def _run_race(arguments: list[str]) -> int:
-    from dance.cli import race
-
-    arguments = merge_repeats(arguments, ("--only", "--add"))
-    config = parse(race.RaceConfig, "dance race", race.DESCRIPTION, arguments)
-    for race_config in race.plan_races(config):
-        results = race.run_race(race_config)
-        race.print_table(race_config, results)
-    return 0
-
-
 def _run_by_hand(arguments: list[str]) -> int:
     from dance.cli import by_hand
 
@@ -229,7 +218,6 @@ def _collect_config_classes() -> dict[str, type[Any]]:
         sample,
         sites,
     )
-    from dance.cli.race import RaceConfig
     from dance.gan.builtin.compare import command
     from dance.gan.clearing.config import CheckConfig, ClearConfig
     from dance.gan.learning.config import LearnConfig
@@ -254,7 +242,6 @@ def _collect_config_classes() -> dict[str, type[Any]]:
         "join": sites.JoinConfig,
         "by-hand": NoConfig,
         "compare": command.CompareConfig,
-        "race": RaceConfig,
         "data": NoConfig,
         "data list": NoConfig,
         "data fetch": data.FetchConfig,
@@ -307,5 +294,4 @@ COMMANDS = {
     ),
     "by-hand": Command("train offline, by exchanging files", _run_by_hand, _OTHER_TRAINING),
     "compare": Command("train several algorithms and compare their results", _run_compare, _OTHER_TRAINING),
-    "race": Command("simulate training strategies over a slow link", _run_race, _OTHER_TRAINING),
 }

@@ -189,7 +189,6 @@ def test_every_remedy_leads_to_a_command_that_works(
 
 INVITE = "invite hub.example:4000"
 BENCH = "bench --codec int8 --numel 4Ki --repetitions 1"
-RACE = "race --steps 1 --only DDP --task text"
 JUDGE = "--count 16 --network dinov2-small"
 # Remedies that take a value, or are another command: the mistake, what its message says, and ways to obey.
 IN_WORDS = [
@@ -201,7 +200,6 @@ IN_WORDS = [
     ),
     ("data fetch digits", "use it as --data digits", [f"train --data digits {_TINY}"]),
     ("data spent nothing", "give the folder or file of the images", ["data spent grey.npz"]),
-    (f"{RACE} --by-class", "leave --by-class out", [RACE]),
     (f"{BENCH} --codec int9", "did you mean int8:block=256", [f"{BENCH} --codec int8:block=256"]),
     (f"{BENCH} --numel 0", "for example 4096", [f"{BENCH} --numel 4096"]),
     (

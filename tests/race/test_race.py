@@ -17,17 +17,16 @@ from torch import nn
 
 import dance
 import dance.distributed as dd
-from dance.cli import main
-from dance.cli.race import RaceConfig, plan_races
-from dance.cli.race import _choose_strategies as chosen
+from benchmarks.race import TASKS, Network, Point, Strategy, Workers, train
+from benchmarks.race import strategies as known
+from benchmarks.race.__main__ import RaceConfig, main, plan_races
+from benchmarks.race.__main__ import _choose_strategies as chosen
+from benchmarks.race.link import Link
+from benchmarks.race.outcome import Outcome, cells, outcomes, seconds_to, svg_of
+from benchmarks.race.strategies import STRATEGIES
+from benchmarks.race.strategy import Muon
+from benchmarks.race.sweep import tuned, with_settings
 from dance.local_sgd import LocalSGD
-from dance.race import TASKS, Network, Point, Strategy, Workers, train
-from dance.race import strategies as known
-from dance.race.link import Link
-from dance.race.outcome import Outcome, cells, outcomes, seconds_to, svg_of
-from dance.race.strategies import STRATEGIES
-from dance.race.strategy import Muon
-from dance.race.sweep import tuned, with_settings
 
 NUMEL = 5000
 CODECS = ("none", "int8", "sign", "eden:bits=1", "topk:ratio=0.05", "topk:ratio=0.05,values=eden:bits=2")
@@ -48,7 +47,9 @@ def work(rank: int, world: int) -> dict[str, Any]:
         before, results = dd.stats()["bytes_sent"], []
         for step in range(2):
             mean = row(rank, step)
-            dd.all_reduce(mean, torch.distributed.ReduceOp.AVG, codec=codec, feedback=feedback, min_bytes=0)
+            dd.all_reduce(
+                mean, torch.distributed.ReduceOp.AVG, codec=codec, feedback=feedback, key="", min_bytes=0
+            )
             results.append(mean.numpy())
         found[codec] = (results, dd.stats()["bytes_sent"] - before)
     found[SPARSE] = sparse_rounds(rank)
@@ -189,7 +190,7 @@ def test_the_command_keeps_an_optimizer_that_a_name_promises(
 ) -> None:
     pairs = ("alone", "alone, Muon"), ("DDP", "DDP, Muon"), ("dance", "dance, AdamW")
     flags = ["--steps", "3", "--optimizer", inner, "--out", str(tmp_path / "race.svg")]
-    assert main(["race", *flags, "--only", *(name for pair in pairs for name in pair)]) == 0
+    main([*flags, "--only", *(name for pair in pairs for name in pair)])
     loss = {
         each["name"]: each["loss"] for each in json.loads((tmp_path / "race.json").read_text())["results"]
     }
@@ -259,18 +260,17 @@ def test_the_command_takes_a_strategy_of_ones_own(tmp_path: Path, capsys: pytest
     mine, out = tmp_path / "mine.py", tmp_path / "race.svg"
     mine.write_text(block("EveryTenth"))
     flags = ["--steps", "20", "--add", str(mine), "--only", "DDP", "EveryTenth", "--out", str(out)]
-    assert main(["race", *flags]) == 0
+    main(flags)
     assert "EveryTenth" in capsys.readouterr().out
     assert "EveryTenth</text>" in out.read_text()
     results = json.loads(out.with_suffix(".json").read_text())["results"]
     assert {each["name"] for each in results} == {"DDP", "EveryTenth"}
-    assert main(["race", "--only", "DPP"]) == 2
-    assert "'DPP'" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
+        (["--only", "DPP"], "'DPP'"),
         (["--workers", "0"], "--workers: expected at least 1, got 0"),
         (["--mbps", "nan"], "--mbps: expected a rate above 0, got nan"),
         (["--out", "missing/x.svg"], "existing folder, got missing/x.svg"),
@@ -278,15 +278,11 @@ def test_the_command_takes_a_strategy_of_ones_own(tmp_path: Path, capsys: pytest
     ],
 )
 def test_wrong_flags_are_refused_at_once(
-    flags: list[str],
-    says: str,
-    capsys: pytest.CaptureFixture[str],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    flags: list[str], says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    assert main(["race", *flags]) == 2
-    assert says in capsys.readouterr().err
+    with pytest.raises(ValueError, match=says):
+        main(flags)
 
 
 def test_the_full_race_knows_its_strategies() -> None:

@@ -18,11 +18,11 @@ from scipy.fft import dct, idct
 from torch import Tensor, nn
 
 import dance
+from benchmarks.race import Link, Strategy, Workers
+from benchmarks.race import strategies as known
+from benchmarks.race.strategy import Muon
+from benchmarks.race.sweep import tuned, with_settings
 from dance.local_sgd import LocalSGD
-from dance.race import Link, Strategy, Workers
-from dance.race import strategies as known
-from dance.race.strategy import Muon
-from dance.race.sweep import tuned, with_settings
 
 ROUNDS = 5
 SHAPES = ((40, 30), (40,), (24, 40), (24,), (8, 24), (8,))

@@ -7,6 +7,7 @@ The docstring of each field is the help text of its flag. Nested configs such as
     defaults, image_blocks             values that depend on the algorithm, the model or the images
     validation, acgan_validation       the checks before a run starts
     flag_groups, simulation, process   the order of the help, simulated nodes, and device and terminal
+    data_paths, old_settings           how a run stores the path of its data; the migration of saved settings
 """
 
 from __future__ import annotations

@@ -10,12 +10,12 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 import dance
+from benchmarks.race.link import Link
+from benchmarks.race.strategy import Strategy
+from benchmarks.race.workers import Workers
 from dance.local_sgd.classifier import fit_weight
 from dance.local_sgd.outer import choose_decay, choose_outer_rate
 from dance.plan import adds_again, for_two_hops
-from dance.race.link import Link
-from dance.race.strategy import Strategy
-from dance.race.workers import Workers
 
 _CHUNK = 64  # block size of DeMo's cosine transform
 _MOST = 4000  # examples per worker for `fit_classifier`

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 import torch
 
-from dance.race.link import Link
-from dance.race.strategy import Strategy
-from dance.race.tasks import Task
-from dance.race.workers import Workers, gradients_of
+from benchmarks.race.link import Link
+from benchmarks.race.strategy import Strategy
+from benchmarks.race.tasks import split_examples
+from benchmarks.race.workers import Workers, gradients_of
+from dance.race import Task
 
 _TESTS = 50  # evaluations per run, evenly spread over its steps
 
@@ -98,13 +98,9 @@ def train_all(
     *,
     by_class: bool,
     make_link: Callable[..., Link] = Link,
-    guard: Callable[[Strategy], AbstractContextManager[None]] = lambda strategy: nullcontext(),
 ) -> Iterator[tuple[Strategy, Point]]:
-    """Yields the evaluations of strategies that train side by side, which is faster than one by one.
-
-    Each strategy's code runs in the context ``guard(strategy)``, which may translate its exceptions.
-    """
-    parts = task.parts(network.workers, by_class=by_class, seed=seed)
+    """Yields the evaluations of strategies that train side by side, which is faster than one by one."""
+    parts = split_examples(task, network.workers, by_class=by_class, seed=seed)
     timing = {"mbps": network.mbps, "latency_ms": network.latency_ms, "step_ms": network.step_ms}
     runs = []
     for strategy in strategies:
@@ -112,10 +108,9 @@ def train_all(
             torch.manual_seed(seed)
             workers = strategy.workers = Workers(task.model(), network.workers, task.train, parts)
         link = make_link(network.workers, **timing, total=steps)
-        with guard(strategy):
-            with torch.no_grad():
-                strategy.start(workers, link)
-            optimizer = strategy.optimizer(workers.weights)
+        with torch.no_grad():
+            strategy.start(workers, link)
+        optimizer = strategy.optimizer(workers.weights)
         runs.append((strategy, workers, link, optimizer, optimizer.param_groups[0]["lr"]))
     batches = torch.Generator().manual_seed(seed + 1)
     tests = {math.ceil(steps * (k + 1) / _TESTS) for k in range(_TESTS)}
@@ -123,7 +118,7 @@ def train_all(
         drawn = torch.stack([own[torch.randint(len(own), (task.batch,), generator=batches)] for own in parts])
         gradients = gradients_of([run[1] for run in runs], task.train[0][drawn], task.train[1][drawn])
         for (strategy, workers, link, optimizer, rate), gradient in zip(runs, gradients, strict=True):
-            with guard(strategy), torch.no_grad():
+            with torch.no_grad():
                 for group in optimizer.param_groups:
                     group["lr"] = rate * schedule(step / steps)
                 workers.weights.grad = gradient

@@ -8,8 +8,8 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from dance.race.link import Link
-from dance.race.workers import Workers
+from benchmarks.race.link import Link
+from benchmarks.race.workers import Workers
 
 Inner = Literal["muon", "adamw"]
 _MOMENTUM, _DECAY = 0.9, 0.01
@@ -19,7 +19,7 @@ _NEWTON_SCHULZ = 3.4445, -4.7750, 2.0315
 class Strategy:
     """Decides what workers send, and when. This base class sends nothing.
 
-    Tensors have a row for each worker, and `Link` sends rows. `dance race` gives all strategies the same
+    Tensors have a row for each worker, and `Link` sends rows. The race gives all strategies the same
     ``inner`` optimizer. ``rate`` is its learning rate: tune it, as that of each built-in strategy was.
 
         class EveryTenth(Strategy):

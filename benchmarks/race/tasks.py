@@ -1,69 +1,28 @@
-"""The tasks of the race: small models with real data.
-
-digits.npz holds 1,797 images of 8 x 8 pixels: the test part of Optical Recognition of Handwritten Digits
-(E. Alpaydin and C. Kaynak, UCI Machine Learning Repository, CC BY 4.0).
-"""
+"""The tasks of the race: small models with real data."""
 
 from __future__ import annotations
 
 import sysconfig
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-Examples = tuple[Tensor, Tensor]  # inputs and labels
+import dance.race
+from dance.race import Task
 
 
-@dataclass(frozen=True, kw_only=True)
-class Task:
-    """A model and its data.
-
-    Args:
-        name, model: The task's name, and a function that makes its model.
-        train, test: Inputs and labels.
-        batch, steps: The batch size per worker, and the default number of steps.
-
-    Example:
-        >>> task = TASKS["digits"]()
-    """
-
-    name: str
-    model: Callable[[], nn.Module]
-    train: Examples
-    test: Examples
-    batch: int
-    steps: int
-
-    def parts(self, workers: int, *, by_class: bool, seed: int) -> list[Tensor]:
-        """Returns the example indices of each worker: a random split, or one sorted by class."""
-        order = torch.randperm(len(self.train[0]), generator=torch.Generator().manual_seed(seed))
-        if by_class and self.train[1].ndim > 1:
-            raise ValueError(f"race: {self.name} has no classes; leave --by-class out")
-        if by_class:
-            order = order[self.train[1][order].argsort(stable=True)]
-        return [*order.tensor_split(workers)]
-
-
-def _digits() -> Task:
-    with np.load(Path(__file__).with_name("digits.npz")) as file:
-        images = torch.from_numpy(file["images"]).float() / 8.0 - 1.0
-        labels = torch.from_numpy(file["labels"]).long()
-    order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
-    return Task(
-        name="digits",
-        model=lambda: nn.Sequential(
-            nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 128), nn.ReLU(), nn.Linear(128, 10)
-        ),
-        # Shuffled, as adjacent images in the file come from the same writer.
-        train=(images[order[360:]], labels[order[360:]]),
-        test=(images[order[:360]], labels[order[:360]]),
-        batch=32,
-        steps=600,
-    )
+def split_examples(task: Task, workers: int, *, by_class: bool, seed: int) -> list[Tensor]:
+    """Returns the example indices of each worker: a random split, or one sorted by class."""
+    inputs, labels = task.train
+    order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(seed))
+    if by_class and labels.ndim > 1:
+        raise ValueError(f"race: {task.name} has no classes; leave --by-class out")
+    if by_class:
+        order = order[labels[order].argsort(stable=True)]
+    return [*order.tensor_split(workers)]
 
 
 def _fashion() -> Task:
@@ -134,4 +93,4 @@ class Transformer(nn.Module):
         return found
 
 
-TASKS: Mapping[str, Callable[[], Task]] = {"digits": _digits, "fashion-mnist": _fashion, "text": _text}
+TASKS: Mapping[str, Callable[[], Task]] = {**dance.race.TASKS, "fashion-mnist": _fashion, "text": _text}

@@ -1,7 +1,11 @@
-"""`dance race`: communication strategies train the same small model over one modelled link.
+"""Simulates training over a slow link with each communication strategy, to see which one is as accurate as
+DDP first. All workers run in this process with the same optimizer, and time is modelled. Training and packets
+are real, but the strategies are copies of the methods: "dance" is not LocalSGD itself. Digits take a minute
+or two, all tasks about half an hour.
 
-`curves` has the simulated seconds and accuracies of one training per seed, under each strategy's title.
-`dance.race` is imported late, so that `--help` does not load torch.
+    python -m benchmarks.race --mbps 100 --workers 8
+    python -m benchmarks.race --task fashion-mnist --by-class --only DDP DiLoCo dance
+    python -m benchmarks.race --add mine.py    a file with a class like those in strategies.py
 """
 
 from __future__ import annotations
@@ -9,34 +13,28 @@ from __future__ import annotations
 import json
 import math
 import runpy
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
+import tyro
+from rich.console import Console
+from rich.live import Live
+from rich.table import Table
+
+from benchmarks.race import TASKS, Network, Point, Strategy
+from benchmarks.race.outcome import COLUMNS, Outcome, cells, last_line, outcomes, strip, svg_of
+from benchmarks.race.running import train_all
+from benchmarks.race.strategies import OWN_OPTIMIZER, STRATEGIES
+from benchmarks.race.sweep import tuned
 from dance.base.files import to_json_value, write_atomic
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible, print_rows, to_rich_text
-
-if TYPE_CHECKING:
-    from rich.table import Table
-
-    from dance.race import Point, Strategy, Task
-    from dance.race.outcome import Outcome
-
-DESCRIPTION = """Simulate training over a slow link with each communication strategy, and see which one is as
-accurate as DDP first. All workers run in this process with the same optimizer, and time is modelled. Training
-and packets are real, but the strategies are copies of the methods: "dance" is not LocalSGD itself. Digits
-take a minute or two, all tasks about half an hour.
-
-examples:
-  dance race
-  dance race --full
-  dance race --mbps 100 --workers 8
-  dance race --task fashion-mnist --by-class --only DDP DiLoCo dance
-  dance race --add mine.py    # a file with a class like those in dance/race/strategies.py"""
+from dance.race import Task
 
 _SPARKLINE_WIDTH = 40
 _MAX_WORKERS = 64
@@ -56,7 +54,7 @@ _FULL_RACES: tuple[tuple[TaskName, bool], ...] = (
 
 @dataclass(frozen=True, kw_only=True)
 class RaceConfig:
-    """The flags of `dance race`."""
+    """The flags of the race."""
 
     task: TaskName = "digits"
     """Handwritten digits; clothes, by a convolutional network; or Python's source code, by a transformer."""
@@ -109,8 +107,6 @@ def plan_races(config: RaceConfig) -> list[RaceConfig]:
 
 def run_race(config: RaceConfig) -> list[Outcome]:
     """Runs the race with a live table, writes its SVG and JSON files, and returns the results."""
-    from dance.race import TASKS
-    from dance.race.outcome import outcomes, svg_of
 
     _check_flags(config)
     strategies = _choose_strategies(config)
@@ -133,9 +129,6 @@ def _train_strategies(
     config: RaceConfig, strategies: Sequence[type[Strategy]], task: Task
 ) -> dict[str, list[list[Point]]]:
     """Trains every strategy once per seed, as many at a time as fit into the process; returns the curves."""
-    from dance.race import Network
-    from dance.race.running import train_all
-    from dance.race.sweep import tuned
 
     network = Network(
         workers=config.workers, mbps=config.mbps, latency_ms=config.latency_ms, step_ms=config.step_ms
@@ -152,9 +145,7 @@ def _train_strategies(
             for strategy_class in group:
                 curves[strategy_class.title()].append([])
             instances = [tuned(strategy_class, config.task, config.optimizer) for strategy_class in group]
-            points = train_all(
-                instances, task, network, steps, seed, by_class=config.by_class, guard=_report_user_errors
-            )
+            points = train_all(instances, task, network, steps, seed, by_class=config.by_class)
             for strategy, point in points:
                 curves[strategy.title()][seed].append(point)
                 redraw()
@@ -163,7 +154,6 @@ def _train_strategies(
 
 def print_table(config: RaceConfig, results: Sequence[Outcome]) -> None:
     """Prints the table at the end, and the result in one sentence. The target is the accuracy of DDP."""
-    from dance.race.outcome import COLUMNS, cells, last_line
 
     has_target = any(result.name == "DDP" for result in results)
     rows = []
@@ -194,21 +184,8 @@ def _check_flags(config: RaceConfig) -> None:
         raise ValueError(f"race: --out: expected a file name.svg in an existing folder, got {config.out}")
 
 
-@contextmanager
-def _report_user_errors(strategy: Strategy) -> Iterator[None]:
-    """Names the strategy in an error of a class that a user has added."""
-    try:
-        yield
-    except Exception as error:
-        if not _is_user_strategy(type(strategy)):
-            raise
-        text = f"race: {strategy.title()}: {type(error).__name__}: {error}; DANCE_TRACEBACK=1 shows the line"
-        raise ValueError(text) from error
-
-
 def _choose_strategies(config: RaceConfig) -> list[type[Strategy]]:
     """Returns the strategies that take part. Raises ValueError for a bad --only or --add."""
-    from dance.race.strategies import STRATEGIES
 
     strategies = list(STRATEGIES)
     for path in config.add:
@@ -224,7 +201,6 @@ def _choose_strategies(config: RaceConfig) -> list[type[Strategy]]:
 
 def _runs_by_default(strategy: type[Strategy], config: RaceConfig) -> bool:
     """Returns whether a strategy takes part without being named by --only."""
-    from dance.race.strategies import OWN_OPTIMIZER
 
     if strategy.slow and config.task == "digits":  # The default race must be quick.
         return False
@@ -240,14 +216,12 @@ def _load_user_strategies(path: Path) -> list[type[Strategy]]:
     namespace = runpy.run_path(str(path))
     strategies = [value for value in namespace.values() if _is_user_strategy(value)]
     if not strategies:
-        raise ValueError(f"race: --add {path}: no class of dance.race.Strategy in it")
+        raise ValueError(f"race: --add {path}: no class of benchmarks.race.Strategy in it")
     return strategies
 
 
 def _is_user_strategy(value: object) -> bool:
     """Returns whether this is a subclass of Strategy that is not built in."""
-    from dance.race import Strategy
-    from dance.race.strategies import STRATEGIES
 
     is_subclass = isinstance(value, type) and issubclass(value, Strategy) and value is not Strategy
     return is_subclass and value not in STRATEGIES
@@ -256,8 +230,6 @@ def _is_user_strategy(value: object) -> bool:
 @contextmanager
 def _show_live_curves(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Iterator[Callable[[], None]]:
     """Shows the curves while they grow, if output is a terminal; yields a function that redraws them."""
-    from rich.console import Console
-    from rich.live import Live
 
     console = Console(highlight=False)
     if not console.is_terminal:
@@ -269,9 +241,6 @@ def _show_live_curves(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Iterat
 
 def _draw_curves(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Table:
     """Returns a table with the newest curve of each strategy as a sparkline, all on the same axes."""
-    from rich.table import Table
-
-    from dance.race.outcome import strip
 
     newest_curves = {}
     all_points: list[Point] = []
@@ -294,3 +263,16 @@ def _draw_curves(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Table:
         sparkline = strip(points, (start_s, end_s), (min_accuracy, max_accuracy), _SPARKLINE_WIDTH)
         table.add_row(to_rich_text(title), sparkline, f"{points[-1].accuracy:.1%}")
     return table
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    config = tyro.cli(RaceConfig, description=__doc__, args=arguments)
+    for race_config in plan_races(config):
+        print_table(race_config, run_race(race_config))
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except ValueError as error:
+        sys.exit(str(error))

@@ -1,6 +1,6 @@
 """Tunes all strategies with one procedure, and keeps their settings in settings.json.
 
-    python -m dance.race.sweep [TASK...] [muon|adamw]    some minutes for each task and optimizer
+    python -m benchmarks.race.sweep [TASK...] [muon|adamw]    some minutes for each task and optimizer
 
 Starting from its current settings, each strategy doubles, then halves the learning rate of its inner
 optimizer as long as that helps. For digits it then tests the `tries` of its other settings, one after
@@ -22,10 +22,11 @@ from typing import Any, get_args
 
 import torch
 
-from dance.race.running import Network, train
-from dance.race.strategies import OWN_OPTIMIZER, STRATEGIES
-from dance.race.strategy import Inner, Strategy
-from dance.race.tasks import TASKS, Task
+from benchmarks.race.running import Network, train
+from benchmarks.race.strategies import OWN_OPTIMIZER, STRATEGIES
+from benchmarks.race.strategy import Inner, Strategy
+from benchmarks.race.tasks import TASKS
+from dance.race import Task
 
 _FILE = Path(__file__).with_name("settings.json")
 _SEED = 1000

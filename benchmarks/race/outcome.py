@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean, stdev
 
+from benchmarks.race.running import Point
 from dance.base.charts import Curve, chart
 from dance.base.write_text import escape_html
-from dance.race.running import Point
 
 _SMOOTHED = 3  # consecutive evaluations whose mean must reach the target
 _MARGIN = 0.01  # the target is this far below DDP's final accuracy
