@@ -1,4 +1,10 @@
-"""Compression for distributed training over slow links: codecs, packets, collectives, gossip and GANs.
+"""GANs at edge sites over slow links: the DANCE paper (ACM TOIT 2022) and its method AC-GAN.
+
+A C++ and CUDA core compresses what `torch.distributed` sends, and a bandwidth estimator chooses the codec.
+
+- Compress collectives with `dance.distributed`, as in ``all_reduce(grad, codec="auto")``.
+- Run microbenchmarks with the command ``dance bench``, also on a GPU.
+- Train a GAN from Python with `dance.gan.attach`. The command ``dance fit`` trains one on folders.
 
 `import dance` needs only NumPy. Submodules such as `dance.gossip`, which may need torch, are imported when
 they are first used.

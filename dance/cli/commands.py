@@ -258,32 +258,32 @@ def _collect_config_classes() -> dict[str, type[Any]]:
 
 
 # The headings of `dance --help`.
-_MAIN = "start here"
+_CODECS = "run microbenchmarks"
+_MAIN = "train a GAN on folders"
 _IMAGES = "get images and score them"
 _PUBLISHING = "publish samples"
 _SITES = "connect sites behind NAT"
-_CODECS = "choose a codec"
 _SETUP = "set up"
 _OTHER_TRAFFIC = "compress other programs and checkpoints"
 _OTHER_TRAINING = "other ways to train"
 
 COMMANDS = {
-    "fit": Command("train one generator on the image folders of several sites", fit.fit, _MAIN),
-    "sample": Command("generate images with a trained generator", _run_sample, _MAIN),
-    "learn": Command("train a site's own network on samples and on its images", _run_learn, _MAIN),
-    "bench": Command("benchmark the codecs on this machine", measuring.run_bench, _MAIN),
-    "data": Command("list or download data sets; show privacy budgets", _run_data, _IMAGES),
-    "evaluate": Command("score generators by DINOv2, and test for copies", _run_evaluate, _IMAGES),
-    "check": Command("at a site, test a drawn set for copies and membership", _run_check, _PUBLISHING),
-    "clear": Command("remove what the sites' checks have found from a drawn set", _run_clear, _PUBLISHING),
-    "invite": Command("write invitations for a hub and its sites", _run_invite, _SITES),
-    "join": Command("run a torch.distributed program with an invitation", _run_join, _SITES),
+    "bench": Command("benchmark the codecs on this machine", measuring.run_bench, _CODECS),
     "codecs": Command(
         "compare the size and error of codecs, also on your tensors", measuring.compare_codecs, _CODECS
     ),
     "calibrate": Command(
         "find the best codec for each bandwidth on this machine", measuring.run_calibration, _CODECS
     ),
+    "fit": Command("train one generator on the image folders of several sites", fit.fit, _MAIN),
+    "sample": Command("generate images with a trained generator", _run_sample, _MAIN),
+    "learn": Command("train a site's own network on samples and on its images", _run_learn, _MAIN),
+    "data": Command("list or download data sets; show privacy budgets", _run_data, _IMAGES),
+    "evaluate": Command("score generators by DINOv2, and test for copies", _run_evaluate, _IMAGES),
+    "check": Command("at a site, test a drawn set for copies and membership", _run_check, _PUBLISHING),
+    "clear": Command("remove what the sites' checks have found from a drawn set", _run_clear, _PUBLISHING),
+    "invite": Command("write invitations for a hub and its sites", _run_invite, _SITES),
+    "join": Command("run a torch.distributed program with an invitation", _run_join, _SITES),
     "info": Command("show the version, CPU features and GPU support", measuring.show_info, _SETUP),
     "completion": Command("complete commands and flags in your shell", _print_completion, _SETUP),
     "run": Command("run any command with compressed collectives", _run_program, _OTHER_TRAFFIC),

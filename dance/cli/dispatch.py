@@ -14,11 +14,17 @@ EXIT_FAILURE = 1
 EXIT_BAD_ARGUMENTS = 2
 
 _ALIASES = {"offline": "by-hand"}  # They work, but no help lists them.
+_ABOUT = """\
+dance trains GANs at edge sites over slow links, by AC-GAN of the DANCE paper.
+A C++ and CUDA core compresses what torch.distributed sends, and a bandwidth
+estimator chooses the codec. In Python, `dance.distributed` has the compressed
+collectives, and `dance.gan.attach` trains your own GAN.
+"""
 _EXAMPLES = """
 examples:
-  dance fit barcelona raabin bccd --out run
-  dance sample run -n 1000 --out drawn
   dance bench --codec int8 sign --numel 1Mi
+  dance fit lab-a lab-b lab-c --out run
+  dance sample run -n 1000 --out drawn
   dance train --rounds 200 --d-nodes 4 --out runs/first"""
 
 
@@ -78,7 +84,7 @@ def _print_commands(program: str, commands: Mapping[str, Command]) -> None:
     """Prints the help of `program`: its subcommands, grouped by purpose."""
     print(f"usage: {program} COMMAND [OPTIONS]\n")
     if program == "dance":
-        print("Compressed communication for PyTorch training, and GANs trained across sites.\n")
+        print(_ABOUT)
     for purpose in dict.fromkeys(command.purpose for command in commands.values()):
         print(f"{purpose}:")
         for name, command in commands.items():

@@ -80,9 +80,9 @@ def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_the_script_of_the_readme_prints_what_the_text_says(tmp_path: Path) -> None:
+def test_the_script_of_attach_prints_what_the_text_says(tmp_path: Path) -> None:
     launcher = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"
-    printed = run(block("README.md", "dance.attach"), tmp_path, *launcher).stderr
+    printed = run(block("docs/attach.md", "dance.attach"), tmp_path, *launcher).stderr
     assert "optimizer.step() now keeps the weights a few updates ahead" in printed
     assert re.search(r"2 ranks train on [\d.]+ times as many examples per second", printed)
 

@@ -94,7 +94,7 @@ EXAMPLES = {
 PAGES = {
     "readme_gan": ("README.md", "dance.gan.attach", 3),
     "readme_reduce": ("README.md", "dd.all_reduce", 2),
-    "readme_attach": ("README.md", "dance.attach", 2),
+    "attach": ("docs/attach.md", "dance.attach", 2),
     "package_ddp": ("PACKAGE.md", "dance.attach", 2),
     "package_gan": ("PACKAGE.md", "dance.gan.attach", 3),
     "quickstart": ("docs/quickstart.md", "init_process_group", 2),

@@ -1,4 +1,4 @@
-"""Runs the README's first snippet in an empty folder, one rank for each Python: ``snippet.py PYTHON...``.
+"""Runs the README's GAN in an empty folder, one rank for each Python: ``snippet.py PYTHON...``.
 
 It starts the ranks itself, because torchrun cannot start those of an emulated Python.
 """
@@ -22,7 +22,7 @@ def free_port() -> int:
 
 def main(*pythons: str) -> None:
     """Fails unless all ranks run to the end."""
-    code = find_scripts(README.read_text())[0]
+    code = find_scripts(README.read_text())[-1]
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(len(pythons))}
     shared |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
     with tempfile.TemporaryDirectory() as folder:

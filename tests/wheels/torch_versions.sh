@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the README's snippet and the examples, as their first lines say, with the oldest supported torch and the newest of the index.
+# Runs the README's GAN and the examples, as their first lines say, with the oldest supported torch and the newest of the index.
 #   torch_versions.sh [NAME...]   only these: readme, tests (of what uses torch's private names), or examples without .py
 # VERSIONS names others. Each is installed once into build/: conda-forge's CPU build if micromamba finds one, else that of the index, by uv
 # (UV_TORCH_BACKEND=cpu saves gigabytes). All other packages, dance among them, come from the environment of PYTHON.
@@ -32,7 +32,7 @@ for version in ${VERSIONS:-2.6 newest}; do
     folder=$home/runs/$name
     rm -rf "$folder" && mkdir -p "$folder" && ln -s "$root/examples" "$folder/examples"
     if [ "$name" = readme ]; then
-      awk '/^```python/ {on = 1; next} on && /^```/ {exit} on' README.md >"$folder/train.py"
+      awk '/^```python/ {on = ++count == 2; next} on && /^```/ {exit} on' README.md >"$folder/train.py"
       line="torchrun --standalone --nproc-per-node 2 train.py"
     elif [ "$name" = tests ]; then
       line="python -m pytest -q -p no:cacheprovider $(printf "$root/tests/%s " distributed/test_hierarchy.py local_sgd/test_local_sgd_sites.py \

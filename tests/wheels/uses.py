@@ -1,6 +1,6 @@
 """Runs the main uses of the installed package in an empty folder: a GAN, collectives, training, kernels.
 
-The scripts are the README's first one and those of the package's description. They need only the extra torch.
+The scripts are those of the README and of the package's description. They need only the extra torch.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def run_script(title: str, script: str, folder: Path) -> str:
 
 
 def try_uses(description: str, folder: Path) -> None:
-    gan, collectives, training = find_scripts(description)
+    collectives, gan, training = find_scripts(description)
 
     for title, script in [("compressed collectives", collectives), ("compressed training", training)]:
         output = run_script(title, script, folder)
@@ -64,7 +64,8 @@ def try_uses(description: str, folder: Path) -> None:
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
-        run_script("the README's snippet", find_scripts(README.read_text())[0], Path(folder))
+        for script in find_scripts(README.read_text()):
+            run_script("a script of the README", script, Path(folder))
         try_uses(str(metadata("dance-gan").json["description"]), Path(folder))
 
 
