@@ -38,6 +38,7 @@ Cropped from these collections, with the classes that they give:
   bccd       BCCD; MIT licence; https://github.com/Shenggan/BCCD_Dataset
              with the labels in https://github.com/apple2373/BCCD, which states no licence
   tecom      Jiangxi Tecom's cells, by Zheng et al.; GPL-3.0; https://github.com/zxaoyou/segmentation_WBC
+             No expert has checked its labels. Cite https://doi.org/10.1016/j.micron.2018.01.010
 bccd and tecom have their two commonest classes in train/, and their other ones only in test/.
 """
 SUFFIXES = (".jpg", ".bmp", ".csv", ".xml")
