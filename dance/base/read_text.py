@@ -1,54 +1,32 @@
-"""Reads users' text files in any Unicode encoding: as blocks of lines, text, JSON or TOML.
-
-UTF-16 and UTF-32 are recognised by a byte-order mark or the pattern of zero bytes; other files are read as
-UTF-8. Another code page is an error that names the line and the value, except for readers that need only the
-ASCII part. Errors are ValueErrors that begin with the path.
-"""
+"""Reads users' files as text, JSON or TOML. Errors are ValueErrors that begin with the path."""
 
 from __future__ import annotations
 
-import codecs
 import importlib
-import io
 import json
 import os
 import re
 import sys
-from collections.abc import Generator, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from dance.errors import UnavailableError
 
 MAX_TABLE_NBYTES = 500 * 10**6
-"""Maximum size of a file that is read in blocks: over 10^7 lines of a trace."""
+"""Maximum size of a table: over 10^7 lines of a trace."""
 _MAX_DOCUMENT_NBYTES = 50 * 10**6
 _MAX_TOML_NBYTES = 10**6  # Python's decoder takes a minute for 50 MB
 # The decoder's memory grows with the square of the number of parts of a dotted name.
 _MAX_KEY_DOTS = 100
 _NON_KEY_CHARACTER = re.compile(r"[^\w\"'. \t-]")
 _KEY_DOT = re.compile(r"(?<=[\w\"'])[ \t]*\.")
-_BLOCK_CHARS = 1 << 22
-_MAX_LINE_CHARS = 10**6
-_HEAD_NBYTES = 1 << 13  # from which the encoding is guessed
-_MIN_ASCII_SHARE = 0.7  # of the characters of UTF-16 without a byte-order mark
-_UNDECODED_WORD = re.compile(r"\S*[\udc80-\udcff]\S*")  # "surrogateescape" maps invalid bytes to these
 _MAX_QUOTED_CHARS = 80
-
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it begins with
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-_BINARY_FORMATS = (
-    (b"PK\x03\x04", "it is a workbook or a ZIP archive; save the sheet as CSV, or unpack it"),
-    (b"\xd0\xcf\x11\xe0", "it is an Excel workbook; save the sheet as CSV"),
-    (b"\x1f\x8b", "it is compressed; unpack it with gunzip"),
-    (b"%PDF", "it is a PDF; save the table as CSV"),
-)
+# Windows' code pages for Western, Japanese, Chinese and Korean text. A few accented names cannot tell others
+# from the Western one: "niño" would often be read as Polish, and "José" as Cyrillic.
+_CODE_PAGES = ("cp1252", "cp932", "gb18030", "cp949")
+_ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", *_CODE_PAGES)
 
 
 @contextmanager
@@ -60,61 +38,35 @@ def add_error_context(prefix: str, suffix: str = "") -> Iterator[None]:
         raise ValueError(f"{prefix}{error}{suffix}") from None
 
 
-def read_line_blocks(path: str | Path, max_nbytes: int = MAX_TABLE_NBYTES) -> Iterator[list[str]]:
-    """Yields the lines of a file in blocks of a few million characters, without their ends (LF, CRLF or CR).
-
-    Bytes that are not UTF-8 become lone surrogates, for which `read_text` raises. Raises ValueError for a
-    file that cannot be read, is not text, or is larger than ``max_nbytes`` bytes.
-    """
-    partial_line = ""
-    with closing(_read_blocks(path, max_nbytes)) as blocks:
-        for text in blocks:
-            lines = (partial_line + text).split("\n")
-            partial_line = lines.pop()
-            if len(partial_line) > _MAX_LINE_CHARS:
-                raise ValueError(
-                    f"{path}: a line has over {_MAX_LINE_CHARS:,} characters; expected lines of a table"
-                )
-            yield lines
-    if partial_line:
-        yield [partial_line]
-
-
-def _read_blocks(path: str | Path, max_nbytes: int) -> Generator[str, None, None]:
-    """Yields the decoded text of a file in blocks, with LF at the ends of lines."""
-    try:
-        with open(os.path.expanduser(path), "rb") as binary_file:
-            _check_size(path, os.fstat(binary_file.fileno()).st_size, max_nbytes)
-            encoding = _detect_encoding(path, binary_file.peek(_HEAD_NBYTES))
-            errors = "surrogateescape" if encoding.startswith("utf-8") else "strict"
-            with io.TextIOWrapper(binary_file, encoding=encoding, errors=errors, newline=None) as file:
-                num_chars = 0
-                while text := file.read(_BLOCK_CHARS):
-                    num_chars += len(text)
-                    _check_size(path, num_chars, max_nbytes)  # the size of a pipe is not known before
-                    yield text
-    except UnicodeDecodeError as error:
-        raise ValueError(f"{path}: cannot be read ({error}); save it as UTF-8") from None
-    except OSError as error:
-        raise ValueError(f"{path}: cannot be read ({error.strerror or error})") from None
+def read_line_blocks(path: str | Path) -> Iterator[list[str]]:
+    """Yields the lines of a file."""
+    yield read_text(path, MAX_TABLE_NBYTES).split("\n")
 
 
 def read_text(path: str | Path, max_nbytes: int = _MAX_DOCUMENT_NBYTES) -> str:
-    """Returns the text of a file; lines end with LF. Raises ValueError if it is not Unicode text."""
-    lines = []
-    for block in read_line_blocks(path, max_nbytes):
-        lines += block
-    for number, line in enumerate(lines, start=1):
-        if line.isascii():
-            continue
-        match = _UNDECODED_WORD.search(line)
-        if match is not None:
-            word = match[0].encode("utf-8", "surrogateescape")
-            raise ValueError(
-                f"{path}, line {number}: {repr(word).removeprefix('b')} is not UTF-8 "
-                f"(perhaps {word.decode('latin-1')!r}); save the file as UTF-8"
-            )
-    return "\n".join(lines)
+    """Returns the text of a file in Unicode or a code page of Windows, with LF between its lines.
+
+    Raises ValueError for a file that cannot be read, is not text, or has over ``max_nbytes`` bytes.
+    """
+    import chardet
+
+    try:
+        with open(os.path.expanduser(path), "rb") as file:
+            _check_size(path, os.fstat(file.fileno()).st_size, max_nbytes)
+            data = file.read(max_nbytes + 1)
+    except OSError as error:
+        raise ValueError(f"{path}: cannot be read ({error.strerror or error})") from None
+    _check_size(path, len(data), max_nbytes)  # The size of a pipe is not known before.
+    encoding = chardet.detect(data, max_bytes=max_nbytes, include_encodings=_ENCODINGS)["encoding"]
+    if encoding is None:
+        raise ValueError(
+            f"{path}: cannot be read (it is not a text file); unpack it, or save a workbook as CSV"
+        )
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        raise ValueError(f"{path}: cannot be read ({error}); save it as UTF-8") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\n")
 
 
 def read_json(path: str | Path, max_nbytes: int = _MAX_DOCUMENT_NBYTES) -> Any:
@@ -151,27 +103,6 @@ def read_toml(path: str | Path) -> dict[str, Any]:
         reason = str(error).replace(position[0], "")
         line_number = int(position[1])
         raise ValueError(f"{path}, {_quote_line(text, line_number)}: {reason}") from None
-
-
-def _detect_encoding(path: str | Path, head: bytes) -> str:
-    """Returns the encoding of a file that begins with ``head``. Raises ValueError if it is not text."""
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if head.startswith(mark):
-            return encoding
-    for magic, remedy in _BINARY_FORMATS:
-        if head.startswith(magic):
-            raise ValueError(f"{path}: cannot be read ({remedy})")
-    if b"\0" not in head:
-        return "utf-8"
-    # No byte-order mark. Most characters of a table are ASCII, so every other byte of UTF-16 is zero.
-    even_zeros = head[0::2].count(0)
-    odd_zeros = head[1::2].count(0)
-    min_zeros = _MIN_ASCII_SHARE * (len(head) // 2)
-    if odd_zeros > min_zeros and even_zeros == 0:
-        return "utf-16-le"
-    if even_zeros > min_zeros and odd_zeros == 0:
-        return "utf-16-be"
-    raise ValueError(f"{path}: cannot be read (it is not a text file: it has zero bytes)")
 
 
 def _check_size(path: str | Path, size: int, max_nbytes: int) -> None:

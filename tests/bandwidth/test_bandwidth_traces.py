@@ -182,8 +182,8 @@ def test_units_of_rates(tmp_path: Path, unit: str, mbps: float) -> None:
         ("time,rate (Mbps)\n0,1\n#DIV/0!,2\n2,3\n", "line 3: expected numbers"),
         ("time,rate (Mbps)\n0,1\n1,5 Mbps\n", "line 3: expected numbers, got '1,5 Mbps'"),
         ('time,rate (Mbps)\n0,"1\n1,2\n', "line 2: expected a quote at both ends of a cell or none"),
-        ("PK\x03\x04", "a workbook or a ZIP archive; save the sheet as CSV"),
-        ("1" * 2_000_000, "a line has over 1,000,000 characters"),
+        ("PK\x03\x04", "save a workbook as CSV"),
+        ("1" * 2_000_000, "line 1: expected a whole millisecond"),
     ],
 )
 def test_what_is_not_clear_is_refused_with_its_remedy(tmp_path: Path, text: str, message: str) -> None:
@@ -223,7 +223,7 @@ def test_mahimahi_delivers_1500_bytes_an_opportunity(tmp_path: Path) -> None:
         ("0 0\n1 0\n", "one > 0"),
         ("0 1\n1 -1\n", ">= 0"),
         ("0 1\n1 inf\n", "finite"),
-        ("1\n\x1c\n2\n", r"line 2: expected a whole millisecond \(Mahimahi\)"),
+        ("1\nx\n2\n", r"line 2: expected a whole millisecond \(Mahimahi\)"),
         ("1\n2.5\n", r"line 2: expected a whole millisecond \(Mahimahi\), got '2.5'"),
         ("5\n4\n", r"line 2: expected no millisecond before 5 \(Mahimahi\), got '4'"),
         ("0\n0\n", "a last millisecond above 0"),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dance.base.read_text import read_json, read_line_blocks, read_text, read_toml
+from dance.base.read_text import read_json, read_text, read_toml
 
 TEXT = "M\u00fcller \u20ac\nzwei\n\ndrei"
 
@@ -21,30 +21,21 @@ def test_one_text_in_all_encodings(tmp_path: Path, encoding: str, end: str) -> N
         assert read_text(path).rstrip("\n") == TEXT
 
 
-def test_another_code_page_is_refused_by_line_and_value(tmp_path: Path) -> None:
-    path = tmp_path / "file.txt"
-    path.write_bytes(b"ok\nlabel = M\xfcller\n")
-    with pytest.raises(
-        ValueError, match=r"file.txt, line 2: 'M\\xfcller' is not UTF-8 \(perhaps 'M\u00fcller'\); save"
-    ):
-        read_text(path)
-
-
-def test_blocks_hold_every_line_once(tmp_path: Path) -> None:
-    path = tmp_path / "file"
-    lines = [f"{k} {k * k}" for k in range(500_000)]  # several blocks, which end within lines
-    path.write_text("\n".join(lines))
-    blocks = list(read_line_blocks(path))
-    assert len(blocks) > 1
-    assert [line for block in blocks for line in block] == lines
+@pytest.mark.parametrize("name", ["M\u00fcller", "ni\u00f1o", "\u00d8deg\u00e5rd", "na\u00efve", "\u20ac 5"])
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+@pytest.mark.parametrize("num_rows", [0, 20_000])
+def test_a_single_accented_name(tmp_path, name, encoding, num_rows):
+    text = "path;class\n" + "a.png;normal\n" * num_rows + f"b.png;{name}"
+    (tmp_path / "file").write_bytes(text.encode(encoding))
+    assert read_text(tmp_path / "file") == text
 
 
 def test_what_is_too_large_is_refused_before_it_is_read(tmp_path: Path) -> None:
     path = tmp_path / "file"
     with path.open("wb") as file:
         file.truncate(10**11)  # a hole
-    with pytest.raises(ValueError, match="expected at most 500 MB, got a larger file"):
-        next(read_line_blocks(path))
+    with pytest.raises(ValueError, match="expected at most 50 MB, got a larger file"):
+        read_text(path)
     path.write_bytes(b"ab\0\0\1cd")
     with pytest.raises(ValueError, match="not a text file"):
         read_text(path)

@@ -137,8 +137,7 @@ def test_what_is_unclear_is_said(tmp_path: Path) -> None:
     with pytest.raises(DanceError, match=r"meta.csv: img_000.png has two labels, 'cat' and 'dog'"):
         data.load(tmp_path)
     (tmp_path / "meta.csv").write_bytes(table().replace("ant", "fourmi ailée").encode("latin-1"))
-    with pytest.raises(ValueError, match=r"meta.csv, line .*ail.*save the file as UTF-8"):
-        data.load(tmp_path)
+    assert "fourmi ailée" in data.load(tmp_path).class_names
 
 
 COUNT = 30

@@ -197,10 +197,9 @@ def test_a_fault_is_refused_with_its_line(tmp_path, lines, message):
         load(tmp_path, lines)
 
 
-def test_names_in_another_code_page_are_refused(tmp_path):
+def test_names_in_another_code_page(tmp_path):
     lines = replace_cell(make_lines(layout="name,P"), 2, 0, "Bär")
-    with pytest.raises(DanceError, match=r"line 2: .* save the file as UTF-8"):
-        load(tmp_path, lines, "cp1252")
+    assert "Bär" in load(tmp_path, lines, "cp1252").class_names
 
 
 @pytest.mark.parametrize("labels", [[7] * 24, [0] * 24, [0] * 23 + [1], [10, 20, 300] * 8, list(range(10))])
