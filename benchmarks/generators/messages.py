@@ -28,7 +28,7 @@ PAGE = Path(__file__).parents[1] / "results" / "messages.md"
 N, B, ROUNDS, EPOCH = 8, 16, 20, 10
 SHAPE = (1, 28, 28)
 BASE = RunConfig(layout="model-parallel", d_nodes=N, batch_size=B, simulate=True)
-HUB = replace(BASE, gossip_codec="sign")
+HUB = replace(BASE, codecs={"gossip": "sign"})
 FEEDBACK = f"sign:block={image_block(28 * 28)}"
 
 

@@ -52,9 +52,7 @@ def fids(recipe: tuple[str, int, str, str], seed: int, step: float | None) -> li
     folder = RUNS / (name if step is None else f"{name}-step-{step:g}")
     config = RunConfig(
         layout="model-parallel",
-        gossip_codec=gossip,
-        image_codec=image,
-        feedback_codec=feedback,
+        codecs={"gossip": gossip, "image": image, "feedback": feedback},
         acgan=AcganConfig(period=period, step_size=step),
         partition="classes:3",
         seed=seed,

@@ -38,7 +38,7 @@ SETTINGS = AcganConfig()
 MADE_WITH: dict[str, Any] = {
     "rounds": decides_after(SETTINGS),
     "period": SETTINGS.sync_period,
-    "codec": SETTINGS.sync_codec,
+    "codec": RunConfig().codec_of("delta"),
     "sketch": SIZE,
     "of": "two exchanges",
     "beta1": RunConfig().beta1,

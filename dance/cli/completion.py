@@ -47,7 +47,7 @@ def build_script(shell: str, config_classes: Mapping[str, type[Any]], summaries:
         parent, _, word = command.rpartition(" ")
         parser = subparsers[parent].add_parser(word, help=summaries.get(command, word))
         for heading, flags in group_by_heading(config_class).items():
-            if heading in UNEXPLAINED:  # flags of earlier versions, or without effect
+            if heading in UNEXPLAINED:  # flags without effect
                 continue
             for flag in flags:
                 _add_completion(parser, flag)

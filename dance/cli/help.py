@@ -27,7 +27,6 @@ _MIN_WIDTH = 40
 _LAST_FLAGS = {field.name for field in fields(Layout)}  # commands inherit them, and seldom need them
 # Flags that the help names, but never explains.
 UNEXPLAINED = {
-    "earlier": "Flags of earlier versions, which still work; prefer --codecs and --d-optimizer",
     "unused": "Flags of dance train that have no effect here",
 }
 _INDEX_TITLE = (
@@ -163,8 +162,6 @@ def group_by_heading(config_class: type[Any]) -> dict[str, list[Flag]]:
             top_field, _, _ = flag.path.partition(".")
             section_heading = HEADINGS.get(top_field, section_heading)
             heading = _choose_setting_heading(flag, config_class, section_heading)
-        if heading != "unused" and flag.docstring.startswith("Earlier name of "):
-            heading = "earlier"
         sections[heading].append(flag)
     return {heading: flags for heading, flags in sections.items() if flags}
 

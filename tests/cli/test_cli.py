@@ -27,7 +27,6 @@ from dance.gan.builtin.config.settings import (
     GossipganConfig,
     MdganConfig,
 )
-from dance.gan.builtin.config.specs import SPECS
 
 COMMANDS = ["info", "bench", "train", "evaluate", "invite", "join", "compare", "data list", "data fetch"]
 
@@ -99,10 +98,8 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
     fields = {field.name for field in dataclasses.fields(RunConfig)} - {*nested}
     for name, kind in nested.items():
         fields |= {f"{name}.{field.name}" for field in dataclasses.fields(kind)}
-    earlier = {name for spec in SPECS.values() for name in spec.earlier_codecs.values()}
-    earlier |= {"mdgan.d_optimizer", "flgan.d_optimizer", "gossipgan.d_optimizer"}
     shown = [name.replace("-", "_") for names in flags.values() for name in names]
-    assert sorted(shown) == sorted({*fields - earlier, "config", "invitation", "judge"})
+    assert sorted(shown) == sorted({*fields, "config", "invitation", "judge"})
 
 
 def help_of(capsys: pytest.CaptureFixture[str], *words: str) -> str:
@@ -273,7 +270,7 @@ def test_wrong_commands_and_flags(capsys: pytest.CaptureFixture[str]) -> None:
         (["bench", "--numel", "lots"], 2, "'lots'"),
         (["data", "fetch", "mnits"], 2, "mnist, fashion-mnist"),
         (["train", "--d-nodes", "0"], 2, "--d-nodes"),
-        (["train", "--gossip-codec", "int9"], 2, "int9"),
+        (["train", "--codecs", "gossip=int9"], 2, "int9"),
         (["train", "--data", "mnits"], 2, "mnits"),
         (["train", "--data", "mnist"], 1, "dance data fetch mnist"),
         (["train", "--partition", "classes:2", "--simulate"], 2, "use classes:3 or 5 nodes"),
@@ -281,7 +278,7 @@ def test_wrong_commands_and_flags(capsys: pytest.CaptureFixture[str]) -> None:
         (["compare", "--algorithms", "ac-gan", "a-gan"], 2, "'a-gan'"),
         (["compare", "--algorithms", "ac-gan", "ac-gan"], 2, "label="),
         (["compare", "--algorithm", "md-gan"], 2, "--methods"),
-        (["compare", "--methods", "ac-gan:gosip_codec=int4"], 2, "did you mean 'gossip_codec'"),
+        (["compare", "--methods", "ac-gan:codecs.gosip=int4"], 2, "did you mean 'codecs.gossip'"),
         (["compare", "nowhere"], 1, "nowhere"),
         (["compare", "--resume", "x"], 2, "dance train --resume"),
     ],

@@ -21,7 +21,11 @@ RUNS = {
     },
     "data-parallel": {"layout": "data-parallel", "acgan": AcganConfig(sync_period=2)},
     "md-gan": {"algorithm": "md-gan"},
-    "fl-gan": {"algorithm": "fl-gan", "flgan": FlganConfig(deltas=True, up_codec="sign", down_codec="int8")},
+    "fl-gan": {
+        "algorithm": "fl-gan",
+        "flgan": FlganConfig(deltas=True),
+        "codecs": {"model": "sign", "average": "int8"},
+    },
 }
 LABELS = ["mnist", "svhn", "usps"]
 _UNREAD = shutil.ignore_patterns("*.png", "*.pt2", "*.html")

@@ -20,7 +20,7 @@ from typing import Any
 
 from safetensors.numpy import load_file
 
-from dance.gan import AcganConfig, ExpertsConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig, run
+from dance.gan import AcganConfig, ExpertsConfig, FlganConfig, GossipganConfig, RunConfig, run
 
 _BASE = RunConfig(
     rounds=12,
@@ -42,7 +42,7 @@ _OFTEN = AcganConfig(sync_period=2, switch_after=4, switch_above=-1.0)
 
 RUNS = {
     "adaptive, switches": replace(_BASE, acgan=_OFTEN),
-    "adaptive, switches to gossip": replace(_BASE, acgan=_OFTEN, gossip_codec="sign"),
+    "adaptive, switches to gossip": replace(_BASE, acgan=_OFTEN, codecs={"gossip": "sign"}),
     "hub": replace(_MODEL, conditional=True, acgan=AcganConfig(period=2)),
     "hub, auto": replace(_MODEL, codec="auto"),
     "hub, auto in a time": replace(_MODEL, codec="auto", round_ms=50.0),
@@ -55,9 +55,7 @@ RUNS = {
     "generators gossip": replace(_DATA, topology="ring", acgan=AcganConfig(sync_period=3, g_sync="choco")),
     "generators averaged": replace(_DATA, acgan=AcganConfig(g_sync="gradient")),
     "generators averaged exactly": replace(_DATA, acgan=AcganConfig(g_sync="exact")),
-    "md-gan": replace(
-        _BASE, algorithm="md-gan", batch_size=100, mdgan=MdganConfig(image_codec="int8", swap_codec="none")
-    ),
+    "md-gan": replace(_BASE, algorithm="md-gan", batch_size=100, codecs={"image": "int8", "model": "none"}),
     "md-gan, auto": replace(_BASE, algorithm="md-gan", codec="auto"),
     "fl-gan": replace(
         _BASE, algorithm="fl-gan", batch_size=100, codec="none", flgan=FlganConfig(weights="fegan")
@@ -66,7 +64,10 @@ RUNS = {
         _BASE, algorithm="fl-gan", batch_size=100, codec="int4", flgan=FlganConfig(deltas=True)
     ),
     "gossip-gan": replace(
-        _BASE, algorithm="gossip-gan", gossipgan=GossipganConfig(variant="b", period=3, codec="none")
+        _BASE,
+        algorithm="gossip-gan",
+        gossipgan=GossipganConfig(variant="b", period=3),
+        codecs={"model": "none"},
     ),
     "experts": replace(_BASE, algorithm="experts", experts=ExpertsConfig(plan="kinds", distil=2)),
     "standalone": replace(_BASE, algorithm="standalone"),

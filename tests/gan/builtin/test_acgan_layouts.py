@@ -27,7 +27,7 @@ from dance.gan.skew import SIZE
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 TINY = replace(BASE, r1=0.5, r1_every=2)
-EXACT = AcganConfig(g_sync="exact", aggregation="gradient", gradient_codec="none")
+EXACT = AcganConfig(g_sync="exact", aggregation="gradient")
 
 
 def nodes_of(config: RunConfig, rounds: int = 0) -> Adaptive | DataParallel | ModelParallel:
@@ -61,7 +61,9 @@ def adaptive(config: RunConfig, rounds: int = 0) -> Adaptive:
 @pytest.mark.parametrize("optimizer", ["adam", "sgd"])
 def test_exact_workers_are_one_process_with_all_their_batches(optimizer: str) -> None:
     """The oracle: torch's optimizers on the joined batches of all workers, R1 included."""
-    config = replace(TINY, d_optimizer=optimizer, g_optimizer=optimizer, acgan=EXACT)  # type: ignore[arg-type]
+    config = replace(
+        TINY, d_optimizer=optimizer, g_optimizer=optimizer, acgan=EXACT, codecs={"gradient": "none"}
+    )  # type: ignore[arg-type]
     config = replace(config, d_learning_rate=0.01, g_learning_rate=0.01, beta1=0.5)
     nodes = data_parallel(config)
     g, d = build_generator(config, SHAPE, 0).net.module, build_discriminator_net(config, SHAPE).module
@@ -106,7 +108,7 @@ def test_workers_that_average_gradients_hold_equal_bits(g_sync: str) -> None:
 
 
 def test_uncompressed_exchanges_leave_the_mean_of_all_workers_everywhere() -> None:
-    config = replace(TINY, acgan=AcganConfig(sync_period=3, sync_codec="none"))
+    config = replace(TINY, acgan=AcganConfig(sync_period=3), codecs={"model": "none"})
     apart = data_parallel(replace(config, acgan=AcganConfig(sync_period=100)), rounds=3)
     nodes = data_parallel(config, rounds=3)
     w = torch.stack([apart.generators[node].net.theta for node in apart.discriminators]).double().mean(0)

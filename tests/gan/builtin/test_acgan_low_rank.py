@@ -24,7 +24,7 @@ pytestmark = pytest.mark.medium
 
 SHAPE = (1, 6, 8)
 CONFIG = replace(
-    BASE, d_widths=(16, 12), acgan=AcganConfig(aggregation="low-rank", rank=2, factor_codec="none")
+    BASE, d_widths=(16, 12), acgan=AcganConfig(aggregation="low-rank", rank=2), codecs={"factor": "none"}
 )
 # What a run of CONFIG factors: 16 x 48 and 12 x 16; the last layer and the biases go whole.
 MATRICES = [(16, 48), (12, 16)]
@@ -84,7 +84,7 @@ def test_where_no_matrix_is_worth_two_factors_all_go_whole() -> None:
 @pytest.mark.parametrize("codec", ["none", "bf16", "int8"])
 def test_what_is_not_in_the_mean_is_in_the_residuals(codec: str) -> None:
     """What workers were given, on average: the means plus what they keep, but for the hub's rounding."""
-    average = average_of(replace(CONFIG, acgan=replace(CONFIG.acgan, factor_codec=codec)))
+    average = average_of(replace(CONFIG, codecs={"factor": codec}))
     numel = sum(average.sizes)
     given, means = torch.zeros(numel, dtype=torch.float64), torch.zeros(numel, dtype=torch.float64)
     largest = 0.0
@@ -129,7 +129,7 @@ def test_with_auto_each_phase_of_a_round_may_take_its_share(changes: dict[str, A
 
 
 def test_discriminators_stay_equal_to_the_bit_and_train() -> None:
-    config = replace(CONFIG, local_steps=2, acgan=replace(CONFIG.acgan, factor_codec="int8"))
+    config = replace(CONFIG, local_steps=2, codecs={"factor": "int8"})
     nodes = acgan(config, SimulatedExchange(config.num_nodes), parts(config, shape=SHAPE))
     assert isinstance(nodes, ModelParallel)
     first = nodes.discriminators[1].net.theta.clone()
@@ -142,7 +142,7 @@ def test_discriminators_stay_equal_to_the_bit_and_train() -> None:
 
 @pytest.mark.parametrize("codec", ["int8", "none"])
 def test_a_restored_average_goes_on_with_equal_bits(codec: str) -> None:
-    config = replace(CONFIG, acgan=replace(CONFIG.acgan, factor_codec=codec))
+    config = replace(CONFIG, codecs={"factor": codec})
     average, other = average_of(config), average_of(config)
     for step in range(3):
         average.mean(gradients(average, step), step)

@@ -60,9 +60,9 @@ SMALL.append("--no-rivals")
 
 
 def test_a_method_has_settings_and_a_name() -> None:
-    (method,) = parse_methods(["ac-gan:gossip_codec=int8:block=256,rounding=stochastic,r1=0,label=A, B"])
+    (method,) = parse_methods(["ac-gan:codecs.gossip=int8:block=256,rounding=stochastic,r1=0,label=A, B"])
     # A comma belongs to the value unless a setting's name follows it.
-    assert method.changes == {"gossip_codec": "int8:block=256,rounding=stochastic", "r1": 0.0}
+    assert method.changes == {"codecs.gossip": "int8:block=256,rounding=stochastic", "r1": 0.0}
     assert method.label == "A, B"
     assert method.slug == "a-b"
     config = method.config(RunConfig(rounds=7), seed=3, out="x")
@@ -71,9 +71,9 @@ def test_a_method_has_settings_and_a_name() -> None:
 
 def test_settings_of_a_group_leave_its_others_alone() -> None:
     (method,) = parse_methods(["fl-gan:flgan.epochs=3"])
-    base = RunConfig(flgan=replace(RunConfig().flgan, up_codec="int8"))
+    base = RunConfig(flgan=replace(RunConfig().flgan, deltas=True))
     config = method.config(base, seed=0, out="x")
-    assert (config.flgan.epochs, config.flgan.up_codec) == (3, "int8")
+    assert (config.flgan.epochs, config.flgan.deltas) == (3, True)
 
 
 def test_every_setting_can_be_given_as_text() -> None:

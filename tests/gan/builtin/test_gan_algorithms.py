@@ -19,7 +19,7 @@ from dance.gan.builtin.algorithms.flgan import Flgan
 from dance.gan.builtin.algorithms.mdgan import Mdgan, swap_pairs
 from dance.gan.builtin.algorithms.standalone import Standalone
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.settings import AcganConfig, FlganConfig, MdganConfig
+from dance.gan.builtin.config.settings import AcganConfig
 from dance.gan.builtin.nodes.network import Network
 from dance.gan.builtin.nodes.node import build_generator
 from dance.gan.builtin.nodes.optimizers import BlockAdam
@@ -180,7 +180,7 @@ def test_sign_sends_25_times_fewer_gossip_bytes_than_none() -> None:
     wide = replace(TINY, d_widths=(256, 128))  # the networks of the defaults
     sent = {}
     for codec in ("sign", "none"):
-        nodes = trained(replace(wide, gossip_codec=codec), rounds=2)
+        nodes = trained(replace(wide, codecs={"gossip": codec}), rounds=2)
         assert isinstance(nodes, ModelParallel)
         sent[codec] = nodes.network.exchange.counts.of(kind="gossip").sent_bytes
     assert sent["none"] >= 25 * sent["sign"]
@@ -263,7 +263,7 @@ def test_md_gan_generator_gradient_is_autograd_through_joined_g_and_d() -> None:
 
 def test_md_gan_discriminators_train_against_the_batch_after_the_one_they_answer_for() -> None:
     config = replace(TINY, algorithm="md-gan", d_nodes=3, r1=0.0, beta1=0.0)
-    config = replace(config, mdgan=MdganConfig(d_optimizer="sgd"))
+    config = replace(config, d_optimizer="sgd")
     nodes = Mdgan(config, SimulatedExchange(4), parts(config))
     theta_0 = nodes.discriminators[1].net.theta.clone()
     server = nodes.generators[0]
@@ -308,7 +308,7 @@ def test_fl_gan_that_syncs_each_round_with_sgd_is_one_step_along_the_weighted_me
         r1=0.0,
         beta1=0.0,
         g_optimizer="sgd",
-        flgan=FlganConfig(d_optimizer="sgd"),
+        d_optimizer="sgd",
         d_learning_rate=0.1,
         g_learning_rate=0.2,
     )

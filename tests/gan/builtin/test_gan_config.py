@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import json
+import pickle
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from dance.errors import DanceError
-from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig, run
+from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig, run
 from dance.gan.builtin.config.image_blocks import codec_text, image_block
+from dance.gan.builtin.config.named_settings import read_config_file
 from dance.gan.builtin.config.validation import validate
 
 
@@ -23,12 +27,12 @@ from dance.gan.builtin.config.validation import validate
         ({"partition": "by-colour"}, ["by-colour", "iid", "classes:2", "dirichlet:0.2"]),
         ({"partition": "classes:x"}, ["classes:x"]),
         ({"partition": "dirichlet:-1"}, ["dirichlet:-1"]),
-        ({"gossip_codec": "zip"}, ["--gossip-codec", "zip", "sign"]),
+        ({"codecs": {"gossip": "zip"}}, ["--codecs gossip", "zip", "sign"]),
         ({"codec": "int8:block=7"}, ["codec", "7"]),
         ({"codecs": {"image": "zip"}}, ["--codecs image", "zip"]),
         ({"codecs": {"average": "int8"}}, ["--codecs", "ac-gan", "average", "gossip, model"]),
         ({"codecs": {"gossip": "int8"}, "acgan": AcganConfig(aggregation="gradient")}, ["--codecs gossip"]),
-        ({"algorithm": "md-gan", "mdgan": MdganConfig(image_codec="zip")}, ["--mdgan.image-codec", "zip"]),
+        ({"algorithm": "md-gan", "codecs": {"image": "zip"}}, ["--codecs image", "zip"]),
         ({"topology": "tree"}, ["topology", "tree", "hub"]),
         ({"topology": "one_peer_exponential", "d_nodes": 3}, ["3", "power of two"]),
         ({"layout": "rows"}, ["layout", "rows", "model-parallel"]),
@@ -43,8 +47,8 @@ from dance.gan.builtin.config.validation import validate
         ({"acgan": AcganConfig(order="overlap")}, ["acgan.order: overlap", "low-rank"]),
         ({"acgan": AcganConfig(step_size=0.3)}, ["--acgan.step-size: 0.3", "low-rank"]),
         (
-            {"gossip_codec": "sign", "acgan": AcganConfig(aggregation="gradient")},
-            ["--gossip-codec: sign", "gradient"],
+            {"codecs": {"gossip": "sign"}, "acgan": AcganConfig(aggregation="gradient")},
+            ["--codecs gossip: sign", "gradient"],
         ),
         ({"topology": "ring", "acgan": AcganConfig(aggregation="low-rank")}, ["topology: ring", "low-rank"]),
         (
@@ -66,7 +70,6 @@ from dance.gan.builtin.config.validation import validate
         ({"links": "fast", "simulate": True}, ["fast", "10mbit"]),
         ({"acgan": AcganConfig(period=0)}, ["acgan.period", "0"]),
         ({"acgan": AcganConfig(step_size=2.0)}, ["--acgan.step-size", "2.0"]),
-        ({"acgan": AcganConfig(sync_codec="int5")}, ["--acgan.sync-codec", "int5"]),
         ({"acgan": AcganConfig(switch_above=float("nan"))}, ["--acgan.switch-above", "nan"]),
         ({"d_decay_rounds": -1}, ["--d-decay-rounds", "-1"]),
         ({"device": "cuda"}, ["device", "cuda", "cpu"]),
@@ -74,9 +77,7 @@ from dance.gan.builtin.config.validation import validate
         ({"flgan": FlganConfig(participation=0.0)}, ["flgan.participation", "0.0", "0.5"]),
         ({"flgan": FlganConfig(participation=0.5, deltas=True)}, ["0.5", "deltas"]),
         ({"flgan": FlganConfig(weights="votes")}, ["flgan.weights", "votes", "fegan"]),  # type: ignore[arg-type]
-        ({"flgan": FlganConfig(up_codec="zip")}, ["--flgan.up-codec", "zip"]),
         ({"gossipgan": GossipganConfig(period=0)}, ["gossipgan.period", "0"]),
-        ({"gossipgan": GossipganConfig(codec="zip")}, ["gossipgan.codec", "zip"]),
     ],
 )
 def test_a_bad_value_is_named_with_its_remedy(changes: dict[str, Any], words: list[str]) -> None:
@@ -120,7 +121,7 @@ def test_a_world_of_another_size_is_refused(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_settings_of_a_gossip_go_with_one() -> None:
     for config in (
-        RunConfig(gossip_codec="sign", acgan=AcganConfig(period=5, order="overlap", step_size=0.3)),
+        RunConfig(codecs={"gossip": "sign"}, acgan=AcganConfig(period=5, order="overlap", step_size=0.3)),
         RunConfig(topology="ring", acgan=AcganConfig(period=5)),
         RunConfig(layout="model-parallel", acgan=AcganConfig(feedback_weights="f2a", fake_batch_size=8)),
     ):
@@ -188,42 +189,53 @@ def test_every_kind_of_message_has_a_codec() -> None:
         ({"image_codec": "int8"}, "ac-gan", {"image": "int8"}),
         ({"feedback_codec": "int8"}, "ac-gan", {"feedback": "int8"}),
         ({"gossip_codec": "int8"}, "ac-gan", {"gossip": "int8"}),
-        ({"acgan": AcganConfig(sync_codec="int8")}, "ac-gan", {"model": "int8"}),
-        ({"acgan": AcganConfig(gradient_codec="int8")}, "ac-gan", {"gradient": "int8"}),
-        ({"acgan": AcganConfig(factor_codec="int4")}, "ac-gan", {"factor": "int4"}),
-        ({"mdgan": MdganConfig(image_codec="int8")}, "md-gan", {"image": "int8"}),
-        ({"mdgan": MdganConfig(feedback_codec="int8")}, "md-gan", {"feedback": "int8"}),
-        ({"mdgan": MdganConfig(swap_codec="int8")}, "md-gan", {"model": "int8"}),
-        ({"flgan": FlganConfig(up_codec="int8")}, "fl-gan", {"model": "int8"}),
-        ({"flgan": FlganConfig(down_codec="int8")}, "fl-gan", {"average": "int8"}),
-        ({"gossipgan": GossipganConfig(codec="int8")}, "gossip-gan", {"model": "int8"}),
+        ({"acgan": {"sync_codec": "int8"}}, "ac-gan", {"model": "int8"}),
+        ({"acgan": {"gradient_codec": "int8"}}, "ac-gan", {"gradient": "int8"}),
+        ({"acgan": {"factor_codec": "int4"}}, "ac-gan", {"factor": "int4"}),
+        ({"mdgan": {"image_codec": "int8"}}, "md-gan", {"image": "int8"}),
+        ({"mdgan": {"feedback_codec": "int8"}}, "md-gan", {"feedback": "int8"}),
+        ({"mdgan": {"swap_codec": "int8"}}, "md-gan", {"model": "int8"}),
+        ({"flgan": {"up_codec": "int8"}}, "fl-gan", {"model": "int8"}),
+        ({"flgan": {"down_codec": "int8"}}, "fl-gan", {"average": "int8"}),
+        ({"gossipgan": {"codec": "int8"}}, "gossip-gan", {"model": "int8"}),
     ],
 )
-def test_earlier_codec_settings_say_the_same_as_codecs(
-    earlier: dict[str, Any], algorithm: str, codecs: dict[str, str]
+def test_saved_settings_of_single_codecs_become_codecs(
+    earlier: dict[str, Any], algorithm: str, codecs: dict[str, str], tmp_path: Path
 ) -> None:
-    plain = replace(RunConfig(), algorithm=algorithm)
-    old, new = replace(plain, **earlier), replace(plain, codecs=codecs)
-    assert codecs_of(old) == codecs_of(new) != codecs_of(plain)
-    assert old.aggregation == new.aggregation
-    assert codecs_of(RunConfig.from_json(old.to_json())) == codecs_of(new)
-    others = [other for other in KINDS if other != algorithm]
-    for other in others:
-        assert codecs_of(replace(old, algorithm=other)) == codecs_of(replace(plain, algorithm=other))
+    for reader in KINDS:
+        saved = {**RunConfig(algorithm=reader).to_json(), **earlier}
+        expected = RunConfig(algorithm=reader, codecs=codecs if reader == algorithm else {})
+        assert RunConfig.from_json(saved) == expected
+        (tmp_path / "config.json").write_text(json.dumps(saved))
+        assert read_config_file(tmp_path / "config.json") == expected
+
+
+def test_saved_codecs_take_precedence_and_saved_defaults_add_none() -> None:
+    saved = {"codecs": {"image": "int2"}, "image_codec": "int8", "feedback_codec": "sign:block=image"}
+    assert RunConfig.from_json(saved).codecs == {"image": "int2"}
+    # Naming the default codec of gossip has made the adaptive layout gossip.
+    assert RunConfig.from_json({"gossip_codec": "sign"}).aggregation == "parameters"
+    assert RunConfig(algorithm="md-gan").codec_of("image", 2) == "none"
+
+
+def test_a_pickled_config_keeps_its_single_codecs() -> None:
+    old = RunConfig(acgan=AcganConfig(period=3))
+    vars(old).update(gossip_codec="int8", image_codec=None)
+    vars(old.acgan).update(sync_codec="int4")
+    expected = RunConfig(acgan=AcganConfig(period=3), codecs={"gossip": "int8", "model": "int4"})
+    assert pickle.loads(pickle.dumps(old)) == expected
 
 
 def test_discriminators_have_one_optimizer_setting() -> None:
     for algorithm, group in (("md-gan", "mdgan"), ("fl-gan", "flgan"), ("gossip-gan", "gossipgan")):
-        plain = replace(RunConfig(), algorithm=algorithm)
-        earlier = replace(plain, **{group: replace(getattr(plain, group), d_optimizer="sgd")})
-        chosen = [
-            config.choose_d_optimizer() for config in (plain, earlier, replace(plain, d_optimizer="sgd"))
-        ]
-        assert chosen == ["adam", "sgd", "sgd"]
-        # Until 0.2 these algorithms did not read `d_optimizer`, and a run goes on as it began.
-        saved = replace(plain, d_optimizer="sgd").to_json()
+        plain = RunConfig(algorithm=algorithm)
+        assert plain.choose_d_optimizer() == "adam"
+        assert RunConfig.from_json({**plain.to_json(), group: {"d_optimizer": "adam"}}) == plain
+        assert RunConfig.from_json({**plain.to_json(), group: {"d_optimizer": "sgd"}}).d_optimizer == "sgd"
+        saved = {**plain.to_json(), "d_optimizer": "sgd", group: {"d_optimizer": "adam"}}
         assert RunConfig.from_json(saved).choose_d_optimizer() == "sgd"
-        del saved["codecs"]
+        del saved["codecs"]  # Version 0.1 read only the group's setting.
         assert RunConfig.from_json(saved).choose_d_optimizer() == "adam"
     assert [RunConfig().choose_d_optimizer(averages=averages) for averages in (False, True)] == [
         "block-adam",

@@ -56,7 +56,7 @@ LAYOUTS = {
     "overlap": replace(TINY, topology="ring", acgan=AcganConfig(order="overlap", fake_batch_size=30)),
 }
 DELTAS = FlganConfig(deltas=True)
-VARIANT_B = GossipganConfig(variant="b", period=3, codec="int8")
+VARIANT_B = GossipganConfig(variant="b", period=3)
 
 
 @pytest.fixture(autouse=True)
@@ -141,7 +141,7 @@ def test_20_rounds_are_8_and_12_resumed_in_every_layout(layout: str, tmp_path: P
     [
         {"algorithm": "fl-gan", "flgan": DELTAS, "codec": "int4"},
         {"algorithm": "fl-gan", "flgan": FlganConfig(participation=0.5, weights="fegan")},
-        {"algorithm": "gossip-gan", "gossipgan": VARIANT_B},
+        {"algorithm": "gossip-gan", "gossipgan": VARIANT_B, "codecs": {"model": "int8"}},
     ],
 )
 def test_settings_of_rivals_resume_with_equal_bits(changes: dict[str, Any], tmp_path: Path) -> None:
@@ -153,7 +153,7 @@ def test_settings_of_rivals_resume_with_equal_bits(changes: dict[str, Any], tmp_
 
 
 def test_a_resumed_ring_and_a_resumed_folder_elsewhere(tmp_path: Path) -> None:
-    config = replace(TINY, topology="ring", d_nodes=3, rounds=8, gossip_codec="topk:ratio=0.1")
+    config = replace(TINY, topology="ring", d_nodes=3, rounds=8, codecs={"gossip": "topk:ratio=0.1"})
     run(replace(config, out=str(tmp_path / "whole")))
     run(replace(config, out=str(tmp_path / "first"), rounds=4))
     run(RunConfig(resume=str(tmp_path / "first"), rounds=8, out=str(tmp_path / "second")))
@@ -252,14 +252,14 @@ def _real_and_simulated(folder: Path | str) -> list[tuple[str, RunConfig]]:
     weighted = AcganConfig(feedback_weights="f2a")
     return [
         ("ac-gan", replace(three, rounds=20)),
-        ("ring", replace(three, topology="ring", gossip_codec="int8")),
+        ("ring", replace(three, topology="ring", codecs={"gossip": "int8"})),
         ("sectors", replace(three, acgan=AcganConfig(sectors=True))),
         ("two-g", replace(TINY, g_nodes=2, d_nodes=2)),
         ("weighted", replace(TINY, g_nodes=2, d_nodes=2, acgan=weighted)),
         # Of an average at the hub the second G-Node hears nothing.
         ("two-g-adaptive", replace(SWITCHING, g_nodes=2, d_nodes=2, rounds=12)),
         ("two-g-gradients", replace(TINY, g_nodes=2, d_nodes=2, acgan=AcganConfig(aggregation="gradient"))),
-        ("table", replace(three, gossip_codec="auto", table=str(file), rounds=24)),
+        ("table", replace(three, codecs={"gossip": "auto"}, table=str(file), rounds=24)),
         *(
             (name, replace(LAYOUTS[name], d_nodes=3, rounds=12))
             for name in ("adaptive", "gradients", "low-rank", "overlap")
@@ -269,7 +269,17 @@ def _real_and_simulated(folder: Path | str) -> list[tuple[str, RunConfig]]:
         ("fl-gan-deltas", replace(three, algorithm="fl-gan", rounds=12, codec="int4", flgan=DELTAS)),
         ("experts", replace(three, algorithm="experts", rounds=9)),
         ("gossip-gan-a", replace(TINY, algorithm="gossip-gan", d_nodes=4, rounds=9)),
-        ("gossip-gan-b", replace(TINY, algorithm="gossip-gan", d_nodes=4, rounds=9, gossipgan=VARIANT_B)),
+        (
+            "gossip-gan-b",
+            replace(
+                TINY,
+                algorithm="gossip-gan",
+                d_nodes=4,
+                rounds=9,
+                gossipgan=VARIANT_B,
+                codecs={"model": "int8"},
+            ),
+        ),
     ]
 
 

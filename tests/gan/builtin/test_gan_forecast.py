@@ -259,7 +259,7 @@ def test_the_hub_does_not_probe_a_link_that_it_knows(slowdown: int, simulate: bo
 
 
 def test_what_is_not_left_to_auto_stays() -> None:
-    config = replace(TINY, codec=None, gossip_codec="auto", image_codec="fp16")
+    config = replace(TINY, codec=None, codecs={"gossip": "auto", "image": "fp16"})
     nodes = nodes_over(Links(default=Link(rate_mbps=0.05)), config)
     run_rounds(nodes, 2 * DWELL)
     assert nodes.controller is not None
@@ -298,15 +298,15 @@ def test_a_run_goes_on_with_what_it_knew() -> None:
     ("change", "follows"),
     [
         ({}, True),
-        ({"codec": None, "gossip_codec": "auto"}, True),
+        ({"codec": None, "codecs": {"gossip": "auto"}}, True),
         ({"round_ms": 50.0}, False),
         ({"codec": "sign"}, False),
-        ({"codec": None, "image_codec": "auto"}, False),
+        ({"codec": None, "codecs": {"image": "auto"}}, False),
         ({"topology": "ring"}, False),
         ({"d_nodes": 1}, False),
         ({"acgan": AcganConfig(aggregation="low-rank")}, False),
         ({"layout": "adaptive"}, False),
-        ({"layout": "adaptive", "gossip_codec": "auto"}, True),
+        ({"layout": "adaptive", "codecs": {"gossip": "auto"}}, True),
         ({"layout": "data-parallel"}, False),
         ({"algorithm": "md-gan"}, False),
     ],

@@ -105,7 +105,7 @@ def test_only_participants_train_and_their_mean_alone_goes_to_those_who_are_next
 
 
 def test_up_and_down_have_codecs_of_their_own() -> None:
-    config = replace(TINY, algorithm="fl-gan", flgan=FlganConfig(up_codec="int8", down_codec="fp16"))
+    config = replace(TINY, algorithm="fl-gan", codecs={"model": "int8", "average": "fp16"})
     nodes = trained(config, EPOCH)
     assert isinstance(nodes, Flgan)
     counts = nodes.network.exchange.counts
@@ -190,8 +190,8 @@ def test_uncompressed_deltas_are_the_plain_average() -> None:
 
 def test_what_coarse_deltas_lose_is_sent_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """int4 there and back: all hold the same average, and it is off by what is left in the residuals."""
-    flgan = FlganConfig(deltas=True, up_codec="int4", down_codec="int4")
-    nodes = built(replace(TINY, algorithm="fl-gan", flgan=flgan))
+    flgan = FlganConfig(deltas=True)
+    nodes = built(replace(TINY, algorithm="fl-gan", flgan=flgan, codecs={"model": "int4", "average": "int4"}))
     assert isinstance(nodes, Flgan)
     average = nodes.average.average
     given: list[Tensor] = []
@@ -259,8 +259,8 @@ def test_in_variant_b_generators_and_discriminators_go_different_ways() -> None:
 
 @pytest.mark.parametrize("variant", ["a", "b"])
 def test_bytes_of_gossip_gan_are_those_of_its_messages(variant: str) -> None:
-    settings = GossipganConfig(variant=variant, codec="int8")  # type: ignore[arg-type]
-    config = replace(TINY, algorithm="gossip-gan", gossipgan=settings)
+    settings = GossipganConfig(variant=variant)  # type: ignore[arg-type]
+    config = replace(TINY, algorithm="gossip-gan", gossipgan=settings, codecs={"model": "int8"})
     nodes = trained(config, 2 * EPOCH)
     assert isinstance(nodes, Gossipgan)
     assert nodes.period == EPOCH

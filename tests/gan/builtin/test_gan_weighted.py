@@ -60,7 +60,7 @@ def test_logits_travel_uncompressed_beside_the_feedback_and_are_counted() -> Non
 
 
 def test_all_discriminators_judge_the_same_images_and_keep_training() -> None:
-    config = replace(TINY, codec="int8:rounding=stochastic", gossip_codec="sign")
+    config = replace(TINY, codec="int8:rounding=stochastic", codecs={"gossip": "sign"})
     config = replace(config, acgan=AcganConfig(feedback_weights="gman"))
     nodes = ModelParallel(config, SimulatedExchange(4), noise_images(COUNTS))
     first, *others = nodes._send_images(0).values()

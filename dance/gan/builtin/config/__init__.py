@@ -16,13 +16,13 @@ import dataclasses
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from operator import attrgetter
 from pathlib import Path
 from typing import Any, Literal, get_args
 
 from dance.base.moved import allow_former_names
 from dance.gan.builtin.config.model_specs import MODEL_SPECS
 from dance.gan.builtin.config.model_specs import PAINTER as PAINTER
+from dance.gan.builtin.config.old_settings import migrate_settings
 from dance.gan.builtin.config.settings import (
     MESSAGE_NAMES,
     AcganConfig,
@@ -51,8 +51,6 @@ AUTO = "auto"  # the value of `resume` that resumes `out` if it has a checkpoint
 _PATH_FIELDS = ("data", "out", "resume", "table")
 # Images of so few elements are points in the plane, for which the 16 levels of int4 are too few.
 POINT_NUMEL = 2
-# The fields that ExpertsConfig had before `spread`. Runs that saved just these resume with unscaled noise.
-_EXPERTS_FIELDS_BEFORE_SPREAD = {"plan", "least_images", "batches", "distil", "previews"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -277,13 +275,6 @@ class RunConfig:
     experts: ExpertsConfig = field(default_factory=ExpertsConfig)
     """Settings of experts."""
 
-    gossip_codec: str | None = None
-    """Earlier name of --codecs gossip=CODEC."""
-    image_codec: str | None = None
-    """Earlier name of --codecs image=CODEC, for ac-gan."""
-    feedback_codec: str = SPECS["ac-gan"].codecs["feedback"]
-    """Earlier name of --codecs feedback=CODEC, for ac-gan."""
-
     def __post_init__(self) -> None:
         if self.algorithm == "private":
             object.__setattr__(self, "algorithm", ALIASES[self.algorithm])
@@ -291,6 +282,14 @@ class RunConfig:
             path = getattr(self, name)
             if isinstance(path, (str, Path)):
                 object.__setattr__(self, name, os.path.expanduser(path))
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "gossip_codec" in state:  # a pickle of version 0.13 or earlier
+            groups = {
+                name: vars(value) for name, value in state.items() if isinstance(value, AlgorithmSettings)
+            }
+            state = vars(self.from_json(state | groups))
+        vars(self).update(state)
 
     @property
     def spec(self) -> AlgorithmSpec:
@@ -309,25 +308,15 @@ class RunConfig:
         if kind == "g-gradient" and self.acgan.g_sync == "exact":
             return "none"
         name = MESSAGE_NAMES.get(kind, kind)  # the kind as `codecs` names it
-        default = "int8" if name == "image" and image_numel <= POINT_NUMEL else self.spec.codecs[name]
-        if self.codec:
-            return self.codec
-        if self.codecs.get(name):
-            return self.codecs[name]
-        legacy_setting = self.spec.earlier_codecs.get(name)  # such as "acgan.sync_codec"
-        if legacy_setting is not None:
-            legacy_codec: str | None = attrgetter(legacy_setting)(self)
-            if legacy_codec:
-                return legacy_codec
-        return default
+        default = self.spec.codecs[name]
+        if name == "image" and default == "int4" and image_numel <= POINT_NUMEL:
+            default = "int8"
+        return self.codec or self.codecs.get(name) or default
 
     def choose_d_optimizer(self, *, averages: bool = False) -> Optimizer:
         """Returns the discriminators' optimizer. With `averages`, all step along one averaged gradient."""
         if self.d_optimizer:
             return self.d_optimizer
-        legacy_optimizer = _legacy_d_optimizer(self, self.spec)
-        if legacy_optimizer is not None:
-            return legacy_optimizer
         return "adam" if averages else self.spec.d_optimizer
 
     @property
@@ -335,7 +324,7 @@ class RunConfig:
         """Quantity that D-Nodes average where they exchange no models: `acgan.aggregation` or its default."""
         if self.acgan.aggregation is not None:
             return self.acgan.aggregation
-        gossips = self.topology != "hub" or "gossip" in self.codecs or self.gossip_codec is not None
+        gossips = self.topology != "hub" or "gossip" in self.codecs
         return "low-rank" if self.layout == "adaptive" and not gossips else "parameters"
 
     @property
@@ -402,37 +391,17 @@ class RunConfig:
 
         Raises ValueError for an unknown field or a value of the wrong type.
         """
+        kwargs = migrate_settings(values)
         field_names = {config_field.name for config_field in dataclasses.fields(cls)}
-        unknown_names = set(values) - field_names
+        unknown_names = set(kwargs) - field_names
         if unknown_names:
             raise ValueError(
                 f"config: unknown field {min(unknown_names)!r}; written by another version of dance?"
             )
         defaults = cls()
-        kwargs = _upgrade_json(values, defaults)
         for name, value in kwargs.items():
             kwargs[name] = _field_from_json(name, value, getattr(defaults, name))
         return cls(**kwargs)
-
-
-def _legacy_d_optimizer(config: RunConfig, spec: AlgorithmSpec) -> Optimizer | None:
-    """Returns the `d_optimizer` in the algorithm's group, such as `mdgan`, or None if it has none."""
-    if spec.group is None:
-        return None
-    return getattr(getattr(config, spec.group), "d_optimizer", None)
-
-
-def _upgrade_json(values: Mapping[str, Any], defaults: RunConfig) -> dict[str, Any]:
-    """Returns a copy of saved settings in which those of earlier versions keep their meaning."""
-    settings = dict(values)
-    # Before dance 0.2, which added `codecs`, an algorithm with a d_optimizer in its group read only that one.
-    spec = SPECS.get(settings.get("algorithm", defaults.algorithm))
-    if "codecs" not in settings and spec is not None and _legacy_d_optimizer(defaults, spec) is not None:
-        settings["d_optimizer"] = None
-    experts = settings.get("experts")
-    if isinstance(experts, Mapping) and experts.keys() == _EXPERTS_FIELDS_BEFORE_SPREAD:
-        settings["experts"] = {**experts, "spread": 1.0}
-    return settings
 
 
 def _field_from_json(name: str, value: Any, default: object) -> object:

@@ -46,7 +46,6 @@ def _check_sectors(config: RunConfig) -> None:
             "--acgan.order": settings.order != AcganConfig.order,
             "--topology": config.topology != "hub",
             "--codecs gossip": "gossip" in config.codecs,
-            "--gossip-codec": config.gossip_codec is not None,
             "--table": config.table is not None,
         },
         "each D-Node alone trains its sector, with all labels and in all generators": {
@@ -107,7 +106,6 @@ def _refuse_gossip_settings(config: RunConfig) -> None:
 
     require_default("topology", config.topology, "hub")
     require_default("codecs gossip", config.codecs.get("gossip"), None)
-    require_default("gossip_codec", config.gossip_codec, None)
     require_default("acgan.period", config.acgan.period, AcganConfig.period)
     require_default("acgan.order", config.acgan.order, AcganConfig.order)
     if config.acgan.g_sync != "choco":  # with choco the generators gossip, and use the step size

@@ -25,9 +25,8 @@ NETWORK_SETTINGS = frozenset(SPECS["gaussians"].ignores) | {
     "virtual_seconds",
     "compute",
 }
-# The settings by which a user chooses a layout of ac-gan, or the codecs of images and feedback.
+# The settings by which a user chooses a layout of ac-gan.
 _LAYOUT_SETTINGS = {"layout", "acgan.g_sync", "acgan.sync_period", "acgan.switch_above", "acgan.switch_after"}
-_IMAGE_CODEC_SETTINGS = {"codec", "image_codec", "feedback_codec"}
 
 
 def non_default_settings(config: RunConfig) -> dict[str, Any]:
@@ -51,7 +50,7 @@ def with_model_defaults(config: RunConfig, named: Collection[str] = ()) -> RunCo
     if model.expert_batches and "experts.batches" not in explicit_names and config.spec.own_models:
         overrides["experts"] = replace(config.experts, batches=model.expert_batches)
     compresses_images = config.spec.codecs.get("image") == "int4"
-    if compresses_images and explicit_names.isdisjoint(_IMAGE_CODEC_SETTINGS):
+    if compresses_images and "codec" not in explicit_names:
         overrides["codecs"] = {**model.codecs, **config.codecs}
     return replace(config, **overrides)
 

@@ -16,6 +16,7 @@ from typing import Any
 from dance.base.read_text import read_json, read_toml
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
+from dance.gan.builtin.config.old_settings import migrate_settings
 from dance.gan.builtin.config.settings import choices_of
 from dance.gan.builtin.config.specs import ALIASES, CODEC_KINDS
 
@@ -132,9 +133,6 @@ def read_config_file(path: Path) -> RunConfig:
     source = f"--config: {path}"
     is_saved_by_run = path.name == _RUN_CONFIG_FILE
     settings: dict[str, Any] = {}
-    # `from_json` treats settings without `codecs` as those that a run of dance 0.1 has saved.
-    if "codecs" in values or not is_saved_by_run:
-        settings["codecs"] = {}
     for key, value in flatten_settings(values).items():
         name = key.replace("-", "_")
         if name not in hints:
@@ -166,4 +164,6 @@ def _read_settings(path: Path) -> Mapping[str, Any]:
         raise ValueError(f"--config: {error}") from None
     if not isinstance(values, Mapping):
         raise ValueError(f"--config: {path}: expected settings by name, got {type(values).__name__}")
+    if path.suffix.lower() == ".json":  # as runs of any version have saved them
+        return migrate_settings(values)
     return values

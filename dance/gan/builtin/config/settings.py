@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, get_args, get_origin, get_type_hints
 
-from dance.gan.builtin.config.specs import ALIASES, SPECS, Optimizer
+from dance.gan.builtin.config.specs import ALIASES
 
 Order = Literal["fresh", "overlap"]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
@@ -107,11 +107,6 @@ class AlgorithmSettings:
         check_fields(self, _MINIMUMS_BY_PREFIX[self._prefix], self._prefix)
 
     @property
-    def codec_texts(self) -> Mapping[str, str]:
-        """The legacy codec settings by dotted name; `RunConfig.codec_of` returns the codec in use."""
-        return {f"{self._prefix}{name}": text for name, text in vars(self).items() if name.endswith("codec")}
-
-    @property
     def _prefix(self) -> str:
         """The start of the dotted names of these settings, such as "acgan." for AcganConfig."""
         group = type(self).__name__.removesuffix("Config").lower()
@@ -161,12 +156,6 @@ class AcganConfig(AlgorithmSettings):
     switch_after: int = 800
     """Rounds after which the adaptive layout decides whether to switch to model parallel. It decides at the
     next exchange, but not before the third."""
-    factor_codec: str = SPECS["ac-gan"].codecs["factor"]
-    """Earlier name of --codecs factor=CODEC."""
-    gradient_codec: str = SPECS["ac-gan"].codecs["gradient"]
-    """Earlier name of --codecs gradient=CODEC."""
-    sync_codec: str = SPECS["ac-gan"].codecs["model"]
-    """Earlier name of --codecs model=CODEC."""
 
     def validate(self) -> None:
         super().validate()
@@ -186,14 +175,6 @@ class MdganConfig(AlgorithmSettings):
     """Batches that the server generates per round (k). The default is max(2, floor(ln N)) for N D-Nodes."""
     swap_epochs: int = 1
     """Epochs between two swaps of discriminators (E), which reset their optimizers; 0 means never."""
-    d_optimizer: Optimizer = "adam"
-    """Earlier name of --d-optimizer."""
-    image_codec: str = SPECS["md-gan"].codecs["image"]
-    """Earlier name of --codecs image=CODEC."""
-    feedback_codec: str = SPECS["md-gan"].codecs["feedback"]
-    """Earlier name of --codecs feedback=CODEC."""
-    swap_codec: str = SPECS["md-gan"].codecs["model"]
-    """Earlier name of --codecs model=CODEC."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -209,12 +190,6 @@ class FlganConfig(AlgorithmSettings):
     weights: Literal["images", "fegan"] = "images"
     """Weight of a worker in the average: images (how many it has) or fegan (exp of its label skew, for which
     every worker tells the server how many images of each class it has)."""
-    d_optimizer: Optimizer = "adam"
-    """Earlier name of --d-optimizer."""
-    up_codec: str = SPECS["fl-gan"].codecs["model"]
-    """Earlier name of --codecs model=CODEC."""
-    down_codec: str = SPECS["fl-gan"].codecs["average"]
-    """Earlier name of --codecs average=CODEC."""
 
     def validate(self) -> None:
         super().validate()
@@ -236,10 +211,6 @@ class GossipganConfig(AlgorithmSettings):
     """Variant a sends G and D to the same random peer, and b sends them to independently sampled peers."""
     period: int | None = None
     """Rounds between two exchanges (T). The default is one epoch of the average worker."""
-    d_optimizer: Optimizer = "adam"
-    """Earlier name of --d-optimizer."""
-    codec: str = SPECS["gossip-gan"].codecs["model"]
-    """Earlier name of --codecs model=CODEC."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -32,8 +32,6 @@ class AlgorithmSpec:
     """Common settings that must keep their defaults, with reason and remedy."""
     codecs: Mapping[str, str] = field(default_factory=dict)
     """The default codec of each kind of message that `RunConfig.codecs` may name."""
-    earlier_codecs: Mapping[str, str] = field(default_factory=dict)
-    """The settings of dance 0.2 and earlier that name one codec each; `codecs` takes precedence."""
     kinds: Callable[[Config], Sequence[str]] = lambda _: ()
     """The kinds of messages that it may compress. They feed seeds and summary.json: never rename them."""
     phases: Callable[[Config], int] = lambda _: 1
@@ -45,7 +43,7 @@ class AlgorithmSpec:
     start_equal: Callable[[Config], Sequence[str]] = lambda _: ("generator", "discriminator")
     """The networks that must have the same initial weights at all nodes."""
     d_optimizer: Optimizer = "block-adam"
-    """The default optimizer of its discriminators, unless its group of settings has one."""
+    """The default optimizer of its discriminators."""
     learning_rates: Mapping[str, float] = field(default_factory=dict)
     """By model, the learning rate in new runs of the command line; other models keep their own."""
     sends_while_training: bool = True
@@ -170,17 +168,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     ),
     "ac-gan": AlgorithmSpec(
         builder="acgan:acgan",
-        settings=(
-            "acgan",
-            "layout",
-            "topology",
-            "g_nodes",
-            "table",
-            "stack",
-            "gossip_codec",
-            "image_codec",
-            "feedback_codec",
-        ),
+        settings=("acgan", "layout", "topology", "g_nodes", "table", "stack"),
         codecs={
             "image": "int4",  # int8 for points in the plane
             "feedback": "sign:block=image",
@@ -188,14 +176,6 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
             "model": "sign",
             "gradient": "int4",
             "factor": "int8",
-        },
-        earlier_codecs={
-            "image": "image_codec",
-            "feedback": "feedback_codec",
-            "gossip": "gossip_codec",
-            "model": "acgan.sync_codec",
-            "gradient": "acgan.gradient_codec",
-            "factor": "acgan.factor_codec",
         },
         kinds=lambda _: (
             "image",
@@ -217,14 +197,10 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         builder="mdgan:Mdgan",
         settings=("mdgan", "stack"),
         codecs={"image": "none", "feedback": "none", "model": "lossless"},
-        earlier_codecs={
-            "image": "mdgan.image_codec",
-            "feedback": "mdgan.feedback_codec",
-            "model": "mdgan.swap_codec",
-        },
         kinds=lambda _: ("image", "feedback", "model"),
         phases=lambda _: 3,
         start_equal=lambda _: (),
+        d_optimizer="adam",
         shares_batches=True,
         resizable=lambda _: True,
     ),
@@ -232,20 +208,20 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         builder="flgan:Flgan",
         settings=("flgan",),
         codecs={"model": "lossless", "average": "lossless"},
-        earlier_codecs={"model": "flgan.up_codec", "average": "flgan.down_codec"},
         kinds=lambda config: ("delta", "step") if config.flgan.deltas else ("model", "average"),
         phases=lambda _: 2,
         check_data=_flgan_check_data,
+        d_optimizer="adam",
     ),
     "gossip-gan": AlgorithmSpec(
         builder="gossipgan:Gossipgan",
         settings=("gossipgan",),
         codecs={"model": "lossless"},
-        earlier_codecs={"model": "gossipgan.codec"},
         kinds=lambda config: (
             ("model",) if config.gossipgan.variant == "a" else ("generator", "discriminator")
         ),
         has_hub=lambda _: False,
+        d_optimizer="adam",
         resizable=lambda _: True,
     ),
     "moments": AlgorithmSpec(

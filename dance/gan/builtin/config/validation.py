@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from math import inf
-from operator import attrgetter
 
 import dance
 from dance.bandwidth import parse_links
@@ -26,7 +25,6 @@ from dance.gan.builtin.config.settings import (
     refusal,
 )
 from dance.gan.builtin.config.simulation import parse_computing, parse_lost_nodes
-from dance.gan.builtin.config.specs import SPECS
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
 _MINIMUMS = {
@@ -230,9 +228,6 @@ def _check_codecs(config: RunConfig) -> None:
     _check_codec("codec", config.codec)
     for kind, text in config.codecs.items():
         _check_codec(f"codecs {kind}", text)
-    for spec in SPECS.values():
-        for legacy_setting in spec.earlier_codecs.values():
-            _check_codec(legacy_setting, attrgetter(legacy_setting)(config))
 
 
 def _check_codec(setting: str, text: str | None) -> None:

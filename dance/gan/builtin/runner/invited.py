@@ -40,7 +40,7 @@ SHARED = (
     "attention", "grow_rounds", "mixture", "mixture_weight", "batch_size", "local_steps",
     "d_optimizer", "g_optimizer", "d_learning_rate", "g_learning_rate", "d_decay_rounds", "g_decay_rounds",
     "beta1", "beta2", "loss", "gradient_penalty", "r1", "r1_every", "ema",
-    "codec", "codecs", "round_ms", "gossip_codec", "image_codec", "feedback_codec",
+    "codec", "codecs", "round_ms",
     "evaluate_every", "evaluate_at", "evaluate_images", "evaluate_accuracy",
     "layout", "topology", "acgan", "mdgan", "flgan", "gossipgan", "experts",
 )  # fmt: skip
