@@ -16,7 +16,6 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.checkpoint import checkpoint
 
 from dance.gan import attach
-from dance.gan.attached.methods.pipelined_ac_gan import generator as pipelined_generator
 from dance.gan.attached.methods.pipelined_ac_gan import memory
 
 pytestmark = pytest.mark.processes
@@ -147,10 +146,9 @@ class Script:
 
 def activations_and_versions(rank):
     """Three sites accumulate. The hook sees the activations that are alive, and the memory of the weights."""
-    # Without free memory, one is the trial of a repeat.
     for recompute, free_nbytes, most in (
         (False, 1 << 50, 3 * 12),
-        (False, 0, 3 * (LAG + 1) + 1),
+        (False, 0, 3 * 12),
         (True, 1 << 50, 1),
     ):
         mock.patch.object(memory, "_read_free_nbytes", return_value=free_nbytes).start()
@@ -167,7 +165,7 @@ def activations_and_versions(rank):
             fake.sum().backward()
         assert rank or g[-1].bias.grad.tolist() == pytest.approx([6 * 12] * 3)
         script.g_adam.step()
-        script.finish()
+        assert ("is short of memory" in script.finish()) == (rank == free_nbytes == 0)
         assert rank or (max(counts), len({weight.data_ptr() for weight in versions})) == (most, 1)
 
 
@@ -189,8 +187,6 @@ def accumulation_with_hidden_state(rank):
 
 
 def accumulation_with_an_outer_variable(rank):
-    """The variable changes only after the trial of a repeat has passed."""
-
     class Scheduled(nn.Linear):
         def forward(self, noise):
             return super().forward(noise) * gain
@@ -206,12 +202,12 @@ def accumulation_with_an_outer_variable(rank):
                 fake.sum().backward()
                 total += fake.item()  # which equals its gradient at the bias
                 gain = max(1, script.gan.step - 4)
-        if rank == 0 and free_nbytes:
+        if rank == 0:
             assert g.bias.grad.item() == pytest.approx(total)
-        assert ("computed again" in script.finish()) == (rank == free_nbytes == 0)
+        assert "computed again" not in script.finish()
 
 
-def large_accumulation_with_schedules_at_a_hub_without_data(rank):
+def accumulation_with_schedules_at_a_hub_without_data(rank):
     """One gain follows `gan.step`, and a hook of the optimizer raises the other."""
 
     class Scheduled(nn.Linear):
@@ -230,7 +226,7 @@ def large_accumulation_with_schedules_at_a_hub_without_data(rank):
     script.g_adam.param_groups[0]["lr"] = 0.0
     script.g_adam.register_step_post_hook(record_update)
     count_passes = mock.patch.object(nn.functional, "linear", wraps=nn.functional.linear)
-    with mock.patch.object(pipelined_generator, "_SMALL_GRAPHS_NBYTES", -1), count_passes as linear:
+    with count_passes as linear:
         for batch, fake in script.samples(lambda _: torch.zeros(1, 4)):
             fake.sum().backward()
             samples.append(fake.item())  # which equals its gradient at the bias
@@ -241,7 +237,7 @@ def large_accumulation_with_schedules_at_a_hub_without_data(rank):
     sums = torch.tensor(samples).view(2, 6).sum(1) if rank else torch.zeros(2)
     dist.all_reduce(sums)
     if rank == 0:
-        assert linear.call_count > 2 * 12 + 1
+        assert linear.call_count == 2 * 12
         assert grads == pytest.approx((sums / 2).tolist())
 
 
@@ -483,7 +479,7 @@ def hidden_noise_is_named(rank):
         activations_and_versions,
         accumulation_with_hidden_state,
         accumulation_with_an_outer_variable,
-        large_accumulation_with_schedules_at_a_hub_without_data,
+        accumulation_with_schedules_at_a_hub_without_data,
         a_hook_gets_the_mean_gradient,
         a_break_keeps_the_look_ahead,
         zeroed_gradients_outlast_the_loop,

@@ -62,7 +62,7 @@ ROWS = {
     "Its settings, its networks'": (
         "Hello(epoch begin) Begin(step has_failed has_trained has_main_in_ring) "
         "Envelope(epoch step request) Call(number) "
-        "StepReport(live_calls held_calls uses_sectors) Header(live_calls uses_sectors) Row(epoch step "
+        "StepReport(live_calls is_accumulating uses_sectors) Header(live_calls uses_sectors) Row(epoch step "
         "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps g_writes sectors "
         "main_has_data) "
         "Position(epoch step batch is_interrupted has_data) PipelineStatus(round epoch until_step)"

@@ -94,10 +94,9 @@ class RemoteGradients:
         self._pass_has_ended = False
         self._parameters_with_grad.update(parameters)
 
-    def list_held_calls(self) -> list[int]:
-        """Returns the calls whose feedback waits for the next step of the optimizer."""
-        outputs = chain.from_iterable(self._pending_passes)
-        return sorted({output.graph.call_number for output in outputs if output.graph.steps == self.steps})
+    def is_accumulating(self) -> bool:
+        """Returns whether some feedback waits for the next step of the optimizer."""
+        return any(output.graph.steps == self.steps for output in chain.from_iterable(self._pending_passes))
 
     def copy_leftover(self) -> Leftover | None:
         """Returns all that the gradients consist of; None if a part of that has been sent."""

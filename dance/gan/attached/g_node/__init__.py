@@ -7,6 +7,6 @@ weighted mean of the feedback.
     generator, graphs, versions            the generator, its kept passes, and the weights that they saw
     joint_requests, joining, grad_hooks    requests that run together, and hooks that get the mean gradient
     forward_guards, private_rng            what keeps one site's call from affecting others
-    outer_variables, reach, side_outputs   what a pass reads and changes beside its inputs and outputs
+    side_outputs                           results of a pass that never reach a site
     epoch_planner, paces, standby          epochs, slow sites, and answers while the script is elsewhere
 """

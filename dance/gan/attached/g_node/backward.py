@@ -86,7 +86,7 @@ class BackwardPasses:
                 self._accumulate(feedbacks, shares, inverse_scale)
             except Exception as error:
                 if self._forward.retains and "donated buffers" in str(error):  # of torch.compile
-                    self._forward.retains = False
+                    self._forward.stop_retaining()
                     continue
                 usable_feedbacks = self._drop_failing(feedbacks, error)
                 if len(usable_feedbacks) == len(feedbacks) and not may_repeat:

@@ -22,14 +22,12 @@ from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices, Progress
 from dance.gan.attached.base.rules import BatchNormSetting
 from dance.gan.attached.g_node.forward_guards import (
     BufferBackup,
-    can_rewind,
     check_gpu_labels,
     forbid_side_effects,
     has_opaque_state,
 )
 from dance.gan.attached.g_node.graphs import GeneratorParts, Graph, OutputPlace, Outputs
 from dance.gan.attached.g_node.joining import Joining
-from dance.gan.attached.g_node.outer_variables import OuterVariables
 from dance.gan.attached.g_node.side_outputs import SideOutputWatch
 from dance.gan.attached.links.wire import MAX_NUMEL
 from dance.gan.attached.protocol.failures import Failures
@@ -66,7 +64,6 @@ class ForwardPasses:
     def __init__(self, generator: nn.Module, failures: Failures, settings: PassSettings) -> None:
         self.parts = GeneratorParts(generator, has_versions=settings.has_versions)
         self.joining = Joining(self.parts.modules, settings.batch_norm, settings.independent_samples)
-        self.outer_variables = OuterVariables(self.parts.modules)
         self._generator = generator
         self._failures = failures
         self._settings = settings
@@ -78,7 +75,7 @@ class ForwardPasses:
         self._notices = Notices()
         self.retains = settings.retains
         self._num_repeats = 0
-        self._is_repeatable = True
+        self._may_retain = not settings.recomputes
         self._summed_outputs: dict[int, bool] = {}  # for the scalars among the output's tensors
 
     def run(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallTree]:
@@ -152,38 +149,21 @@ class ForwardPasses:
             for position, output in enumerate(outputs)
         ]
 
-    @contextmanager
-    def retain_graphs(self) -> Iterator[None]:
-        """Lets graphs outlast the backward passes of a block, also those that are computed again for it."""
-        did_retain = self.retains
-        self.retains = did_retain or not self._settings.recomputes
-        try:
-            yield
-        finally:
-            self.retains = self.retains and (did_retain or not self._is_repeatable)
+    def retain_graphs(self) -> None:
+        """Lets graphs outlast their backward passes from now on, since more feedback may follow."""
+        self.retains = self.retains or self._may_retain
 
-    def hold(self, graph: Graph, *, fits: bool) -> None:
-        """Frees a graph that does not fit, unless the generator has hidden state, or fails a trial repeat."""
-        if self._num_repeats == 0 and self._is_repeatable and not (fits and graph.may_be_dropped):
-            if not can_rewind(self._modules):
-                self._keep_graphs()
-            elif not fits:
-                graph.try_repeat()
-        if self._is_repeatable:
-            graph.may_be_dropped = True
-            if not fits:
-                graph.drop_activations()
-
-    def _keep_graphs(self) -> None:
-        self._is_repeatable = False
-        self.retains = True
+    def stop_retaining(self) -> None:
+        """Frees each graph in its backward pass from now on. Further feedback runs the pass again."""
+        self.retains = False
+        self._may_retain = False
 
     def _check_repeat(self, first_values: list[Tensor], outputs: list[CallTree]) -> None:
         self._num_repeats += 1
         for first, second in zip(first_values, _sample_values(outputs), strict=False):
             change, size = read_scalars([(first - second).norm(), first.norm()])
             if change > _REPEAT_TOLERANCE * size:
-                self._keep_graphs()
+                self.retains = True
                 effect = "its gradients are wrong" if self._settings.recomputes else "rank 0 now keeps graphs"
                 self._notices.log_once(
                     "repeat",
@@ -213,7 +193,7 @@ class ForwardPasses:
         """Returns the properties in which the calls of one pass agree."""
         modes = inputs.call.modes
         if modes.attributes:  # those that would change nothing here must not separate the calls
-            modes = self._drop_unread_attributes(self._modes.drop_current_attributes(modes))
+            modes = self._modes.drop_current_attributes(modes)
         row_types = [(tensor.shape[1:], tensor.dtype, tensor.device) for tensor in inputs.tensors]
         key: list[object] = [repr(inputs.structure), row_types, modes]  # as text, 1 differs from 1.0
         if not self._has_batch_norm:  # late feedback would need a second backward pass over all rows
@@ -221,15 +201,6 @@ class ForwardPasses:
         if not self.joining.concatenates:
             key.append(inputs.tensors[0].shape)
         return key
-
-    def _drop_unread_attributes(self, modes: CallModes) -> CallModes:
-        """Leaves out the private attributes that no pass reads, such as the name of a site."""
-        attributes = [
-            (index, name, value)
-            for index, name, value in modes.attributes
-            if not name.startswith("_") or self.outer_variables.find_reach().may_read(name)
-        ]
-        return replace(modes, attributes=attributes)
 
     def _run_group(self, group: Mapping[int, CallTree]) -> dict[int, CallTree]:
         """Runs compatible calls in one pass. If that fails, it leaves out those that also fail alone."""

@@ -66,12 +66,6 @@ def list_contents(value: object) -> list[object]:
     return value if type(value) is list else [value]
 
 
-def can_rewind(modules: Sequence[nn.Module]) -> bool:
-    """Returns whether all attributes are plain values, which a `Graph` restores, or results of a pass."""
-    values = (value for module in modules for _, value in list_own_attributes(module))
-    return all(has_graph(value) or all(map(is_immutable, list_contents(value))) for value in values)
-
-
 def has_graph(value: object) -> bool:
     items: Iterable[object] = [value]
     if type(value) is dict:

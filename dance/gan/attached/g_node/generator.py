@@ -71,14 +71,6 @@ class ServedGenerator:
     def free_graph(self, site: int, number: int) -> None:
         self._outputs[site].pop(number, None)
 
-    def hold_graphs(self, site: int, calls: Iterable[int], *, fits: bool) -> None:
-        """For graphs whose feedback comes much later; ``fits`` says whether their memory may stay."""
-        for number in calls:
-            output = self._outputs[site].get(number)
-            if output is not None and output.place is not None:
-                with defer_interrupt(signal.SIGTERM):
-                    self.forward_passes.hold(output.place.graph, fits=fits)
-
     def list_trained_parameters(self) -> list[Tensor]:
         return list(
             dict.fromkeys(tensor for group in self._optimizer.param_groups for tensor in group["params"])

@@ -92,8 +92,6 @@ class Graph:
         self._outputs: Outputs | None = None
         self._version: Snapshot | None = None
         self._num_writes = 0
-        self.may_be_dropped = False
-        """It then has its own backward pass, so that no sum depends on the free memory."""
 
     def use_copies(self) -> AbstractContextManager[None]:
         """Gives the pass within the block its own version of the buffers."""
@@ -101,7 +99,7 @@ class Graph:
 
     def make_backward_key(self) -> Hashable:
         """Graphs with equal keys can share a backward pass: they are there, and need the same generator."""
-        if self._outputs is None or self.may_be_dropped:
+        if self._outputs is None:
             return self
         if self._version is None:
             return None
@@ -113,16 +111,6 @@ class Graph:
         self._outputs = outputs
         self._version = version
         self._num_writes = self._parts.count_writes()
-
-    def drop_activations(self) -> None:
-        self._outputs = None
-
-    def try_repeat(self) -> None:
-        """Runs the pass again, and keeps the first graph."""
-        outputs = self._outputs
-        self._outputs = None
-        with self.open(retains=False):
-            self._outputs = outputs
 
     @contextmanager
     def open(self, *, retains: bool) -> Iterator[Outputs]:

@@ -180,7 +180,7 @@ class PipelinedDNode(Role):
                 uses_sectors=self.sectors.is_used,
                 labels=self._writer.labels.take_report(step + 1),
                 updates=self._take_updates(),
-                held_calls=self._generator.gradients.list_held_calls(),
+                is_accumulating=self._generator.gradients.is_accumulating(),
                 calls=calls,
                 has_lost_feedback=has_lost_feedback,
             )

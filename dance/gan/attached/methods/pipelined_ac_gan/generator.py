@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TypedDict, cast
 
@@ -39,7 +38,6 @@ from dance.gan.attached.protocol.requests import (
     Step,
 )
 
-_SMALL_GRAPHS_NBYTES = 32 << 20
 _PROMPT_SHARE = 0.9
 _PADDING = -1  # the number of a call that only fills a joint batch
 
@@ -83,12 +81,9 @@ class LookAheadGenerator:
         )
         self.size = self._served.size
         self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=False)
-        self._has_site = False
-        self._outer_variables = self._served.forward_passes.outer_variables
         self._notices = Notices()
         self._recomputes = options.recompute
         self._check_inputs = options.check_inputs
-        self._spans_epochs = False  # whether the next update has feedback of an earlier epoch
         self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
         self._period = 1  # the steps between the last two updates
         self._age = 0  # the steps since the last update
@@ -96,13 +91,11 @@ class LookAheadGenerator:
         self._has_overflowed = False
         self._leftovers: dict[int, Leftover] = {}
         self._last_calls: dict[int, Call] = {}
-        self._early_numbers: dict[int, int] = {}  # of each site's last call before the last update
         self._has_extra_steps = options.extra_steps > 0
         self._last_steps: dict[int, Step] = {}
 
     def admit_main(self) -> None:
         """Notes that this process also runs the script's steps, between the passes."""
-        self._has_site = True
         self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=True)
 
     def begin_epoch(self) -> None:
@@ -126,7 +119,7 @@ class LookAheadGenerator:
         sites = list(calls)
         calls = {site: call for site, call in calls.items() if self._admits(site, call)}
         padding = self._pad(calls, other_sites)
-        with self._outer_variables.watch_pass(), self.memory.measure_flight(steps_ahead):
+        with self.memory.measure_flight(steps_ahead):
             results = self._served.forward({**calls, **padding}, slow_sites, self._velocity, updates_ahead)
         for site in padding:
             self._served.free_graph(site, _PADDING)
@@ -161,6 +154,8 @@ class LookAheadGenerator:
 
     def update(self, reports: Mapping[int, StepReport], attendees: Attendees) -> None:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
+        if any(report.is_accumulating for report in reports.values()):
+            self._keep_accumulated_graphs()
         queues = {site: deque(report.updates) for site, report in reports.items()}
         for site, queue in queues.items():
             if queue:
@@ -175,37 +170,16 @@ class LookAheadGenerator:
                 queues[site].popleft()
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
-            self._hold_graphs(site, report.held_calls)
 
-    def _hold_graphs(self, site: int, calls: Collection[int]) -> None:
-        """The optimizer's hooks have run since the early calls, and may have changed what a pass reads."""
-        if not calls:
-            return
-        self._outer_variables.keep_watching()
-        early_calls = [number for number in calls if number <= self._early_numbers.get(site, -1)]
-        later_calls = [number for number in calls if number not in early_calls]
-        self._served.hold_graphs(site, early_calls, fits=self.memory.has_room())
-        self._served.hold_graphs(site, later_calls, fits=self._may_keep(len(calls)))
-
-    def _may_keep(self, num_flights: int) -> bool:
-        """Large graphs stay only if a repeated pass could see other outer variables, or write them again.
-
-        Without data, the script of rank 0 rests until the epoch's end.
-        """
-        if not self.memory.has_room():
-            return False
-        if num_flights * self.memory.last_flight_nbytes < _SMALL_GRAPHS_NBYTES:
-            return True
-        names = sorted({name for name, _ in self._outer_variables.find_reach().variables})
-        may_change = self._has_site or self._spans_epochs or self._outer_variables.are_written
-        if names and may_change and not self._recomputes:
+    def _keep_accumulated_graphs(self) -> None:
+        """Only ``recompute`` frees them, since a repeated pass could see other globals."""
+        self._served.forward_passes.retain_graphs()
+        if not self._recomputes and not self.memory.has_room():
             self._notices.log_once(
-                "outer",
-                "rank 0 keeps the graphs of accumulated batches while they fit, since the generator uses "
-                f"outer variables ({', '.join(names):.100}); to save memory, make them attributes, or pass "
-                "recompute=True if they are constant",
+                "accumulation",
+                "rank 0 keeps the graphs of all accumulated batches, and is short of memory; pass "
+                "recompute=True to attach, or accumulate fewer batches",
             )
-        return bool(names) and may_change
 
     def _hold(self, queues: Mapping[int, deque[Update]]) -> None:
         """Keeps late feedback for the next update, if the scripts do not step the generator in each batch."""
@@ -216,11 +190,9 @@ class LookAheadGenerator:
     def apply_leftovers(self, site_weights: Mapping[int, float]) -> None:
         """Gives the weights the gradients that the script expects after its loop."""
         if self._leftovers:
-            num_passes = max(len(leftover.outputs) for leftover in self._leftovers.values())
-            self._spans_epochs = num_passes > 0
-            fits = self.memory.has_room(num_passes) and self._may_keep(num_passes)
-            with self._served.forward_passes.retain_graphs() if fits else nullcontext():  # for the next epoch
-                self._served.backward(self._leftovers, site_weights, late_sites=())
+            if any(leftover.outputs for leftover in self._leftovers.values()):
+                self._served.forward_passes.retain_graphs()  # the next epoch may continue this update
+            self._served.backward(self._leftovers, site_weights, late_sites=())
         for leftover in self._leftovers.values():
             self._served.fill_missing_grads(set(leftover.zeroed_parameters))
         self._leftovers = {}
@@ -266,8 +238,6 @@ class LookAheadGenerator:
         else:
             torch._foreach_add_(changes[: len(self._velocity)], self._velocity)
         self._velocity = list(changes)
-        self._early_numbers = {site: call.number for site, call in self._last_calls.items()}
-        self._spans_epochs = False
         self._age = 0
 
     def take_overflow(self) -> float:

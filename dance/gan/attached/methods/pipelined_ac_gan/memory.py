@@ -22,7 +22,6 @@ class MemoryMeter:
 
     def __init__(self, devices: Collection[torch.device], *, has_site: bool) -> None:
         self.max_lag = MAX_LAG
-        self.last_flight_nbytes = 0
         self._has_site = has_site
         self._flight_nbytes = dict.fromkeys(devices, 1)  # the most that the passes of one step have kept
         self._most_used_nbytes = dict.fromkeys(devices, 0)  # after any of them
@@ -30,19 +29,17 @@ class MemoryMeter:
         self._num_free = 0
         self._earlier_peaks = {device: _read_peak_nbytes(device) for device in devices if has_site}
 
-    def has_room(self, num_flights: int = 0) -> bool:
-        """Returns whether so many more fit, beside the graphs of the steps until the next probe."""
-        return self._num_free >= num_flights + _PROBE_FLIGHTS + _SPARE_FLIGHTS
+    def has_room(self) -> bool:
+        """Returns whether the graphs of the steps until the next probe fit."""
+        return self._num_free >= _PROBE_FLIGHTS + _SPARE_FLIGHTS
 
     @contextmanager
     def measure_flight(self, num_earlier: int) -> Iterator[None]:
         """Measures the passes of one step, while ``num_earlier`` others are in flight."""
         before = {device: _read_used_nbytes(device) for device in self._flight_nbytes}
         yield
-        self.last_flight_nbytes = 0
         for device, earlier_nbytes in before.items():
             nbytes = _read_used_nbytes(device)
-            self.last_flight_nbytes += nbytes - earlier_nbytes
             self._flight_nbytes[device] = max(self._flight_nbytes[device], nbytes - earlier_nbytes)
             self._most_used_nbytes[device] = max(self._most_used_nbytes[device], nbytes)
         self._num_flights += 1

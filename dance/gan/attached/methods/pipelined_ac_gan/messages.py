@@ -13,7 +13,7 @@ ends always know how many messages are on their way.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TypeAlias, TypeVar, get_args
 
 from dance.errors import PeerError
@@ -70,7 +70,7 @@ class StepReport:
     updates: list[Update]
     calls: dict[int, Call]  # by step
     has_lost_feedback: bool = False  # to NaN or infinity
-    held_calls: list[int] = field(default_factory=list)  # whose feedback waits for a later step
+    is_accumulating: bool = False  # whether some feedback waits for a later step
 
     @property
     def has_step(self) -> bool:
