@@ -20,4 +20,3 @@ def test_the_shortest_example_trains_at_invited_sites(sites: Sites) -> None:  # 
         sites.start(name, "join", f"{name}.invitation", "train.py")
     assert sites.codes("a", "b", "hub") == [0, 0, 0], logs()
     assert torch.load("generator.pt")["1.num_batches_tracked"] == 50  # one joint batch a step
-    assert log("hub").count("kB per step") == 1

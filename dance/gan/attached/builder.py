@@ -24,7 +24,6 @@ from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
 from dance.gan.attached.cluster.groups import Cluster, get_rank, runs_alone
 from dance.gan.attached.cluster.start import Start, Status, agree_on_start
 from dance.gan.attached.diagnostics.advice import log_replicas
-from dance.gan.attached.diagnostics.habits import InputWatch, ParameterWatch
 from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.methods.spec import MethodSpec, RankSetup
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
@@ -252,12 +251,7 @@ class RoleBuilder:
 
     def make_watch(self, role: Role) -> ScriptWatch:
         """Returns the observer that warns about mistakes in the script's loop."""
-        input_watch = None
-        if self._options.is_model_parallel and self.rank != MAIN_RANK:
-            input_watch = InputWatch(self._generators.modules[0])
-        is_d_node = self._options.is_model_parallel and role.takes_data and not self.is_alone
-        parameter_watch = ParameterWatch(self._discriminators) if is_d_node else None
-        return ScriptWatch(role, input_watch, parameter_watch, owns_default_group=not self.is_alone)
+        return ScriptWatch(role, owns_default_group=not self.is_alone)
 
 
 def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:

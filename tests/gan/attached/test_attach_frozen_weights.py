@@ -1,7 +1,5 @@
 """Frozen weights of a discriminator neither travel nor move; those that change by themselves are named."""
 
-import warnings
-
 import pytest
 import torch
 from own_gans import adams, d_loss, descend, mlp
@@ -100,23 +98,6 @@ def test_local_sgd_moves_a_layer_only_while_some_site_trains_it():
     first, second = run_ranks(freeze_by_epoch, 2)
     assert torch.equal(first, second)
     assert [bool(change.any()) for change in first.diff(dim=0)] == [False, True, False, True]
-
-
-def check_codebook(rank):
-    torch.manual_seed(rank)
-    for lists_all in (False, True):
-        codebook = Codebook()
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            train(rank, codebook, lists_all=lists_all, method="ac-gan")
-        assert sum("changes 0.centre" in str(each.message) for each in caught) == (
-            rank == 0 and not lists_all
-        )
-
-
-@pytest.mark.processes
-def test_a_parameter_that_the_forward_pass_updates_is_named_unless_it_is_shared():
-    run_ranks(check_codebook, 2)
 
 
 def check_codebook_of_one_site(rank):

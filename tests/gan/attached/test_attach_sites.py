@@ -73,7 +73,6 @@ def results(*key):
 
 def said(*key):
     lines = [line for each in run_once(at_ranks, 4) for line in each[key][1]]
-    lines = [line for line in lines if key[0] == "seeds" or "plain noise" not in line]
     lines = [line for line in lines if "steps per second" not in line and "in total" not in line]
     lines = [line for line in lines if not line.startswith("dance.gan: method")]
     return [line for line in lines if key[0] == "seeds" or "share a random seed" not in line]
@@ -282,14 +281,6 @@ def test_bytes_are_those_of_the_codecs_and_of_the_kernel():
         assert counted < after["tcp"] - before["tcp"] < counted + overhead * messages + 2000
 
 
-def test_one_line_compares_the_layouts():
-    (line,) = said("traffic", "eden:bits=1", 1, False)
-    _, before, after = results("traffic", "eden:bits=1", 1, False)[1]
-    both = sum(after[name] - before[name] for name in ("bytes_sent", "bytes_received")) / 30
-    assert float(line.split(" kB")[0].split()[-1]) == pytest.approx(both / 1e3, rel=0.1)
-    assert "data-parallel" in line
-
-
 @job((False,), (True,))
 def skewed(rank, differ):
     g, d = mlp(4, 64, 64), mlp(64, 1)
@@ -327,10 +318,6 @@ def test_sites_with_one_seed_get_one_warning(layout):
     assert not [line for line in said("seeds", layout, (0, 0, 1, 2)) if "seed" in line]
     (warning,) = (line for line in said("seeds", layout, (5, 7, 6, 7)) if "seed" in line)
     assert "ranks 1, 3 share" in warning
-
-
-def test_a_script_with_plain_noise_is_told_about_sectors_once():
-    assert sum("gan.randn" in line for line in said("seeds", "model-parallel", (0, 0, 1, 2))) == 1
 
 
 # ---- faults and resuming

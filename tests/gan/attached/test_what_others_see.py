@@ -54,10 +54,10 @@ ROWS = {
     "The site's weight, which": "Begin(weight) Row(weight)",
     "Whether a step had": "StepReport(has_lost_feedback) Gradients(inverse_scale) Step(steps_taken)",
     "Times of computing, waiting": (
-        "StepReport(busy_us wait_ms clock_offset_s) Header(traffic_nbytes wait_ms) LinkReport(estimate "
-        "is_lower_bound speedup share) Row(model_parallel_nbytes)"
+        "StepReport(busy_us wait_ms clock_offset_s) Header(wait_ms) LinkReport(estimate "
+        "is_lower_bound speedup share) Row(wait_ms)"
     ),
-    "torch's seed if it": "Begin(public_seed) Row(seed_or_wait_ms)",
+    "torch's seed if it": "Begin(public_seed) Row(seed)",
     "The whole random state": "Call(random_state)",
     "Its settings, its networks'": (
         "Hello(epoch begin) Begin(step has_failed has_trained has_main_in_ring) "

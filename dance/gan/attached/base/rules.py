@@ -43,7 +43,6 @@ class Choice:
     name: str
     layout: Layout
     resolve: Callable[[Choice, History], Method]  # `MethodSpec.resolve`
-    advises_noise: bool = False  # whether to recommend `gan.randn`
     pipeline: int | Literal["auto"] | None = None
     every: int | None = None
     has_extra_steps: bool = False

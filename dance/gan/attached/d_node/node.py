@@ -303,7 +303,6 @@ class DNode(Role):
             if isinstance(envelope.request, Gradients):
                 for outputs in envelope.request.outputs:
                     live_calls.update(call_number for call_number, _ in outputs)
-        traffic = self._links.traffic.of()  # the total over all kinds of messages
         wait_ms = round(1000 * self._links.wait_s)
         last_envelope = self._queue[-1]
         weight_change = None
@@ -311,8 +310,7 @@ class DNode(Role):
         if isinstance(last_envelope.request, Call) and not last_envelope.is_evaluation:
             weight_change = self.sharing.take_change()
             labels = self._labels.take_report(self.progress.step)
-        nbytes = traffic.sent_bytes + traffic.received_bytes
-        return Header(sorted(live_calls), nbytes, wait_ms, weight_change, self.sectors.is_used, labels)
+        return Header(sorted(live_calls), wait_ms, weight_change, self.sectors.is_used, labels)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Reports the ``length`` of the loader and this site's share, ``weight``, and follows the G-Node's

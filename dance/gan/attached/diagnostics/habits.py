@@ -6,7 +6,6 @@ it never runs the body of the script's training loop.
 
 from __future__ import annotations
 
-import math
 import time
 import warnings
 from collections.abc import Iterator, Mapping
@@ -14,16 +13,12 @@ from dataclasses import fields, is_dataclass
 from typing import NoReturn
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
-from dance.distributed.pcie import read_scalars
-from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
 
-_WATCHED_BATCHES = 10
 _MAX_DEPTH = 8  # of the containers in a batch that are searched for tensors
-_NOISE_STANDARD_ERRORS = 4  # by which the mean and the deviation of noise may differ from 0 and 1
 # After the sites have stopped early, a rank without data passes through its remaining epochs, and then saves.
 # Its loop counts as endless only beyond both of these limits.
 _MAX_IDLE_EPOCHS = 1000
@@ -32,64 +27,6 @@ COUNT_STEPS = (
     "A rank without data never runs the body of the loop over gan.batches, so a counter there does not "
     f"advance; count with gan.step, or {GIVE_MAIN_DATA}"
 )
-
-
-class InputWatch:
-    """Notes during the first batches whether a site gives the remote ``generator`` plain noise."""
-
-    def __init__(self, generator: nn.Module) -> None:
-        self.has_seen_noise = False
-        """Whether a call had no other tensor than standard normal noise."""
-        self._num_batches = 0
-        self._hook = generator.register_forward_pre_hook(self._check_inputs, with_kwargs=True)
-
-    def set_batch(self, batch: object) -> None:
-        """Counts a batch. After the first few it stops watching."""
-        self._num_batches += 1
-        if self._num_batches > _WATCHED_BATCHES:
-            self.close()
-
-    def close(self) -> None:
-        """Stops watching."""
-        self._hook.remove()
-
-    def _check_inputs(self, _: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        """This is the generator's forward pre-hook."""
-        if len(args) == 1 and not kwargs and not self.has_seen_noise:
-            self.has_seen_noise = any(map(_looks_like_noise, find_tensors(args)))
-
-
-class ParameterWatch:
-    """Warns if a parameter of the ``discriminators`` that no optimizer lists changes, such as a codebook.
-
-    The sites share only the parameters of optimizers. It compares sums, after 1, 2, 4 and so on batches.
-    """
-
-    def __init__(self, discriminators: ModelSet) -> None:
-        shared = set(discriminators.trained_parameters())
-        self._parameters = {
-            name: parameter
-            for module in discriminators.modules
-            for name, parameter in module.named_parameters()
-            if parameter not in shared and parameter.is_floating_point()
-        }
-        self._first_sums: list[float] = []
-        self._num_batches = 0
-
-    def check(self) -> None:
-        """Is called before each batch."""
-        if self._parameters and self._num_batches.bit_count() <= 1:
-            sums = read_scalars([value.detach().float().nansum() for value in self._parameters.values()])
-            self._first_sums = self._first_sums or sums
-            pairs = zip(self._parameters, sums, self._first_sums, strict=True)
-            if names := [name for name, total, first_total in pairs if total != first_total]:
-                self._parameters = {}
-                warnings.warn(
-                    f"attach: the discriminator changes {', '.join(names)} without an optimizer, so each "
-                    "site keeps its own values, as for a buffer. To share them, list them in its optimizer",
-                    stacklevel=6,
-                )
-        self._num_batches += 1
 
 
 class IdleEpochs:
@@ -115,15 +52,6 @@ class IdleEpochs:
                 f"attach: the scripts of its peers have ended after {step} steps, but this rank keeps "
                 f"calling gan.batches. {COUNT_STEPS}"
             )
-
-
-def _looks_like_noise(tensor: Tensor) -> bool:
-    """Returns whether the mean and the standard deviation of ``tensor`` fit a standard normal sample."""
-    if tensor.numel() < 2:
-        return False
-    std, mean = torch.std_mean(tensor.float())
-    tolerance = _NOISE_STANDARD_ERRORS / math.sqrt(tensor.numel())
-    return bool(mean.abs() < tolerance and (std - 1).abs() < tolerance)
 
 
 def find_leaves(value: object, depth: int = 0) -> Iterator[object]:

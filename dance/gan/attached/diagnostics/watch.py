@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 from torch.optim import Optimizer
 
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
+from dance.gan.attached.base.role import Role
 from dance.gan.attached.diagnostics import habits
 from dance.gan.attached.diagnostics.stalls import CollectiveWatch
 
@@ -25,26 +25,15 @@ class ScriptWatch:
 
     Args:
         role: The object that has this rank's networks and progress, and knows the sites.
-        input_watch: The check of the generator's inputs, if the generator is at another rank.
-        parameter_watch: The check of the discriminators' parameters, if the sites share only some.
         owns_default_group: Whether only the script uses the default process group. Its collectives are then
             watched for deadlocks.
     """
 
-    def __init__(
-        self,
-        role: Role,
-        input_watch: habits.InputWatch | None,
-        parameter_watch: habits.ParameterWatch | None = None,
-        *,
-        owns_default_group: bool,
-    ) -> None:
+    def __init__(self, role: Role, *, owns_default_group: bool) -> None:
         self.idle_epochs = habits.IdleEpochs()
         self.knows_epoch_length = False
         """Whether the script has asked for the length of an epoch, or has been warned about it."""
         self._role = role
-        self._input_watch = input_watch
-        self._parameter_watch = parameter_watch
         self._owns_default_group = owns_default_group
         self._collective_watch: CollectiveWatch | None = None
         self._lengths: tuple[int, int] | None = None  # of the loader and the epoch, if they differ
@@ -69,33 +58,21 @@ class ScriptWatch:
         if tensor is not None and tensor.dim() > 0:
             self._role.sectors.shapes.batch_size = len(tensor)
         self._role.notice_batch(tensor)
-        if self._input_watch is not None:
-            self._input_watch.set_batch(batch)
-        if self._parameter_watch is not None and self._is_first_of_several_sites():
-            self._parameter_watch.check()
         if self._collective_watch is not None:
             self._collective_watch.enter_body()
         if self._lengths is not None and not self.knows_epoch_length:
             self._check_schedule(*self._lengths)
 
-    def _is_first_of_several_sites(self) -> bool:
-        sectors = self._role.sectors
-        return len(sectors.weights) > 1 and sectors.rank == min(sectors.weights)
-
     def leave_body(self) -> None:
         """Informs the checks that the script has finished with its batch."""
         if self._collective_watch is not None:
             self._collective_watch.leave_body()
-        if self._role.progress.step == 0:
-            self._check_noise()
 
     def announce_leaving(self) -> AbstractContextManager[None]:
         """Returns a context in which peers can see that this rank has left the loop."""
         return nullcontext() if self._collective_watch is None else self._collective_watch.announce_leaving()
 
     def close(self) -> None:
-        if self._input_watch is not None:
-            self._input_watch.close()
         if self._collective_watch is not None:
             self._collective_watch.stop()
 
@@ -106,23 +83,3 @@ class ScriptWatch:
             self.knows_epoch_length = True
             habits.warn_about_schedule(loader_length, epoch_length)
         self._learning_rates = rates
-
-    def _check_noise(self) -> None:
-        """Recommends ``gan.randn`` if there are several sites, and the run's first batch has not used it.
-
-        ``gan.randn`` draws each site's noise from its own part (sector) of the normal distribution.
-        ``sectors.weights`` has an entry for the rank of each site.
-        """
-        sectors = self._role.sectors
-        sites = set(sectors.weights)
-        if self._input_watch is None or sectors.is_used or len(sites) < 2:
-            return
-        if not self._role.choice.advises_noise:
-            return
-        if sectors.rank != min(sites - {MAIN_RANK}):  # one site warns for all
-            return
-        if self._input_watch.has_seen_noise:
-            LOG.warning(
-                "dance.gan: the generator gets plain noise, which blurs its samples if the sites' data "
-                "differ; draw it with gan.randn in place of torch.randn"
-            )

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import cast
@@ -27,7 +27,7 @@ from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Progress, Role
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster, MainStatus, check_main_is_present
-from dance.gan.attached.diagnostics.advice import TrafficComparison, log_skipped_gossip
+from dance.gan.attached.diagnostics.advice import log_skipped_gossip
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.generator import ServedGenerator
 from dance.gan.attached.g_node.joining import JoiningState
@@ -75,11 +75,7 @@ class GNodeState(ModelState):
 
 
 class GNode(Role):
-    """Orders, executes and answers the requests of all sites.
-
-    ``estimate_averaging_nbytes`` returns the bytes per step that the data parallel layout would need
-    with a number of peers, for a line in the log.
-    """
+    """Orders, executes and answers the requests of all sites."""
 
     takes_data = False
 
@@ -89,7 +85,6 @@ class GNode(Role):
         progress: Progress,
         cluster: Cluster,
         links: Links,
-        estimate_averaging_nbytes: Callable[[int], float],
         *,
         extra_steps: int,
         mean_hub: MeanHub,
@@ -97,7 +92,6 @@ class GNode(Role):
         super().__init__(generator, progress)
         self._cluster = cluster
         self._links = links
-        self._traffic_comparison = TrafficComparison(estimate_averaging_nbytes)
         self._failures = Failures()
         self._mean_hub = mean_hub
         self._turns = TurnOrder(extra_steps)
@@ -408,15 +402,10 @@ class GNode(Role):
 
     def _receive(self, sites: Iterable[int]) -> None:
         """Queues the requests of the next message of each of ``sites``."""
-        peers = self._queues.keys() - {MAIN_RANK}
-        logged_site = min(peers, default=None)  # one site stands for all
         decoder = RequestDecoder(self._generator.size)
         for site in sites:
             header, envelopes = decoder.decode(site, self._links.receive(site))
             self._enqueue(site, header, envelopes)
-            step = envelopes[-1].step
-            if site == logged_site and step != OUTSIDE_LOOP:
-                self._traffic_comparison.record(step, header.traffic_nbytes, len(peers))
 
     def _enqueue(self, site: int, header: Header, envelopes: Sequence[Envelope]) -> None:
         """Queues the requests of one message, and frees the autograd graphs that ``site`` no longer needs."""

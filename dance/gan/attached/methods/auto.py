@@ -42,9 +42,7 @@ class Auto(MethodSpec):
     layouts = ("model-parallel", "data-parallel")
 
     def adapt(self, choice: Choice) -> Choice:
-        return replace(
-            choice, advises_noise=True, has_replicas=choice.has_replicas and choice.batch_norm == "auto"
-        )
+        return replace(choice, has_replicas=choice.has_replicas and choice.batch_norm == "auto")
 
     def check(self, options: Options) -> None:
         self.refuse_exact_batch_norm(options)

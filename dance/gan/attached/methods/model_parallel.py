@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.d_node.node import Aggregation, DNode
-from dance.gan.attached.diagnostics.advice import estimate_averaging_nbytes
 from dance.gan.attached.g_node.node import GNode
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.main_site.node import MainSite
@@ -41,7 +38,6 @@ def make_node(setup: RankSetup, aggregation: type[Aggregation]) -> Role:
         setup.progress,
         cluster,
         links,
-        partial(estimate_averaging_nbytes, generators + discriminators, options.codecs),
         extra_steps=options.extra_steps,
         mean_hub=MeanHub(discriminators, main_has_data=False, extra_steps=options.extra_steps),
     )

@@ -5,5 +5,5 @@
     round_tensors, weight_parts, frozen_spans   what a round averages, and what it leaves frozen
     untrained, summary_table                    parameters without an optimizer, and BatchNorm's summary
     background_round, round_threads             the rounds of ``extra_steps``, which run in threads
-    drift, round_advice                         what keeps the sites together, and measurements for the log
+    drift, conditions                           what keeps the sites together, and whether they have labels
 """

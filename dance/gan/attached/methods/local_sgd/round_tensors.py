@@ -44,10 +44,10 @@ class Row:
     step: int
     until_step: int  # the epoch lasts at least up to this step
     is_done: bool  # whether the rank needs no more batches in this epoch
-    model_parallel_nbytes: int  # its estimate of the traffic per step in the other layout
     weight: float  # 0 at a rank without data
-    seed_or_wait_ms: int  # in an epoch's first round the result of `tell_seed`, later its total wait
-    is_halved: bool  # as in `Sectors`: whether the run has begun under version 0.5
+    seed: int = 0  # in an epoch's first round the result of `tell_seed`
+    wait_ms: int = 0  # in its later rounds the rank's total wait
+    is_halved: bool  # as in `Sectors`: whether the noise is divided into halves
     uses_sectors: bool  # so that a rank without data knows the method too
 
 
@@ -150,13 +150,13 @@ class RoundTensors(nn.Module):
 def _list_numbers(row: Row) -> list[float]:
     flags = 4 * row.uses_sectors + 2 * row.is_halved + row.is_done
     progress = [row.epoch, row.step, row.until_step, flags]
-    return [*progress, row.model_parallel_nbytes, row.weight, row.seed_or_wait_ms]
+    return [*progress, row.seed, row.weight, row.wait_ms]
 
 
 def _decode_row(digits: Tensor) -> Row:
     """Returns the row whose fields have these pairs of digits. Rounding removes the error of the mean."""
     numbers = [round(high_digit) * _BASE + low_digit for high_digit, low_digit in digits.tolist()]
-    epoch, step, until_step, flags, model_parallel_nbytes, weight, seed_or_wait_ms = numbers
+    epoch, step, until_step, flags, seed, weight, wait_ms = numbers
     uses_sectors, other_flags = divmod(round(flags), 4)
     is_halved, is_done = divmod(other_flags, 2)
     return Row(
@@ -166,7 +166,7 @@ def _decode_row(digits: Tensor) -> Row:
         is_done=bool(is_done),
         is_halved=bool(is_halved),
         uses_sectors=bool(uses_sectors),
-        model_parallel_nbytes=round(model_parallel_nbytes),
+        seed=round(seed),
         weight=weight,
-        seed_or_wait_ms=round(seed_or_wait_ms),
+        wait_ms=round(wait_ms),
     )

@@ -6,9 +6,6 @@ A rank without data has weight 0, and only receives the result. This module deci
 
 With ``extra_steps`` a round runs in the background, while the site trains on batches that do not count as
 steps of the epoch.
-
-A row's ``seed_or_wait_ms`` is the result of `tell_seed` in the first round of an epoch, and later
-the total time that it has waited.
 """
 
 from __future__ import annotations
@@ -26,10 +23,11 @@ from dance.gan.attached.base.rules import Method, resolve_method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.diagnostics import advice
+from dance.gan.attached.diagnostics.skew_meter import SkewMeter, warn_about_skew
 from dance.gan.attached.methods.local_sgd.averager import Averager
 from dance.gan.attached.methods.local_sgd.background_round import BackgroundRound
+from dance.gan.attached.methods.local_sgd.conditions import ConditionWatch
 from dance.gan.attached.methods.local_sgd.local_training import LocalTraining, LocalTrainingState
-from dance.gan.attached.methods.local_sgd.round_advice import RoundAdvice
 from dance.gan.attached.methods.local_sgd.round_tensors import Row, list_sites
 
 
@@ -86,7 +84,6 @@ class Worker(Role):
         self._change_scale = 1.0  # turns the mean over the ranks into the weighted mean over the sites
         self._steps_since_round = 0
         self._last_round_step = 0
-        self._bytes_before_round = 0
 
         # Extra steps.
         self._max_extra_steps = options.extra_steps  # per round
@@ -94,7 +91,9 @@ class Worker(Role):
         self._background_round: BackgroundRound | None = None
         self._pace = 1.0
 
-        self._advice = RoundAdvice(generators, discriminators, self._averager, self.sectors, options)
+        self._discriminators = discriminators
+        self._conditions = ConditionWatch(generators)
+        self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.vector)
 
         if self._averager.local_sgd.round > 0:  # it has taken over the state of a run in progress
             self._averager.join_pending_round()
@@ -114,7 +113,7 @@ class Worker(Role):
         self.was_absent = True
         if self._training.drift is not None:
             self._training.drift.reset()
-        self._advice.skew_meter.stop()
+        self._skew_meter.stop()
         self._follow_sites(rows)
         self.sectors.set_weights(self._shared_state.read_site_weights())
         self._averager.write_to_networks()
@@ -172,7 +171,7 @@ class Worker(Role):
         self._only_site = None
         if len(sites) == 1 and self._averager.has_fixed_group:
             self._only_site = sites[0]
-            self._advice.skew_meter.stop()
+            self._skew_meter.stop()
         # A single site has nothing to average, so its rounds leave out the networks' weights.
         self._averager.include_weights(self._only_site is None)
         epoch_length = max(row.until_step - row.step for row in rows.values())
@@ -196,9 +195,8 @@ class Worker(Role):
             step=self.progress.step,
             until_step=self.progress.step + loader_length,
             is_done=False,
-            model_parallel_nbytes=0,
             weight=self._weight,
-            seed_or_wait_ms=advice.tell_seed(),
+            seed=advice.tell_seed(),
             is_halved=self.sectors.is_halved,
             uses_sectors=self.sectors.is_used,
         )
@@ -216,14 +214,14 @@ class Worker(Role):
         self.run_epoch = latest_point.epoch
         self.progress.step = latest_point.step
         self._last_round_step = latest_point.step
-        self._advice.skew_meter.stop()
+        self._skew_meter.stop()
         self._averager.write_to_networks()
         if self._rank == MAIN_RANK:
             advice.log_catch_up(points)
 
     def _warn_about_setup(self, opening_rows: Mapping[int, Row]) -> None:
         """Warns at rank 0 if sites share a random seed, or if this rank has no data."""
-        seeds = {site: opening_rows[site].seed_or_wait_ms for site in list_sites(opening_rows)}
+        seeds = {site: opening_rows[site].seed for site in list_sites(opening_rows)}
         advice.warn_about_equal_seeds(seeds)
         if self._weight == 0:
             LOG.warning(
@@ -259,7 +257,7 @@ class Worker(Role):
         """Gives this site all of the noise if it has labels or other conditions, which no other may have."""
         sectors = self.sectors
         may_change = sectors.is_used and sectors.follows_labels and "label_groups" not in self._choice.without
-        if may_change and self._advice.has_seen_conditions():
+        if may_change and self._conditions.has_seen_conditions():
             sectors.unlike_sites = [site for site in sectors.weights if site != self._rank]
 
     def _advance(self, *, is_done: bool, allow_extra_steps: bool) -> bool:
@@ -335,21 +333,18 @@ class Worker(Role):
 
     def _prepare_round(self, is_done: bool) -> None:
         """Puts the change of this rank's networks, and its row, into the shared state."""
-        self._bytes_before_round = self._averager.local_sgd.bytes_sent
         if self._only_site is None:
             weight_change = self._averager.add_local_change(self._change_scale, self._training.drift)
-            self._advice.skew_meter.write_sketch(weight_change)
+            self._skew_meter.write_sketch(weight_change)
         if self._training.shares_norms:
             self._shared_state.summaries.write(self._averager.local_sgd.round, self._change_scale)
-        model_parallel_nbytes = self._advice.model_parallel_nbytes // max(1, self._steps_since_round)
         row = Row(
             epoch=self.progress.epoch,
             step=self.progress.step if self._weight else self._last_round_step,
             until_step=self._until_step,
             is_done=is_done,
-            model_parallel_nbytes=model_parallel_nbytes,
             weight=self._weight,
-            seed_or_wait_ms=round(1000 * self._averager.wait_s),
+            wait_ms=round(1000 * self._averager.wait_s),
             is_halved=self.sectors.is_halved,
             uses_sectors=self.sectors.is_used,
         )
@@ -371,22 +366,37 @@ class Worker(Role):
         is_epoch_over = self._ends_epoch(rows)
         self._is_epoch_open = not is_epoch_over
         sites = list_sites(rows)
-        self.site_waits = {site: rows[site].seed_or_wait_ms / 1000 for site in sites}
+        self.site_waits = {site: rows[site].wait_ms / 1000 for site in sites}
         if self._max_extra_steps > 0:
             self.site_paces = {site: float(self._shared_state.paces[site]) for site in sites}
         if self._only_site is None:
             self._averager.write_to_networks()
             if has_summary:
                 self._averager.update_norms()
-            self._advice.check_skew(sites, self._resolve_method())
+            self._check_skew(sites)
         elif is_epoch_over:
             self._averager.broadcast_networks(self._only_site)
         if self._weight == 0:
             self._run_step_hooks(num_steps)
         if num_steps > 0:
-            sent_nbytes = self._averager.local_sgd.bytes_sent - self._bytes_before_round
-            self._advice.log_traffic_once(rows, sent_nbytes / num_steps, is_averaged=self._only_site is None)
+            self._conditions.close()
         return is_epoch_over
+
+    def _check_skew(self, sites: list[int]) -> None:
+        """Warns at the first site if the data differ more than these networks and their noise can bear."""
+        skew = self._skew_meter.measure(sites)
+        if skew is None or self._rank != min(sites):
+            return
+        has_sectors = self.sectors.is_used and not self.sectors.unlike_sites
+        is_local = self._resolve_method().batch_norm == "local"
+        if has_sectors or skew > SkewMeter.MAX_SKEW:  # with sectors it says little about the data
+            warn_about_skew(
+                skew,
+                self._discriminators,
+                num_sectors=len(sites) if has_sectors else 0,
+                has_plain_noise=not has_sectors and not self._conditions.has_seen_conditions(),
+                has_local_norm=is_local and self._choice.has_generator_norms,
+            )
 
     def _run_step_hooks(self, num_steps: int) -> None:
         """Runs the hooks of the generator's optimizers, such as a moving average, at a rank without data."""
@@ -419,7 +429,7 @@ class Worker(Role):
             **super().state_dict(),
             "shared": self._shared_state.save(),
             "local": self._averager.local_sgd.state_dict(),
-            "rounds": self._advice.skew_meter.rounds,
+            "rounds": self._skew_meter.rounds,
             "training": self._training.state_dict(),
         }
 
@@ -429,7 +439,7 @@ class Worker(Role):
         if not self.has_joined:
             worker_state = cast(WorkerState, state)
             self._averager.load_states(worker_state["shared"], worker_state["local"])
-            self._advice.skew_meter.rounds = worker_state["rounds"]
+            self._skew_meter.rounds = worker_state["rounds"]
             if "training" in state:
                 self._training.load_state_dict(worker_state["training"])
             else:
@@ -443,7 +453,7 @@ class Worker(Role):
             wait_s=averager.wait_s,
             codecs={MODEL: averager.codec_name},
             nodes=averager.nodes,
-            skew=self._advice.skew_meter.skew,
+            skew=self._skew_meter.skew,
         )
         if self._max_extra_steps > 0:
             stats["extra_steps"] = self._total_extra_steps
@@ -452,5 +462,5 @@ class Worker(Role):
     def close(self, *, failed: bool) -> None:
         self._training.close()
         self._averager.close()
-        self._advice.close()
+        self._conditions.close()
         self._cluster.close(finished=not failed)
