@@ -7,9 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean, stdev
 
+from matplotlib.axes import Axes
+
 from benchmarks.race.running import Point
-from dance.base.charts import Curve, chart
-from dance.base.write_text import escape_html
+from dance.base.charts import Curve, plot_curves, render_svg
+from dance.base.write_text import escape_invisible
 
 _SMOOTHED = 3  # consecutive evaluations whose mean must reach the target
 _MARGIN = 0.01  # the target is this far below DDP's final accuracy
@@ -19,12 +21,6 @@ COLUMNS = ("", "as accurate as DDP after", "fewer bytes", "accuracy at the end",
 Curves = Mapping[str, Sequence[Sequence[Point]]]
 """The points of every strategy, by its name and for each seed."""
 _BLOCKS = " ▁▂▃▄▅▆▇█"
-_COLOURS = (
-    *("#0066b3", "#cf4b00", "#00855f", "#b0478b", "#a87500", "#2d9cc9"),
-    *("#6a5acd", "#4d5561", "#8c2d04", "#5e9400", "#c2185b", "#222222"),
-    *("#9fa8da", "#e6a100", "#7b1fa2", "#80cbc4"),
-)
-_COLUMN = 330  # height of the legend
 Range = tuple[float, float]  # least and greatest
 
 
@@ -140,29 +136,15 @@ def strip(points: Sequence[Point], seconds: Range, accuracy: Range, width: int) 
 def svg_of(curves: Curves, title: str) -> str:
     """Returns a chart of the test error over seconds, with the names of the strategies beside it."""
     drawn = [_curve(name, own) for name, own in curves.items() if own and own[0]]
-    colours = {curve.label: f"s{k}" for k, curve in enumerate(drawn)}
-    palette = [_COLOURS[k % len(_COLOURS)] for k in range(len(drawn))]
-    row = min(22, _COLUMN / max(1, len(drawn)))
-    inner = chart(drawn, colours, x_title="seconds (modelled)", y_title="test error, %")
-    rules = "".join(
-        f".s{k}.line{{stroke:{colour}}}.s{k}.fill{{fill:{colour}}}.s{k}.band{{fill:{colour};opacity:.15}}"
-        for k, colour in enumerate(palette)
-    )
-    names = "".join(
-        f'<rect x="540" y="{50 + row * k:.0f}" width="12" height="12" fill="{palette[k]}"/>'
-        f'<text x="560" y="{61 + row * k:.0f}">{escape_html(curve.label)}</text>'
-        for k, curve in enumerate(drawn)
-    )
-    style = (
-        "text{font:13px sans-serif;fill:#333}.grid{stroke:#ddd}.line{fill:none;stroke-width:2}"
-        f".title{{font-weight:bold;font-size:15px}}{rules}"
-    )
-    return (
-        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 720 390" width="1080" height="585">'
-        f'<style>{style}</style><rect width="720" height="390" fill="#fff"/>'
-        f'<text class="title" x="58" y="24">{escape_html(title)}</text>'
-        f'<svg x="0" y="36" width="520" height="340"{inner.removeprefix("<svg")}{names}</svg>\n'
-    )
+    labels = [curve.label for curve in drawn]
+
+    def plot(axes: Axes) -> None:
+        plot_curves(drawn, labels, "seconds (modelled)", "test error, %", axes)
+        axes.figure.suptitle(escape_invisible(title), x=0.01, ha="left", fontsize=10)
+        names = map(escape_invisible, labels)
+        axes.legend(axes.lines, names, loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
+
+    return render_svg(plot, 9, max(4.5, 1 + len(drawn) / 4)).decode()
 
 
 def _curve(name: str, own: Sequence[Sequence[Point]]) -> Curve:
@@ -178,5 +160,4 @@ def _curve(name: str, own: Sequence[Sequence[Point]]) -> Curve:
         mean=tuple(fmean(each) for each in values),
         low=tuple(map(min, values)),
         high=tuple(map(max, values)),
-        seeds=len(own),
     )

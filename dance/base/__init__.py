@@ -2,7 +2,7 @@
 
 files, store, packing                atomic writes, the checkpoint store, and states as safetensors
 snapshot, other_world                snapshots of per-rank state, and their refusal by all ranks
-read_text, write_text, charts        users' text files, the escaping of their text, and SVG charts
+read_text, write_text, charts        users' text files, the escaping of their text, and charts
 tables                               the reader and the writer of all tables
 say, transcript                      lines for the user, and their copy in a log
 launch, forking, rendezvous, slurm   local processes, their store, and Slurm as a launcher

@@ -1,4 +1,4 @@
-"""Escaping of users' text (names of methods, classes and files) for terminals, HTML, Markdown and paths.
+"""Escaping of users' text (names of methods, classes and files) for terminals, Markdown and paths.
 
 All functions escape invisible characters, such as line breaks, escape sequences and marks of direction.
 """
@@ -6,7 +6,6 @@ All functions escape invisible characters, such as line breaks, escape sequences
 from __future__ import annotations
 
 import hashlib
-import html
 import io
 import re
 import shlex
@@ -81,11 +80,6 @@ def quote_for_shell(path: object) -> str:
     """Returns a path quoted as an argument for a shell."""
     text = str(path)
     return shlex.quote(f"./{text}" if text.startswith("-") else text)
-
-
-def escape_html(text: object) -> str:
-    """Returns the text escaped for elements and quoted attributes of HTML and SVG."""
-    return html.escape(escape_invisible(text))
 
 
 def escape_for_spreadsheet(text: object) -> str:

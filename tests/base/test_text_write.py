@@ -132,17 +132,16 @@ class _Page(HTMLParser):
             self.texts[tag][-1] += data
 
 
-def test_html_and_svg(contents: Contents, tmp_path: Path) -> None:
+def test_html(contents: Contents, tmp_path: Path) -> None:
     report.write(contents, tmp_path)
     page = _Page()
     page.feed((tmp_path / "report.html").read_text(encoding="utf-8"))
     page.close()
     assert not {"onload"} & page.attributes
-    cells, titles = page.texts["td"], page.texts["title"]
+    cells = page.texts["td"]
     for name in NAMES:
         assert escape_invisible(name) in cells, name
         assert escape_invisible(name) in page.texts["b"], name
-        assert any(title.startswith(f"{escape_invisible(name)}: FID 99") for title in titles), name
     assert not re.search("[\x00-\x08\x0b-\x1f\u202e]", (tmp_path / "report.html").read_text(encoding="utf-8"))
     labels = [row["label"] for row in json.loads((tmp_path / "compare.json").read_text())]
     assert labels == list(NAMES)

@@ -6,12 +6,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dance.base.charts import COLOURS
 from dance.base.write_text import escape_invisible
 
 if TYPE_CHECKING:
     from jinja2 import Template
-
-_NUM_COLOURS = 8  # style.css has the classes c0 to c7
 
 
 def load_template(path: Path) -> Template:
@@ -24,7 +23,7 @@ def load_template(path: Path) -> Template:
         undefined=jinja2.StrictUndefined,
         finalize=_escape_control_characters,
     )
-    return environment.get_template(path.name)
+    return environment.get_template(path.name, globals={"palette": COLOURS})
 
 
 def _escape_control_characters(value: object) -> object:
@@ -36,7 +35,7 @@ def assign_css_classes(names: Iterable[str]) -> dict[str, str]:
     """Gives each distinct name a colour, and dashes too once the colours repeat."""
     css_classes = {}
     for index, name in enumerate(dict.fromkeys(names)):
-        css_classes[name] = f"c{index % _NUM_COLOURS}"
-        if index >= _NUM_COLOURS:
+        css_classes[name] = f"c{index % len(COLOURS)}"
+        if index >= len(COLOURS):
             css_classes[name] += " dashed"
     return css_classes

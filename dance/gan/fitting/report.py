@@ -209,5 +209,5 @@ class Report:
                     points.append((step, value, value - error, value + error))
             if points:
                 x, mean, low, high = zip(*points, strict=True)
-                curves.append(charts.Curve(label=name, x=x, mean=mean, low=low, high=high, seeds=2))
-        return charts.chart(curves, assign_css_classes(self._names.values()), x_title="step", y_title=title)
+                curves.append(charts.Curve(label=name, x=x, mean=mean, low=low, high=high))
+        return charts.draw_curves(curves, list(self._names.values()), x_title="step", y_title=title)

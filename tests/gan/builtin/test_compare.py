@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import itertools
 import json
 import re
@@ -10,11 +9,14 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
@@ -308,7 +310,7 @@ def test_codecs_over_time_are_stretches() -> None:
 class _Page(HTMLParser):
     """Collects what the page would fetch, and whether its tags close."""
 
-    VOID = frozenset({"meta", "img", "br", "line", "rect", "circle", "polygon", "polyline"})
+    VOID = frozenset({"meta", "img", "br"})
 
     def __init__(self) -> None:
         super().__init__()
@@ -345,8 +347,9 @@ def test_the_report_is_whole_and_needs_no_network(compared: Path) -> None:
     page = _Page()
     page.feed(text)
     assert page.open == []
-    assert len(page.addresses) == 2  # a grid of samples each
-    assert all(address.startswith("data:image/png;base64,") for address in page.addresses)
+    kinds = Counter(address.partition(";base64,")[0] for address in page.addresses)
+    assert kinds.keys() == {"data:image/png", "data:image/svg+xml"}
+    assert kinds["data:image/png"] == 2  # a grid of samples each
     assert not re.search(r"url\(|@import|https?://", text)
     for word in ("MD <&> GAN", "FID at equal bytes", "Classes drawn", "Codecs over time", "dance compare"):
         assert word in page.text
@@ -538,7 +541,6 @@ def test_classes_stand_below_their_bars_by_name(tmp_path: Path) -> None:
     config = replace(RunConfig(), rounds=1, d_nodes=2, simulate=True, evaluate_images=64, out=str(tmp_path))
     summary = train(config, data=replace(load("digits"), class_names=names)).summary
     assert summary["class_names"] == [*names]
-    text = charts.bars(summary["class_histogram"], "c0", 0.1, summary["class_names"])
-    below = re.findall(r'<text class="tick" x="([^"]*)"[^>]*>([^<]*)<', text)
-    assert [html.unescape(name) for _, name in below] == [name[:3] for name in names]  # 25 pixels each
-    assert "<b>" not in text
+    url = charts.draw_shares(summary["class_histogram"], 0, summary["class_names"])
+    texts = list(ElementTree.parse(urlopen(url)).getroot().itertext())
+    assert [text for text in texts if text.startswith("<b>")] == [name[:12] for name in names]

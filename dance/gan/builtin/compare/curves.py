@@ -91,7 +91,6 @@ def _average_seeds(label: str, points_by_seed: Sequence[Sequence[Point]]) -> Cur
         mean=tuple(values.mean(0).tolist()),
         low=tuple(values.min(0).tolist()),
         high=tuple(values.max(0).tolist()),
-        seeds=len(points_by_seed),
     )
 
 

@@ -120,7 +120,7 @@ def render_html(contents: Contents) -> str:
         images=_collect_pictures(contents.runs),
         shares=_average_class_shares(contents.runs),
         spans=spans_by_label,
-        palette=assign_css_classes(codecs),
+        codecs=assign_css_classes(codecs),
         command=escape_invisible(contents.command, lines=True),
         charts=charts,
         curves_of=curves_of,
