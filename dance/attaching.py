@@ -12,8 +12,8 @@ import dance.ddp
 import dance.fsdp
 import dance.integrations
 from dance.base import slurm
-from dance.base.say import say
 from dance.base.snapshot import rank_and_world
+from dance.base.transcript import announce
 from dance.codecs import Codec
 from dance.distributed.members import Members
 from dance.integrations.adapters import attach_node
@@ -125,7 +125,7 @@ def attach(
     )
     rank, world = rank_and_world()
     if slurm.get_local_rank(rank, world) == 0:
-        say(_LOG, format_first_line(model, state, {"report": True}, world))
+        announce(_LOG, format_first_line(model, state, {"report": True}, world))
     return state
 
 

@@ -4,7 +4,7 @@ files, store, packing                atomic writes, the checkpoint store, and st
 snapshot, other_world                snapshots of per-rank state, and their refusal by all ranks
 read_text, write_text, charts        users' text files, the escaping of their text, and charts
 tables                               the reader and the writer of all tables
-say, transcript                      lines for the user, and their copy in a log
+transcript, progress                 lines for the user, their copy in a log, and progress bars
 launch, forking, rendezvous, slurm   local processes, their store, and Slurm as a launcher
 program, startup, site_names         a user's program under `dance run` or `dance join`
 threads, interrupts                  the usable cores, and blocks that Ctrl-C must not end

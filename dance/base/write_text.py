@@ -1,16 +1,18 @@
-"""Escaping of users' text (names of methods, classes and files) for terminals, Markdown and paths.
+"""Text for users: sizes, times and tables, and their own text escaped for terminals, Markdown and paths.
 
-All functions escape invisible characters, such as line breaks, escape sequences and marks of direction.
+Invisible characters are always escaped, such as line breaks, escape sequences and marks of direction.
 """
 
 from __future__ import annotations
 
 import hashlib
 import io
+import math
 import re
 import shlex
 import sys
 from collections.abc import Iterable, Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
@@ -74,6 +76,23 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> 
         cells = [to_rich_text(cell) if isinstance(cell, str) else cell for cell in row]
         table.add_row(*cells)
     print_full_width(table)
+
+
+def format_bytes(nbytes: float) -> str:
+    """Returns a text such as "12.34 MB"."""
+    from rich.filesize import decimal
+
+    return decimal(round(nbytes), precision=2)
+
+
+def format_duration(seconds: float) -> str:
+    """Returns a text such as "0:04:10"."""
+    return str(timedelta(seconds=math.ceil(seconds)))
+
+
+def format_seconds(seconds: float) -> str:
+    """Returns a measured time with three digits, such as "0.0123 ms", "4.56 ms" or "1.2 s"."""
+    return f"{seconds:.3g} s" if seconds >= 0.9995 else f"{1e3 * seconds:.3g} ms"
 
 
 def quote_for_shell(path: object) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Literal
 
 from dance.base.launch import EXIT_INTERRUPTED
-from dance.base.write_text import escape_invisible, make_file_name, quote_for_shell
+from dance.base.write_text import escape_invisible, format_bytes, make_file_name, quote_for_shell
 from dance.cli.dispatch import Command
 from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
 from dance.gan.builtin.config import RunConfig
@@ -112,8 +112,8 @@ example:
         raise ValueError("--data: give the folder of images")
     if not config.plan:
         raise ValueError("--plan: give the file that the hub has sent")
+    from dance.base.transcript import mute
     from dance.gan.builtin import by_hand
-    from dance.gan.builtin.output.progress import mute
 
     out = Path(config.out or Path(config.plan).with_suffix(".generator").name).expanduser()
     result = by_hand.train(config.plan, config.data, out, threads=config.threads, device=config.device)
@@ -266,7 +266,7 @@ def _print_next_step(path: Path) -> None:
 
 
 def _describe_file(path: Path) -> str:
-    return escape_invisible(f"{path} ({path.stat().st_size / 1e3:.1f} kB)")
+    return escape_invisible(f"{path} ({format_bytes(path.stat().st_size)})")
 
 
 COMMANDS = {

@@ -65,11 +65,11 @@ class CalibrateConfig:
 
 
 def calibrate(
-    config: CalibrateConfig, on_step: Callable[[str, int, int], None] = lambda text, done, total: None
+    config: CalibrateConfig, on_step: Callable[[int, int, str], None] = lambda done, total, text: None
 ) -> Calibration:
     """Returns the time of a call for every size, rate, deviation and codec.
 
-    ``on_step`` gets the description of the current step, the number of steps done and their total.
+    ``on_step`` gets the number of steps done, their total, and the description of the current step.
     After Ctrl-C it returns the finished sizes, if there are any, and `about` says so. Raises ValueError for
     invalid settings, and UnavailableError for device cuda without a GPU.
     """
@@ -91,10 +91,10 @@ def calibrate(
             size_text = f"{sized(numel)} elements"
             speeds = []
             for codec in codecs:
-                on_step(f"measuring {codec}, {size_text}", next(step_counter), num_steps)
+                on_step(next(step_counter), num_steps, f"measuring {codec}, {size_text}")
                 speeds.append(measure(codec, numel=min(numel, _MAX_MEASURED_NUMEL)))
             for rate_index, rate in enumerate(rates):
-                on_step(f"simulating {size_text} over {rate:g} Mbit/s", next(step_counter), num_steps)
+                on_step(next(step_counter), num_steps, f"simulating {size_text} over {rate:g} Mbit/s")
                 for deviation_index, deviation in enumerate(deviations):
                     trace = make_trace(rate, deviation, config.seed)
                     seconds[size_index, rate_index, deviation_index] = [
@@ -105,7 +105,7 @@ def calibrate(
     except KeyboardInterrupt:
         if num_sizes_done == 0:
             raise
-    on_step("done", num_steps, num_steps)
+    on_step(num_steps, num_steps, "done")
 
     metadata = _describe_conditions(config)
     if num_sizes_done < len(numels):

@@ -67,7 +67,7 @@ class Load(NamedTuple):
 
 
 def calibrate_gan(
-    config: CalibrateGanConfig, on_step: Callable[[str, int, int], None] = lambda text, done, total: None
+    config: CalibrateGanConfig, on_step: Callable[[int, int, str], None] = lambda done, total, text: None
 ) -> RecipeTable:
     """Returns the time to the target for every rate, deviation and recipe.
 
@@ -87,19 +87,19 @@ def calibrate_gan(
     num_steps = 1 + len(recipes) + len(rates)
     shape = tuple(load(run.data).images.shape[1:])
 
-    on_step("timing a round", 0, num_steps)
+    on_step(0, num_steps, "timing a round")
     compute_s, discriminator_numel = _time_round(run, shape)
     if config.compute_ms is not None:
         compute_s = config.compute_ms / 1e3
 
     loads_by_recipe = {}
     for step, recipe in enumerate(recipes, 1):
-        on_step(f"measuring {recipe}", step, num_steps)
+        on_step(step, num_steps, f"measuring {recipe}")
         loads_by_recipe[recipe] = _measure_loads(recipe, run, shape, discriminator_numel)
 
     seconds = np.empty((len(rates), len(deviations), len(recipes)))
     for rate_index, rate in enumerate(rates):
-        on_step(f"simulating {rate:g} Mbit/s", 1 + len(recipes) + rate_index, num_steps)
+        on_step(1 + len(recipes) + rate_index, num_steps, f"simulating {rate:g} Mbit/s")
         for deviation_index, deviation in enumerate(deviations):
             trace = make_trace(rate, deviation, run.seed)
             for recipe_index, recipe in enumerate(recipes):
@@ -113,7 +113,7 @@ def calibrate_gan(
                     hub_mbps=config.hub_mbps,
                 )
                 seconds[rate_index, deviation_index, recipe_index] = ROUNDS[recipe] * round_s
-    on_step("done", num_steps, num_steps)
+    on_step(num_steps, num_steps, "done")
 
     metadata = {
         "made_on": date.today().isoformat(),

@@ -74,8 +74,8 @@ def _parse_train_flags(arguments: list[str], description: str) -> tuple[TrainCon
 
 def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judge: bool) -> int:
     """Trains on this machine or under torchrun, prints the results, and returns the exit code."""
+    from dance.base.transcript import mute
     from dance.cli.run_summary import print_interruption, print_summary
-    from dance.gan.builtin.output.progress import mute
     from dance.gan.builtin.runner.engine import run
 
     if not config.simulate:

@@ -7,8 +7,6 @@ so that the other commands start fast.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,6 +14,7 @@ from typing import TYPE_CHECKING
 import dance
 from dance.base.files import write_atomic
 from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.progress import Progress
 from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.parsing import merge_repeats, parse
@@ -196,8 +195,8 @@ then, at all ranks with the same file:
     arguments = merge_repeats(arguments, ("--codec", "--numel", "--mbps", "--deviation"))
     config = parse(calibrate.CalibrateConfig, "dance calibrate", description, arguments)
     out = _parse_output_path("--out", config.out)
-    with _show_progress() as on_step:
-        calibration = calibrate.calibrate(config, on_step)
+    with Progress("calibrating") as progress:
+        calibration = calibrate.calibrate(config, progress.update)
     is_partial = "stopped" in calibration.about
     if is_partial and out.exists():  # A partial result must not replace a file that has all sizes.
         raise KeyboardInterrupt
@@ -224,8 +223,8 @@ examples:
     arguments = merge_repeats(arguments, ("--mbps", "--deviation"))
     config = parse(calibrate_gan.CalibrateGanConfig, "dance calibrate gan", description, arguments)
     out = _parse_output_path("--to", config.to)
-    with _show_progress() as on_step:
-        table = calibrate_gan.calibrate_gan(config, on_step)
+    with Progress("calibrating") as progress:
+        table = calibrate_gan.calibrate_gan(config, progress.update)
     write_atomic(out, (table.to_json() + "\n").encode())
     calibrate_gan.print_recipes(table)
     command = f"dance train --layout model-parallel --codec auto --table {quote_for_shell(out)}"
@@ -238,18 +237,3 @@ def _parse_output_path(flag: str, text: str) -> Path:
     if path.is_dir() or not path.parent.is_dir():
         raise ValueError(f"calibrate: {flag}: expected a file in an existing folder, got {path}")
     return path
-
-
-@contextmanager
-def _show_progress() -> Iterator[Callable[[str, int, int], None]]:
-    """Shows a progress bar on stderr, and yields the function that updates it."""
-    from rich.console import Console
-    from rich.progress import Progress
-
-    with Progress(console=Console(stderr=True), transient=True) as progress:
-        task = progress.add_task("measuring", total=None)
-
-        def on_step(description: str, steps_done: int, num_steps: int) -> None:
-            progress.update(task, description=description, completed=steps_done, total=num_steps)
-
-        yield on_step

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 
+from dance.base.progress import Progress
 from dance.base.write_text import escape_invisible
 from dance.cli.parsing import parse
 
@@ -45,8 +44,8 @@ examples:
     config = parse(DiffConfig, "dance diff", description, _expand_short_flags(arguments))
     from dance.patches.files import diff_files
 
-    with _show_progress("comparing") as on_progress:
-        new_nbytes = diff_files(config.old, config.new, config.out, force=config.force, progress=on_progress)
+    with Progress("comparing") as bar:
+        new_nbytes = diff_files(config.old, config.new, config.out, force=config.force, progress=bar.update)
     patch_nbytes = os.path.getsize(config.out)
     print(
         escape_invisible(
@@ -68,23 +67,11 @@ examples:
         raise ValueError("patch: name the file or folder to write with -o NEW")
     from dance.patches.files import patch_files
 
-    with _show_progress("patching") as on_progress:
-        nbytes = patch_files(config.old, config.patch, config.out, force=config.force, progress=on_progress)
+    with Progress("patching") as bar:
+        nbytes = patch_files(config.old, config.patch, config.out, force=config.force, progress=bar.update)
     print(escape_invisible(f"{config.out}: {nbytes:,} bytes, checked"))
     return 0
 
 
 def _expand_short_flags(arguments: list[str]) -> list[str]:
     return ["--out" if word == "-o" else word for word in arguments]
-
-
-@contextmanager
-def _show_progress(label: str) -> Iterator[Callable[[int, int], None]]:
-    """Shows a progress bar on stderr, and yields a function that takes the bytes done and their total."""
-    from rich.console import Console
-    from rich.progress import DownloadColumn, Progress
-
-    console = Console(stderr=True)
-    with Progress(*Progress.get_default_columns(), DownloadColumn(), console=console, transient=True) as bar:
-        task = bar.add_task(label, total=None)
-        yield lambda nbytes, total: bar.update(task, completed=nbytes, total=total)

@@ -11,10 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from dance.base import site_names
-from dance.base.write_text import escape_invisible, quote_for_shell
+from dance.base.write_text import escape_invisible, format_bytes, quote_for_shell
 from dance.gan.builtin.config import under_torchrun
 from dance.gan.builtin.output.collapse import remedy
-from dance.gan.builtin.output.progress import megabytes
 
 # A class counts as generated if a classifier assigns it more than this share of the samples.
 _MIN_CLASS_SHARE = 0.02
@@ -88,11 +87,12 @@ def _print_traffic(summary: Mapping[str, Any]) -> None:
     if summary["bytes_sent"]:
         factor = summary["raw_bytes"] / summary["bytes_sent"]
         print(
-            f"  sent      {megabytes(summary['bytes_sent'])}; uncompressed {megabytes(summary['raw_bytes'])} "
+            f"  sent      {format_bytes(summary['bytes_sent'])}; "
+            f"uncompressed {format_bytes(summary['raw_bytes'])} "
             f"({factor:.1f} times as much)"
         )
     if "generators_bytes" in summary:  # Each node trained a generator alone, and sent nothing meanwhile.
-        size = megabytes(summary["generators_bytes"] * summary["rounds"])
+        size = format_bytes(summary["generators_bytes"] * summary["rounds"])
         print(f"            the generators of all nodes, uncompressed after every round, would be {size}")
 
 

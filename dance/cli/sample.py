@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import difflib
 import os
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dance.base.files import write_file
 from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.progress import Progress
 from dance.base.threads import limit_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.cli.parsing import merge_repeats, parse
@@ -145,9 +145,9 @@ def _draw_images(
     classes = [_parse_class(text, generator.class_names) for text in config.classes]
     if out.suffix != ".pt2":  # an exported program must open without a GPU
         generator.to(device)
-    with _show_progress(config.number) as progress:
+    with Progress("sampling", config.number) as progress:
         result = write_sample(
-            generator, out, config.number, seed=config.seed, classes=classes, progress=progress
+            generator, out, config.number, seed=config.seed, classes=classes, progress=progress.update
         )
     return _Drawn(generator.cpu(), result.count, result.stopped, names, all_classes)
 
@@ -178,8 +178,8 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, devic
     pairs.net.to(device)
     pairs.segmenter.to(device)
     blocks = pairs.draw(config.number, sites, config.seed, classes, all_classes=all_classes)
-    with _show_progress(config.number) as progress:
-        result = write_pairs(pairs, generator, blocks, out, progress)
+    with Progress("sampling", config.number) as progress:
+        result = write_pairs(pairs, generator, blocks, out, progress.update)
     note = f"{result.num_from_sites:,} masks are from the sites' own segmenters"
     if result.count > result.num_from_sites:
         note += f", and {result.count - result.num_from_sites:,} from the hub's, which has learned from those"
@@ -250,16 +250,6 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
         write_card(path, run, info, drawn.generator, drawn.site_names, notes)
         remedy = "; --no-card-inside leaves only images there" if path.parent == out else ""
         print(escape_invisible(f"{path} describes the images{remedy}"))
-
-
-@contextmanager
-def _show_progress(total: int) -> Iterator[Callable[[int], None]]:
-    from rich.console import Console
-    from rich.progress import Progress
-
-    with Progress(console=Console(stderr=True), transient=True) as progress:
-        task = progress.add_task("sampling", total=total)
-        yield lambda count: progress.update(task, completed=count)
 
 
 def _parse_class(text: str, names: Sequence[str]) -> int:

@@ -13,13 +13,13 @@ import torch.distributed as dist
 
 import dance.distributed as dd
 from dance.base.patching import PatchSet
-from dance.base.say import say
 from dance.base.snapshot import (
     HasRankState,
     rank_and_world,
     unwrap_snapshot,
     wrap_snapshot,
 )
+from dance.base.transcript import announce
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
@@ -423,7 +423,7 @@ class Compression(HasRankState):
     def _announce_shards(self) -> None:
         if self.whole_residuals is None and not self._has_announced_shards and rank_and_world()[0] == 0:
             self._has_announced_shards = True
-            say(
+            announce(
                 logging.getLogger("dance.fsdp"),
                 "under HSDP, state_dict() has this rank's shards of the residuals. For the shapes of the "
                 "parameters, as in checkpoints of version 0.7, set whole_residuals = True on the result of "

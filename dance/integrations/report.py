@@ -9,8 +9,9 @@ from typing import Any
 import torch
 
 from dance.base import slurm
-from dance.base.say import say as say_with
 from dance.base.snapshot import rank_and_world
+from dance.base.transcript import announce
+from dance.base.write_text import format_bytes
 from dance.ddp import CompressionState
 from dance.distributed.connections import link_stats
 from dance.distributed.settings_check import describe_codec
@@ -49,7 +50,7 @@ _LOGGED_FIGURES = (
 
 def say(text: str) -> None:
     """Logs a line, which is visible unless the level of the logger "dance.integrations" is set higher."""
-    say_with(_LOG, text)
+    announce(_LOG, text)
 
 
 class Notices:
@@ -165,21 +166,12 @@ def format_last_line(figures: Mapping[str, float], other_nbytes: int, *, sharded
         sent_nbytes += other_nbytes
         rival_nbytes += other_nbytes
     rival = "FSDP" if sharded else "DDP"
-    line = f"this rank sent {_format_size(sent_nbytes)}"
-    line += f", where {rival} would have sent {_format_size(rival_nbytes)}"
+    line = f"this rank sent {format_bytes(sent_nbytes)}"
+    line += f", where {rival} would have sent {format_bytes(rival_nbytes)}"
     if sent_nbytes:
         line += f" ({rival_nbytes / sent_nbytes:,.1f} times as much)"
     if has_other_traffic:
-        line += f"; both include {_format_size(other_nbytes)} for collectives of the program and the trainer"
+        line += f"; both include {format_bytes(other_nbytes)} for collectives of the program and the trainer"
     if "wait_s" in figures and "compute_s" not in figures:  # otherwise the next line has it
         line += f"; it waited {figures['wait_s']:,.1f} s for messages"
     return line
-
-
-def _format_size(nbytes: float) -> str:
-    """Returns a number of bytes with three digits and a decimal unit, such as "1.25 MB"."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if nbytes < 999.5:  # more would be rounded to four digits
-            return f"{nbytes:.3g} {unit}"
-        nbytes /= 1000.0
-    return f"{nbytes:,.2f} TB"

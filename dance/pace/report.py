@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from dance.bandwidth.reading import Reading
-from dance.base.say import say
+from dance.base.transcript import announce
+from dance.base.write_text import format_seconds
 from dance.distributed.meters import GroupLink
 from dance.pace.clock import StepClock, Times
 
@@ -135,7 +136,7 @@ class Pace:
     def _say(self, when: str, times: Times) -> None:
         if self.team is not None and self.team.is_speaker:
             line = format_pace(times, self.team, self._reading, is_late=self.is_late)
-            say(_LOG, f"{when}, {line}")
+            announce(_LOG, f"{when}, {line}")
 
 
 def _compute_speedup(times: Times, team: Team) -> float:
@@ -158,7 +159,7 @@ def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: b
     compute_s = times.compute_s / times.steps
     wait_s = times.wait_s / times.steps
     line = (
-        f"a step computes for {_format_time(compute_s)} and waits for {_format_time(wait_s)}, so "
+        f"a step computes for {format_seconds(compute_s)} and waits for {format_seconds(wait_s)}, so "
         f"{team.size:.3g} {team.member}s train on {_compute_speedup(times, team):.2f} times as many examples "
         f"per second as this {team.member} alone"
     )
@@ -208,7 +209,7 @@ def _format_balance(team: Team) -> str:
     if not remedies:
         return ""
     return (
-        f"Node {slowest} holds up the others, since it computes for {_format_time(times_s[slowest])}: "
+        f"Node {slowest} holds up the others, since it computes for {format_seconds(times_s[slowest])}: "
         f"accumulate {', and '.join(remedies)}"
     )
 
@@ -226,7 +227,3 @@ def _format_local_sgd(team: Team, reading: Reading | None, compute_s: float, wai
         "local.step() after each optimizer.step(); for a trainer, "
         f"dance.integrations.attach(trainer, {options})"
     )
-
-
-def _format_time(seconds: float) -> str:
-    return f"{seconds:.3g} s" if seconds >= 0.9995 else f"{1e3 * seconds:.3g} ms"

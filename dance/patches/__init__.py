@@ -7,7 +7,7 @@
     layout, records, index              the batches, the published files, and the list of versions
     weights, models, matching           a model's tensors, their published dtypes, and a follower's match
     stores, locations, storage_errors   versions in a folder or at a URL
-    downloads, spool, progress          a follower's transfers
+    downloads, spool                    a follower's transfers
     target, shards                      the writing of a version into weights, also sharded ones
 
 Terms:

@@ -12,12 +12,15 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 
+from dance.base.progress import Progress
+from dance.base.transcript import announce
+from dance.base.write_text import format_bytes
 from dance.patches.index import INDEX_FILE, Fingerprint, Form, Index, Route, Step, Version
 from dance.patches.layout import Layout, hash_texts
 from dance.patches.locations import Location
-from dance.patches.patch import PatchError, UnknownEncodingError
-from dance.patches.progress import LOG, Progress
+from dance.patches.patch import LOG, PatchError, UnknownEncodingError
 from dance.patches.records import format_file_name, parse_layout
 from dance.patches.spool import Download, Spool
 from dance.patches.storage_errors import NoBucketError
@@ -284,8 +287,9 @@ class Downloader:
         """Downloads each step. If a form is lost or damaged, adds it to ``failures`` and returns it."""
         progress = Progress(
             f"downloading version {route[-1].version.number} from {self._location.display_url}",
-            total_nbytes=sum(version.sizes[kind] for version, kind in route),
-            done_nbytes=self._resume_or_begin(route[0]).nbytes,
+            total=sum(version.sizes[kind] for version, kind in route),
+            done=self._resume_or_begin(route[0]).nbytes,
+            report=partial(announce, LOG),
         )
         for step in route:
             download = self._resume_or_begin(step)
@@ -377,7 +381,8 @@ class Downloader:
             raise _StoppedError
         self._error = None
         self._warnings = set()
-        progress.advance(nbytes)
+        done = progress.done + nbytes
+        progress.update(done, note=format_bytes(done))
 
 
 def _seconds_until(time_s: float) -> float:

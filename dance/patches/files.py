@@ -23,8 +23,7 @@ from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
 from dance.patches.bases import explain_large_patch, find_bases
 from dance.patches.elements import ByteArray, itemsize
-from dance.patches.patch import Entry, Patch, PatchError, WrongBaseError
-from dance.patches.progress import LOG
+from dance.patches.patch import LOG, Entry, Patch, PatchError, WrongBaseError
 from dance.patches.segments import Segment, list_segments, read_pieces
 from dance.patches.writer import Writer
 

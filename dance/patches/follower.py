@@ -23,8 +23,7 @@ from dance.patches.downloads import Downloader, Status, WaitState
 from dance.patches.index import Fingerprint, Index, Route, Step, Version
 from dance.patches.layout import Layout, hash_texts
 from dance.patches.locations import Location
-from dance.patches.patch import Patch, PatchError, WrongBaseError
-from dance.patches.progress import LOG
+from dance.patches.patch import LOG, Patch, PatchError, WrongBaseError
 from dance.patches.records import frame_records, read_records
 from dance.patches.target import UNKNOWN_DIGEST, OnChange, Target
 from dance.patches.weights import collect_tensors, find_mesh

@@ -14,7 +14,7 @@ import numpy as np
 
 from dance.patches.elements import Tensor, View
 from dance.patches.layout import Layout
-from dance.patches.progress import LOG
+from dance.patches.patch import LOG
 from dance.patches.weights import describe, find_ties, get_box_shape, get_shard, parse_description, view_shard
 
 _HALF_DTYPES = ("bfloat16", "float16")

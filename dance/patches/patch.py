@@ -12,6 +12,7 @@ A file has, in this order:
 from __future__ import annotations
 
 import json
+import logging
 import math
 import os
 import struct
@@ -31,6 +32,7 @@ from dance.errors import DanceError
 from dance.patches.elements import DTYPES, PIECE, ByteArray, View, itemsize
 from dance.patches.jobs import Job, Report, decode_on_cpu, make_job, sum_reports
 
+LOG = logging.getLogger("dance.patches")
 _MAGIC = b"DNCP"
 _VERSION = 1
 HEAD = _MAGIC + bytes([_VERSION])

@@ -28,7 +28,7 @@ from dance.patches.index import Index, Kind, Version
 from dance.patches.layout import Layout, hash_texts
 from dance.patches.locations import Location
 from dance.patches.models import select_names_to_cast
-from dance.patches.progress import LOG
+from dance.patches.patch import LOG
 from dance.patches.records import frame_records, read_records
 from dance.patches.stores import Store
 from dance.patches.weights import (

@@ -11,13 +11,16 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 
+from dance.base.progress import Progress
+from dance.base.transcript import announce
+from dance.base.write_text import format_bytes
 from dance.errors import DanceError
 from dance.patches.index import INDEX_FILE, STORED_KINDS, Form, Index, Kind, Version
 from dance.patches.layout import Layout
 from dance.patches.locations import Location
-from dance.patches.patch import PatchError
-from dance.patches.progress import LOG, Progress
+from dance.patches.patch import LOG, PatchError
 from dance.patches.records import format_file_name, frame_records
 from dance.patches.storage_errors import NoBucketError
 
@@ -86,7 +89,8 @@ class Store:
 
     def write(self, version: Version, part: int, kind: Kind, records: Iterable[bytes]) -> int:
         """Writes a rank's serialized patches to a new file, and returns its size."""
-        progress = Progress(f"publishing version {version.number} to {self._location.display_url}")
+        title = f"publishing version {version.number} to {self._location.display_url}"
+        progress = Progress(title, report=partial(announce, LOG))
         nbytes = 0
 
         def frame_and_count() -> Iterator[bytes]:
@@ -94,7 +98,7 @@ class Store:
             for data in frame_records(records):
                 yield data
                 nbytes += len(data)
-                progress.advance(len(data))
+                progress.update(nbytes, note=format_bytes(nbytes))
 
         self._location.write(format_file_name(version, part, kind), frame_and_count())
         return nbytes

@@ -12,6 +12,7 @@ import numpy.typing as npt
 from dance.bandwidth import LinkInfo, LinkMeter
 from dance.bandwidth.reading import Reading
 from dance.base.tcp.meter import PathEstimate
+from dance.base.write_text import format_seconds
 from dance.codecs import Codec, Lossless
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import Speed
@@ -249,7 +250,7 @@ def _format_row(row: CandidateCost) -> str:
         times = ["unknown"] * len(_TIME_COLUMNS)
     else:
         times_s = (cost.encode_s, cost.wire_s, cost.decode_s, cost.total_s)
-        times = [_format_seconds(seconds) for seconds in times_s]
+        times = ["" if seconds is None else format_seconds(seconds) for seconds in times_s]
     numbers = [str(row.num_bytes), *times, f"{row.error:.1e}"]
     line = _align(row.codec, numbers, "yes" if row.fits else "no")
     if row.chosen:
@@ -262,17 +263,6 @@ def _format_row(row: CandidateCost) -> str:
 def _align(codec: str, numbers: Sequence[str], fits: str) -> str:
     columns = "".join(f"{number:>11}" for number in numbers)
     return f"{codec:<20}{columns}  {fits:<4}"
-
-
-def _format_seconds(seconds: float | None) -> str:
-    """Returns seconds with a suitable unit: 12.3 us, 4.56 ms, 1.2 s."""
-    if seconds is None:
-        return ""
-    if seconds >= 1.0:
-        return f"{seconds:.3g} s"
-    if seconds >= 1e-3:
-        return f"{seconds / 1e-3:.3g} ms"
-    return f"{seconds / 1e-6:.3g} us"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,9 +23,7 @@ from dance.gan.builtin.compare import Finished, parse_methods, report
 from dance.gan.builtin.compare.command import print_table
 from dance.gan.builtin.compare.contents import Contents, build_contents
 from dance.gan.builtin.compare.plan import plan
-from dance.gan.builtin.compare.progress import RunBars
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.output.progress import Progress
 
 NAMES = (
     "<b>x</b>",
@@ -173,28 +171,8 @@ def test_markdown_escapes_a_label_in_the_note(contents: Contents, tmp_path: Path
     assert "&lt;b&gt;x&lt;/b&gt;: all alike" in page
 
 
-def test_tables_and_bars_in_a_terminal(
-    contents: Contents,
-    methods: Any,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+def test_tables_in_a_terminal(contents: Contents, capsys: pytest.CaptureFixture[str]) -> None:
     print_table(contents, Path("x"))
     shown = capsys.readouterr().out
     for name in NAMES:
         assert re.search(rf"^\s*{re.escape(escape_invisible(name))}\s+\d", shown, re.MULTILINE), name
-    monkeypatch.setenv("FORCE_COLOR", "1")  # a terminal, for rich
-    monkeypatch.setenv("COLUMNS", "1000")
-    runs = plan(methods, (0,), RunConfig(simulate=True), Path("x"))
-    with RunBars(runs, 1) as bars:
-        for run in runs:
-            bars.begin(run)
-            bars.end(run, 0)
-    with Progress(5, title=NAMES[3]) as progress:
-        progress.update(1, codecs={"gossip": "[red]"})
-        progress.line(":smile: [red]")
-    shown = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", capsys.readouterr().out)
-    for name in NAMES:
-        assert f"{escape_invisible(name)}, seed 0: done" in shown, name
-    for text in ("[red] ", "gossip [red]", ":smile: [red]"):
-        assert text in shown

@@ -22,8 +22,9 @@ import store_servers
 from processes import HANGS_S
 from store_servers import SECRET, Place
 
+from dance.base import progress
 from dance.errors import DanceError
-from dance.patches import Follower, PatchError, Publisher, downloads, layout, locations, progress
+from dance.patches import Follower, PatchError, Publisher, downloads, layout, locations
 from dance.patches.index import Index, Version
 
 pytestmark = [pytest.mark.slow]
@@ -125,7 +126,8 @@ def test_timeout_ends_the_call_and_the_download_goes_on(
     place: Place, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(downloads, "_GRACE_S", 0.05)
-    monkeypatch.setattr(progress, "_EVERY_S", 0.0)
+    monkeypatch.setattr(progress, "_MIN_PAUSE_S", 0.0)
+    monkeypatch.setattr(progress, "_MAX_PAUSE_S", 0.0)
     training, serving = Training(place), Serving(place)
     place.server.faults[".full"] = ["held"]
     while place.server.faults[".full"]:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 import os
 import resource
-import sys
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -25,7 +23,6 @@ Result = TypeVar("Result")
 # An image of the largest size takes a GB while it is decoded.
 _MAX_THREADS = 4
 _PREFETCH_PER_THREAD = 4
-_LOG_PERIOD_S = 5.0
 # Bytes per pixel and channel: a value is kept as float32, and as uint8 while it is read.
 _BYTES_PER_VALUE = 5
 
@@ -79,30 +76,6 @@ def thin_out(items: Sequence[Item], count: int) -> list[Item]:
     """Returns up to ``count`` items at even intervals."""
     count = min(count, len(items))
     return [items[row * len(items) // count] for row in range(count)]
-
-
-def track_progress(items: Iterable[Item], total: int, title: str, *, logs: bool = False) -> Iterable[Item]:
-    """Returns the items; while they are used, a terminal shows a progress bar on its error stream.
-
-    Of several processes on a machine, only the first shows it. With ``logs``, a file gets occasional lines.
-    """
-    if os.environ.get("LOCAL_RANK", "0") != "0":
-        return items
-    if not sys.stderr.isatty():
-        return _log_progress(items, total, title) if logs else items
-    from rich.console import Console
-    from rich.progress import track
-
-    return track(items, title, total=total, console=Console(stderr=True), transient=True)
-
-
-def _log_progress(items: Iterable[Item], total: int, title: str) -> Iterator[Item]:
-    line_s = time.monotonic()
-    for count, item in enumerate(items):
-        if time.monotonic() > line_s + _LOG_PERIOD_S:
-            line_s = time.monotonic()
-            print(f"{title}: {count:,} of {total:,}", file=sys.stderr, flush=True)
-        yield item
 
 
 def check_memory(shape: Sequence[int], name: str) -> None:

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import numpy as np
 
+from dance.base.progress import track_progress
 from dance.data.common.images import format_count
-from dance.data.common.reading import thin_out, track_progress
+from dance.data.common.reading import thin_out
 from dance.data.guesses.patients import may_be_patients
 from dance.data.scans.formats import find_reader, ignore_flaws, is_volume
 from dance.data.scans.slices import CT, Scan, SkippedScanError, Slice, measure_window, sample_values
@@ -45,7 +46,7 @@ def survey_listed_scans(
 ) -> dict[str, Scan]:
     """As `survey_scans`, but it doubts no file. ``options`` has the channel and the modality of each."""
     survey = _Survey(notes)
-    for path in track_progress(options, len(options), "checking scans", logs=True):
+    for path in track_progress(options, len(options), "checking scans"):
         survey.add(path, *options[path])
     _check_modalities(survey.scans, notes)
     survey.check_compressed_files()
@@ -129,7 +130,7 @@ class _Survey:
         self._notes = notes
 
     def describe(self, paths: Sequence[str], modality: str | None, channel: int | None) -> None:
-        for path in track_progress(paths, len(paths), "checking scans", logs=True):
+        for path in track_progress(paths, len(paths), "checking scans"):
             self.add(path, channel, modality)
             if path in self.scans and self.scans[path].doubt:
                 self._notes.skip(path, self.scans.pop(path).doubt)
@@ -143,7 +144,7 @@ class _Survey:
         """Judges each file, since the name of a scan seldom tells."""
         scans = [scan for scan in self.scans.values() if scan.may_be_mask and not scan.has_colour]
         reasons = {}
-        for scan in track_progress(scans, len(scans), "looking for masks", logs=True):
+        for scan in track_progress(scans, len(scans), "looking for masks"):
             with self._trying(scan.path):
                 is_mask = judge_scan(scan)
                 if is_mask is not False:
@@ -161,7 +162,7 @@ class _Survey:
         scans = [scan for scan in self.scans.values() if not scan.is_decoded]
         num_pixels = sum(scan.num_pixels for scan in scans)
         chosen = thin_out(scans, 1 + len(scans) * _MAX_CHECKED_PIXELS // max(num_pixels, 1))
-        for scan in track_progress(chosen, len(chosen), "decoding scans", logs=True):
+        for scan in track_progress(chosen, len(chosen), "decoding scans"):
             with self._trying(scan.path):
                 next(find_reader(scan.path).read_planes(scan.path, scan.numbers[-1:], scan.channel))
 
@@ -171,7 +172,7 @@ class _Survey:
         for scan in sorted(self.scans.values(), key=lambda scan: scan.position):
             if scan.series:
                 scans_by_series[scan.series].append(scan)
-        for scans in track_progress(scans_by_series.values(), len(scans_by_series), "scaling", logs=True):
+        for scans in track_progress(scans_by_series.values(), len(scans_by_series), "scaling"):
             samples = [np.empty(0, np.float32)]
             for scan in thin_out(scans, _MEASURED_SLICES):
                 numbers = thin_out(scan.numbers, _MEASURED_SLICES)

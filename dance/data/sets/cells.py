@@ -9,8 +9,8 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, NamedTuple
 from zipfile import ZipFile
 
+from dance.base.progress import track_progress
 from dance.data.common.picture import import_pillow
-from dance.data.common.reading import track_progress
 from dance.data.sets.archives import ArchiveFiles, download_archive
 
 if TYPE_CHECKING:

@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dance.base.progress import track_progress
 from dance.data.common.images import ImageData
 from dance.data.common.key_names import SPLITS, find_image_key, find_label_key, find_split
 from dance.data.common.picture import Fit, as_array, fit_image, import_pillow
-from dance.data.common.reading import track_progress
 from dance.data.sets.arrays import collect_arrays, from_arrays
 from dance.data.sets.pixels import MIN_SIDE, ImageCollector
 

@@ -9,12 +9,13 @@ from pathlib import Path
 
 import numpy as np
 
+from dance.base.progress import track_progress
 from dance.data.common.folder_tree import Folder, scan_folder
 from dance.data.common.images import ImageData, format_count
 from dance.data.common.label_text import clean_folder_names
 from dance.data.common.pages import Page, PageFailure, allow_large_images, list_pages, read_page
 from dance.data.common.picture import Fit
-from dance.data.common.reading import map_in_threads, track_progress
+from dance.data.common.reading import map_in_threads
 from dance.data.guesses.folder_layout import list_image_files
 from dance.data.guesses.label_table import apply_label_tables
 from dance.data.sets import cifar, idx

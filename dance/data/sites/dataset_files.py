@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dance.base.files import explain_write_errors, write_file
+from dance.base.progress import track_progress
 from dance.data.common.picture import Fit, FittedImage, as_array, fit_image, import_pillow
-from dance.data.common.reading import track_progress
 from dance.data.common.value_range import BYTES, PixelStats, infer_range, normalize
 from dance.data.sets.dataset import find_class_names, looks_like_image, split_image_and_label, unwrap_label
 from dance.data.sites.site_table import Row, format_table
@@ -104,7 +104,7 @@ def _open(name: str, source: Any) -> Any:
 
 
 def _read_items(name: str, dataset: Any, verb: str) -> Iterator[_Item]:
-    for row in track_progress(range(len(dataset)), len(dataset), f"{verb} {name}", logs=True):
+    for row in track_progress(range(len(dataset)), len(dataset), f"{verb} {name}"):
         yield _read_item(name, dataset, row)
 
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-from dance.data.common.reading import track_progress
+from dance.base.progress import track_progress
 from dance.data.sites.layout import Layout
 from dance.data.sites.mask_classes import (
     BACKGROUND,
@@ -63,7 +63,7 @@ class MaskSurvey:
     def read(self, images: Collection[str], *, are_scans: bool) -> Masks:
         """Returns the masks that can be read and fit their images, and what their codes mean."""
         new_images = [image for image in self._masks if image in images and image not in self._codes]
-        for image in track_progress(new_images, len(new_images), "checking masks", logs=True):
+        for image in track_progress(new_images, len(new_images), "checking masks"):
             self._read_mask(image, are_scans)
         masks = {image: mask for image, mask in self._masks.items() if image in images}
         if not masks:

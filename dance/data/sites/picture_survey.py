@@ -12,9 +12,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dance.base.progress import track_progress
 from dance.data.common.pages import DecodedPage, Page, PageFailure, list_pages, read_page
 from dance.data.common.picture import Fit, FittedImage, fit_array, has_16_bit_colour, import_pillow
-from dance.data.common.reading import map_in_threads, track_progress
+from dance.data.common.reading import map_in_threads
 from dance.data.common.value_range import PixelStats, UnclearRangeError, infer_range
 from dance.data.sites.notes import TABLE, Notes
 
@@ -82,9 +83,7 @@ class PictureSurvey:
     def read(self, paths: Sequence[str]) -> None:
         pages = [page for path in paths for page in list_pages(path)]
         results = map_in_threads(partial(read_picture, fit=self._fit), pages)
-        for page, result in track_progress(
-            zip(pages, results, strict=True), len(pages), "checking images", logs=True
-        ):
+        for page, result in track_progress(zip(pages, results, strict=True), len(pages), "checking images"):
             if isinstance(result, PageFailure):
                 self._notes.damaged.append(result.message)
             else:

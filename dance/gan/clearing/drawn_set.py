@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from dance.base.files import explain_write_errors, write_file
+from dance.base.progress import track_progress
 from dance.base.read_text import read_text
 from dance.data.common.download import compute_sha256
-from dance.data.common.reading import reading, track_progress
+from dance.data.common.reading import reading
 from dance.gan.fitting.card import CARD
 
 MAX_SAMPLES = 100_000
@@ -45,7 +46,7 @@ class DrawnSet:
         if not 0 < count <= MAX_SAMPLES:
             raise ValueError(f"{root} has {count:,} samples; draw a set of 1 to {MAX_SAMPLES:,}")
         digests = {}
-        for name in track_progress(names, len(names), "digesting the set", logs=True):
+        for name in track_progress(names, len(names), "digesting the set"):
             with reading(root / name):
                 digests[name] = compute_sha256(root / name)
         return DrawnSet(root, digests)

@@ -11,9 +11,10 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from PIL import Image
 from torch import Tensor
 
+from dance.base.progress import track_progress
 from dance.data.common.pages import Page, PageFailure
 from dance.data.common.picture import Fit
-from dance.data.common.reading import reading, track_progress
+from dance.data.common.reading import reading
 from dance.data.sites.picture_survey import read_picture
 from dance.errors import DanceError
 from dance.gan.common.pretrained import FrozenResNet
@@ -51,7 +52,7 @@ def _read_picture(path: Path, side: int) -> Tensor:
 
 
 def read_batches(read: Callable[[int], Tensor], rows: Sequence[int], title: str) -> Iterator[Tensor]:
-    images = map(read, track_progress(rows, len(rows), title, logs=True))
+    images = map(read, track_progress(rows, len(rows), title))
     while batch := list(islice(images, _BATCH_SIZE)):
         yield torch.stack(batch)
 

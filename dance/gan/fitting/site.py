@@ -15,9 +15,10 @@ from torch.utils.data import (
     default_collate,
 )
 
+from dance.base.progress import track_progress
 from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, FolderIndex
-from dance.data.common.reading import thin_out, track_progress
+from dance.data.common.reading import thin_out
 from dance.data.sites.folder_dataset import MaskReader
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import Split
@@ -160,7 +161,7 @@ def _select(dataset: FolderDataset, rows: Sequence[int]) -> Subset[tuple[Tensor,
 def _convert_scans(dataset: FolderDataset, images: Sequence[IndexedImage], name: str) -> list[int]:
     """Decodes each file now, so that no step waits for one. Returns the rows that can be read."""
     first_rows = {image.page.path: row for row, image in enumerate(images)}
-    files = track_progress(first_rows.items(), len(first_rows), "converting scans", logs=True)
+    files = track_progress(first_rows.items(), len(first_rows), "converting scans")
     damaged_paths = {path for path, row in files if not _try_to_read(dataset, row, name)}
     return [row for row, image in enumerate(images) if image.page.path not in damaged_paths]
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Mapping, Sequence
+
+from dance.base.write_text import format_duration
 
 MIN_STEP_SHARE = 0.8  # a site that trains in fewer steps is behind
 _MAX_NAMES = 5
 
 
 def format_status(step: int, steps: int, left_s: float, sites: str) -> str:
-    left = f", {_format_duration(left_s)} left" if step < steps else ""
+    left = f", {format_duration(left_s)} left" if step < steps else ""
     return f"step {step} of {steps}{left}; {sites}"
 
 
@@ -32,10 +33,3 @@ def _join_names(names: Sequence[str]) -> str:
     if len(names) <= _MAX_NAMES:
         return ", ".join(names)
     return f"{', '.join(names[: _MAX_NAMES - 1])} and {len(names) - _MAX_NAMES + 1} more"
-
-
-def _format_duration(seconds: float) -> str:
-    if seconds < 59:
-        return f"{math.ceil(seconds)} s"
-    hours, minutes = divmod(round(seconds / 60), 60)
-    return f"{hours} h {minutes} min" if hours else f"{minutes} min"

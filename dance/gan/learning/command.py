@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from dance.base.files import make_folder
+from dance.base.progress import track_progress
 from dance.base.transcript import say
 from dance.base.write_text import print_rows
 from dance.data import FolderIndex
-from dance.data.common.reading import track_progress
 from dance.data.sites.layout import Layout, is_table
 from dance.gan.common.devices import choose_device
 from dance.gan.common.rows import join_rows
@@ -188,9 +188,7 @@ def _train(
     _, channels, side, _ = recipe.own.images.images.shape
     with seeded(config.seed, device):
         student = Student(channels, len(recipe.class_names), segments=recipe.segments).to(device)
-        for _ in track_progress(
-            step_on_batches(student, batches, config.steps), config.steps, title, logs=True
-        ):
+        for _ in track_progress(step_on_batches(student, batches, config.steps), config.steps, title):
             pass
     return SiteModel(recipe.colours, student.cpu(), recipe.symmetry, side).requires_grad_(False).eval()
 

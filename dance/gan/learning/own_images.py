@@ -10,10 +10,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from dance.base.progress import track_progress
 from dance.base.transcript import say
 from dance.data import Fit, FolderDataset, FolderIndex
 from dance.data.common.class_names import match_spellings
-from dance.data.common.reading import thin_out, track_progress
+from dance.data.common.reading import thin_out
 from dance.data.sites.folder_dataset import MaskReader
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import Split, hold_out
@@ -156,7 +157,7 @@ def _read_batches(
     dataset = FolderDataset(images, fit, () if segments else info.class_names)
     reader = MaskReader([image.page for image in images], index, fit, IGNORED)
     starts = range(0, len(images), _READ_ROWS)
-    for start in track_progress(starts, len(starts), "reading images", logs=True):
+    for start in track_progress(starts, len(starts), "reading images"):
         rows = range(start, min(start + _READ_ROWS, len(images)))
         pixels, labels = zip(*(dataset[row] for row in rows), strict=True)
         targets = np.array([reader.read(images[row].page) for row in rows] if masks else labels)

@@ -17,11 +17,12 @@ from PIL import Image, ImageOps
 from torch import Tensor, nn
 
 from dance.base.files import write_file
+from dance.base.progress import track_progress
 from dance.base.write_text import escape_for_spreadsheet
 from dance.data import Fit, FolderDataset, FolderIndex
 from dance.data.common.pages import Page, allow_large_images
 from dance.data.common.picture import contain
-from dance.data.common.reading import reading, track_progress
+from dance.data.common.reading import reading
 from dance.data.scans.slices import Slice
 from dance.data.sites.layout import locate_site
 from dance.gan.common.pictures import png_of
@@ -72,7 +73,7 @@ def write_predictions(
 @torch.no_grad()
 def _compute_logits(model: nn.Module, dataset: FolderDataset, batch_size: int) -> Iterator[Tensor]:
     starts = range(0, len(dataset), batch_size)
-    for start in track_progress(starts, len(starts), "predicting", logs=True):
+    for start in track_progress(starts, len(starts), "predicting"):
         rows = range(start, min(start + batch_size, len(dataset)))
         yield from model(torch.stack([dataset[row][0] for row in rows]))
 
@@ -83,7 +84,7 @@ def _scan_images(model: nn.Module, dataset: FolderDataset, side: int, batch_size
 
     The network has learned from square crops, so it sees overlapping squares along the long edge.
     """
-    for row in track_progress(range(len(dataset)), len(dataset), "predicting", logs=True):
+    for row in track_progress(range(len(dataset)), len(dataset), "predicting"):
         image = _shrink(dataset[row][0], side)
         axis = 1 if image.shape[1] > side else 2
         last_start = image.shape[axis] - side

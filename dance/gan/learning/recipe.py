@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from dance.data.common.reading import track_progress
+from dance.base.progress import track_progress
 from dance.gan.common.torch_defaults import seeded
 from dance.gan.fitting.known_copies import refuse_copies
 from dance.gan.learning.colours import Colours

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from dance.base.say import say
+from dance.base.transcript import announce
 from dance.codecs import Like
 from dance.distributed.members import Members
 from dance.lowrank.look_ahead import Length, LookAhead
@@ -66,7 +66,7 @@ def make_worker(
         line += "; on a slow link most of each gradient arrives one step late"
     if look_ahead != 0:
         line += "; optimizer.step() now keeps the weights a few updates ahead, if it has momentum"
-    say(_LOG, line)
+    announce(_LOG, line)
     return worker
 
 

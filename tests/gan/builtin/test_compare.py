@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
@@ -46,7 +45,6 @@ from dance.gan.builtin.compare.curves import (
 )
 from dance.gan.builtin.compare.folder import mark_diverged, state_of
 from dance.gan.builtin.compare.plan import PlannedRun, geometric_rounds, plan
-from dance.gan.builtin.compare.progress import Estimate
 from dance.gan.builtin.compare.references import as_webp
 from dance.gan.builtin.compare.report import find_codec_spans
 from dance.gan.builtin.compare.running import Ended, train_to_end
@@ -291,7 +289,7 @@ def test_the_table_has_mean_spread_and_the_best() -> None:
     a, b = (dict(zip(names, cells, strict=True)) for cells in results.rows.values())
     assert (a["FID"], b["FID"]) == (("110 ± 14", False), ("90", True))
     assert (a["score"], b["score"]) == (("2.00", True), ("1.00", False))
-    assert (a["bytes per D-Node"], b["bytes per D-Node"]) == (("2 MB", True), ("2.5 ± 0.7 MB", False))
+    assert (a["bytes per D-Node"], b["bytes per D-Node"]) == (("2.00 MB", True), ("2.50 ± 0.71 MB", False))
     assert "classes" not in names  # not measured
 
 
@@ -476,25 +474,6 @@ def test_a_budget_in_bytes_ends_a_run(tmp_path: Path) -> None:
     assert 0.8 <= spent < 0.8 + 10 * spent / rounds  # asked every 10 rounds
     assert any(0.4 <= line["bytes_per_node"] / 1e6 < 0.4 + spent / rounds for line in run.lines)
     assert state_of(out / "ac-gan" / "seed-0", run.config) == "done"
-
-
-def test_runs_of_one_method_and_seed_in_several_folders_are_followed_apart(tmp_path: Path) -> None:
-    (method,) = parse_methods(["standalone"])
-    base = RunConfig(simulate=True, rounds=10)
-    runs = [
-        PlannedRun(method=method, seed=0, config=method.config(base, seed=0, out=str(tmp_path / part)))
-        for part in ("one", "other")
-    ]
-    estimate = Estimate(runs, 2)
-    for one in runs:
-        estimate.begin(one)
-        one.folder.mkdir()
-    (runs[1].folder / "metrics.jsonl").write_text('{"round": 5}\n')
-    time.sleep(0.01)
-    estimate.end(runs[0])  # took all of that time, and the other one will take half of it more
-    left = estimate.left_s()
-    assert left is not None
-    assert left > 0
 
 
 @pytest.mark.exhaustive

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -107,8 +106,7 @@ def test_only_the_sums_depend_on_private_images(
         )
         train(config, data=data)
         files = {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*") if path.is_file()}
-        lines = capsys.readouterr().out.splitlines()
-        shown = [re.sub(r"  [\d.]+ rounds/s  \d+ s left", "", line) for line in lines]
+        shown = capsys.readouterr().out.splitlines()
         found.append((dict(files), list(sent), shown))
         sent.clear()
         out.rename(tmp_path / f"run-{seed}")

@@ -16,7 +16,7 @@ import torch
 
 from dance.errors import DanceError
 from dance.gan.builtin.output import report
-from dance.gan.builtin.output.progress import Progress, megabytes
+from dance.gan.builtin.output.progress import describe_metrics
 from dance.gan.builtin.output.report import RunWriter
 from dance.gan.common import pictures
 from dance.gan.common.trained import TrainedGenerator
@@ -191,62 +191,14 @@ def test_a_folder_that_cannot_be(tmp_path: Path) -> None:
         RunWriter(Path("/proc/run"), {})
 
 
-def test_plain_lines_where_there_is_no_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    with Progress(2000, title="ac-gan", terminal=False) as progress:
-        for done in range(1, 2001):
-            fields = {"score": 3.21, "fid": 98.7} if done == 1010 else {}
-            progress.update(
-                done, g_loss=0.7, d_loss=1.38, bytes_sent=done * 1000, raw_bytes=done * 26_000, **fields
-            )
-        progress.line("a word")
-    lines = capsys.readouterr().out.splitlines()
-    assert 20 <= len(lines) <= 25
-    assert lines[0].startswith("ac-gan round 100/2000")
-    assert "loss D 1.38 G 0.70" in lines[0]
-    assert "sent 100 kB of 2.6 MB" in lines[0]
-    assert any("round 1010/2000" in text and "score 3.21  FID 98.7" in text for text in lines)
-    assert "round 2000/2000" in lines[-2]
-    assert lines[-1] == "a word"
-
-
-def test_codecs_are_said_when_they_change(capsys: pytest.CaptureFixture[str]) -> None:
-    with Progress(4, terminal=False) as progress:
-        for done, codec in ((1, "sign"), (2, "sign"), (3, "int8"), (4, "int8")):
-            progress.update(done, codecs={"gossip": codec}, link_rate_mbps={"0->1": 9.5, "0->2": 8.25})
-    lines = capsys.readouterr().out.splitlines()
-    assert ["gossip" in text for text in lines] == [True, False, True, False]
-    assert "link 8.25 Mbit/s" in lines[0]
-
-
-def test_live_line_and_silence(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLUMNS", "200")
-    with Progress(100, start=50, terminal=True) as progress:
-        progress.update(75, g_loss=0.5, d_loss=1.0, score=2.0)
-        progress.line("a word")
-        progress.update(80, g_loss=0.25, score=None)
-    word, *_, live = capsys.readouterr().out.strip().splitlines()
-    assert "a word" in word
-    assert "80/100" in live
-    assert "loss D 1.00 G 0.25  score 2.00" in live  # the last value of each field
-    with Progress(100, show=False) as progress:
-        progress.update(75, g_loss=0.5, d_loss=1.0)
-        progress.line("a word")
-    assert capsys.readouterr().out == ""
-
-
-@pytest.mark.parametrize(
-    ("num_bytes", "text"),
-    [
-        (0, "0 B"),
-        (999, "999 B"),
-        (1000, "1 kB"),
-        (12_345, "12.3 kB"),
-        (123_456, "123 kB"),
-        (4.56e6, "4.56 MB"),
-    ],
-)
-def test_megabytes(num_bytes: float, text: str) -> None:
-    assert megabytes(num_bytes) == text
+def test_the_line_of_an_evaluation() -> None:
+    metrics = {"d_loss": 1.38, "g_loss": 0.7, "score": None, "fid": 98.71, "bytes_sent": 100_000}
+    metrics |= {"raw_bytes": 2_600_000, "codecs": {"gossip": "none", "image": "int8"}}
+    metrics |= {"link_rate_mbps": {"0->1": 9.5, "0->2": 8.25, "0->3": None}}
+    assert describe_metrics(metrics) == (
+        "loss D 1.38 G 0.70  FID 98.7  sent 100.00 kB of 2.60 MB  slowest link 8.25 Mbit/s  "
+        "gossip exact, image int8"
+    )
 
 
 @pytest.mark.processes

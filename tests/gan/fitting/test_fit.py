@@ -115,15 +115,15 @@ def test_the_log_has_the_diagnostics_with_the_sites_names(run):
 @pytest.mark.parametrize(
     ("step", "left_s", "count", "ranks", "line"),
     [
-        (10, 12.2, 2, (0, 1, 2), "step 10 of 90, 13 s left; training: a, b"),
+        (10, 12.2, 2, (0, 1, 2), "step 10 of 90, 0:00:13 left; training: a, b"),
         (
             10,
             250,
             3,
             (0, 2, 3),
-            "step 10 of 90, 4 min left; training: b; behind: c (40% of the steps); away: a",
+            "step 10 of 90, 0:04:10 left; training: b; behind: c (40% of the steps); away: a",
         ),
-        (10, 7190, 1, (0,), "step 10 of 90, 2 h 0 min left; away: a"),
+        (10, 7190, 1, (0,), "step 10 of 90, 1:59:50 left; away: a"),
         (90, 0, 2, (0, 1, 2), "step 90 of 90; training: a, b"),
         (90, 0, 9, range(10), "step 90 of 90; training: a, b, d, e and 4 more; behind: c (40% of the steps)"),
     ],

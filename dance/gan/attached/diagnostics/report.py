@@ -7,6 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping
 
+from dance.base.write_text import format_bytes
 from dance.gan.attached.base.role import LOG, Role
 from dance.gan.attached.base.rules import Method
 from dance.gan.attached.base.stats import CodingStats, RankStats
@@ -47,7 +48,7 @@ class Report:
             return
         stats = self._role.stats()
         rate = (step - self._last_line_step) / (now_s - self._last_line_s)
-        parts = [f"step {step}", f"{rate:.2f} steps per second", f"{_format_bytes(stats['bytes_sent'])} sent"]
+        parts = [f"step {step}", f"{rate:.2f} steps per second", f"{format_bytes(stats['bytes_sent'])} sent"]
         parts += _describe_codecs(stats) + _describe_images(stats)
         parts += self._role.describe_choices()
         slowest_site = self._find_slowest_site(stats["nodes"])
@@ -81,8 +82,8 @@ class Report:
             "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)%s%s",
             self._role.progress.step - self._first_step,
             time.monotonic() - self._start_s,
-            _format_bytes(stats["bytes_sent"]),
-            _format_bytes(stats["raw_bytes"]),
+            format_bytes(stats["bytes_sent"]),
+            format_bytes(stats["raw_bytes"]),
             _format_shares(step_shares, steps),
             "".join(f"; {phrase}" for phrase in self._role.describe_choices() + _describe_images(stats)),
         )
@@ -128,7 +129,3 @@ def _format_shares(step_shares: Mapping[int, float], steps: str) -> str:
         for percent, sites in sites_by_percent.items()
     ]
     return f"; share of {steps}: {' and '.join(parts)}" if parts else ""
-
-
-def _format_bytes(nbytes: int) -> str:
-    return f"{nbytes / 1e6:,.2f} MB"

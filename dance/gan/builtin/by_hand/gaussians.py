@@ -34,11 +34,11 @@ from dance.gan.builtin.by_hand.fields import (
 )
 from dance.gan.builtin.by_hand.node import load_unprotected_images
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.models.gaussians import CODECS, MIN_CLUSTER_IMAGES, Layout
 from dance.gan.builtin.nodes.network import decode_packet
 from dance.gan.builtin.nodes.node_data import NodeData, check_labels
-from dance.gan.builtin.output.progress import say
 from dance.gan.common.torch_defaults import plain_torch
 
 KIND = "gaussians"

@@ -30,6 +30,7 @@ from dance.gan.builtin.by_hand.node_plan import index_by_name, read_plan, read_s
 from dance.gan.builtin.by_hand.private import KIND as PRIVATE
 from dance.gan.builtin.by_hand.private import merge_private
 from dance.gan.builtin.config.defaults import with_model_defaults
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.metrics import Evaluation
 from dance.gan.builtin.models.build import count_parameters, generator
@@ -37,7 +38,6 @@ from dance.gan.builtin.nodes.network import HUB, decode_packet
 from dance.gan.builtin.nodes.node_data import make_image_fit
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.folder import RunFolder
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.output.rows import file_row, make_line
 from dance.gan.builtin.output.trained import RELATIVE, export_run
 from dance.gan.builtin.runner.agreement import make_session_id

@@ -48,7 +48,7 @@ from dance.gan.builtin.by_hand.fields import (
 )
 from dance.gan.builtin.by_hand.node_plan import NodePlan, read_plan
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.process import check_device
+from dance.gan.builtin.config.process import check_device, say
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.models.build import suitability_warning
@@ -56,7 +56,6 @@ from dance.gan.builtin.models.gaussians import CODECS
 from dance.gan.builtin.nodes.network import HUB, NONE, decode_packet, encode_packet
 from dance.gan.builtin.nodes.node_data import NodeData, RunData, make_image_fit
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.output.trained import RELATIVE
 from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.resuming import Start

@@ -34,11 +34,11 @@ from dance.gan.builtin.by_hand.node_plan import NodePlan, check_offline_config, 
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.defaults import with_learning_rates, with_model_defaults
 from dance.gan.builtin.config.model_specs import model_of
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS, refusal
 from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.builtin.nodes.network import HUB, NONE, encode_packet
-from dance.gan.builtin.output.progress import say
 from dance.gan.common.torch_defaults import plain_torch
 
 _RUN_ID_LENGTH = 16

@@ -42,6 +42,7 @@ from dance.gan.builtin.algorithms.moments.terms import (
 from dance.gan.builtin.by_hand.container import File, prepare_output, write
 from dance.gan.builtin.by_hand.fields import MAX_IMAGE_SIDE, check_name, describe_images, read_shape
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.nodes.network import FP16, NONE, decode_packet
 from dance.gan.builtin.nodes.node_data import (
@@ -51,7 +52,6 @@ from dance.gan.builtin.nodes.node_data import (
     hide_private_metadata,
     make_image_fit,
 )
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.output.trained import RELATIVE
 from dance.gan.common.torch_defaults import plain_torch
 

@@ -4,7 +4,7 @@ A *method* is an algorithm with its own settings and a label. Runs with the same
 method.
 
     command, plan                      the command, and the runs that it needs
-    running, progress, references      their execution, and the measurements afterwards
+    running, references                their execution, and the measurements afterwards
     folder, contents, tables, curves   what is read from a run, and what the reports show
     report                             the files of a comparison
 """

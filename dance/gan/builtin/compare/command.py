@@ -20,6 +20,7 @@ from pathlib import Path
 
 from dance.base import slurm
 from dance.base.files import lock_folder
+from dance.base.transcript import mute
 from dance.base.write_text import escape_invisible, print_rows, to_rich_text
 from dance.errors import DanceError
 from dance.gan.builtin.compare import report
@@ -28,7 +29,7 @@ from dance.gan.builtin.compare.folder import Finished, by_label, read_run, state
 from dance.gan.builtin.compare.plan import Method, PlannedRun, geometric_rounds, parse_methods, plan
 from dance.gan.builtin.compare.running import execute
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.output.progress import mute, say
+from dance.gan.builtin.config.process import say
 
 DESCRIPTION = """Train several methods over several seeds under one budget, and write report.html
 (self-contained), report.md and compare.json to --out. A method is an algorithm with optional settings and a

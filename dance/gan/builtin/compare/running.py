@@ -15,17 +15,24 @@ from dataclasses import dataclass, field
 
 from dance.base.files import explain_write_errors, make_folder
 from dance.base.launch import EXIT_DIVERGED, EXIT_INTERRUPTED, collect_stop_signals, make_child_command
+from dance.base.progress import Progress
+from dance.base.transcript import say
 from dance.base.write_text import escape_invisible
 from dance.errors import DanceError, NonFiniteError
-from dance.gan.builtin.compare.folder import DIVERGED_FILE, State, mark_diverged, state_of
+from dance.gan.builtin.compare.folder import DIVERGED_FILE, State, mark_diverged, share_done, state_of
 from dance.gan.builtin.compare.plan import PlannedRun
-from dance.gan.builtin.compare.progress import Estimate, RunBars
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import PRIVATE
 from dance.gan.builtin.config.named_settings import setting_types
+from dance.gan.builtin.output.report import read_metrics
 
 _LOG_FILE = f"{PRIVATE}/log.txt"  # it names real files
 _POLL_S = 0.2
+_OUTCOMES = {
+    0: "done",
+    EXIT_DIVERGED: "diverged: NaN or infinity",
+    EXIT_INTERRUPTED: "stopped; resumes next time",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,14 +111,13 @@ def train_to_end(config: RunConfig) -> State:
 
 def _run_sequentially(runs: Sequence[PlannedRun], after: Callable[[PlannedRun, bool], None]) -> Ended:
     """Trains the runs one by one in this process."""
-    estimate = Estimate(runs, jobs=1)
+    progress = Progress("all runs", len(runs))
     failures: dict[str, str] = {}
     for number, run in enumerate(runs, start=1):
+        progress.done = number - 1
         print(
-            f"\nrun {number} of {len(runs)}: {escape_invisible(run.name)}{estimate.format_suffix()}",
-            flush=True,
+            f"\nrun {number} of {len(runs)}: {escape_invisible(run.name)}; {progress.describe()}", flush=True
         )
-        estimate.begin(run)
         try:
             state = train_to_end(run.config)
         except KeyboardInterrupt:
@@ -127,7 +133,6 @@ def _run_sequentially(runs: Sequence[PlannedRun], after: Callable[[PlannedRun, b
             return Ended(interrupted=True, failures=failures)
         if state == "diverged":
             print("diverged: training ended in NaN or infinity", flush=True)
-        estimate.end(run)
         after(run, True)
     return Ended(failures=failures)
 
@@ -144,15 +149,18 @@ def _run_in_parallel(
         for job in jobs:
             job.process.send_signal(signal_number)
 
+    progress = Progress("all runs", len(runs), done=sum(map(_read_share, runs)))
+    pending_share = progress.done
+    num_ended = 0
     # `signals` is a list that grows by each signal that this process receives.
-    with collect_stop_signals() as signals, contextlib.ExitStack() as stack, RunBars(runs, max_jobs) as bars:
+    with collect_stop_signals() as signals, contextlib.ExitStack() as stack, progress:
         stack.callback(signal_jobs, signal.SIGINT)  # no process is left behind, whatever ends the loop
         num_forwarded = 0
         while jobs or (pending_runs and not signals):
             while pending_runs and len(jobs) < max_jobs and not signals:
                 run = pending_runs.pop(0)
+                pending_share -= _read_share(run)
                 jobs.append(_Job(run, _start_process(run)))
-                bars.begin(run)
             time.sleep(_POLL_S)
 
             # Jobs have sessions of their own, which a terminal does not signal.
@@ -165,13 +173,20 @@ def _run_in_parallel(
                 if exit_code is None:
                     continue
                 jobs.remove(job)
-                bars.end(job.run, exit_code)
+                num_ended += 1
+                say(f"{job.run.name}: {_OUTCOMES.get(exit_code, 'failed')}  ({num_ended} of {len(runs)})")
                 if exit_code in (0, EXIT_DIVERGED):
                     after(job.run, True)
                 elif exit_code != EXIT_INTERRUPTED and not signals:
                     failures[job.run.name] = _last_log_line(job.run)
-            bars.update()
+            progress.update(num_ended + sum(_read_share(job.run) for job in jobs) + pending_share)
     return Ended(interrupted=bool(signals), failures=failures)
+
+
+def _read_share(run: PlannedRun) -> float:
+    """Returns the part of its budget that a run had spent at its last evaluation."""
+    lines = read_metrics(run.folder / "metrics.jsonl")
+    return share_done(lines[-1], run.config) if lines else 0.0
 
 
 def _start_process(run: PlannedRun) -> subprocess.Popen[bytes]:

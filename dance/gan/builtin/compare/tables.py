@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal, NamedTuple
 
+from dance.base.write_text import format_bytes
 from dance.gan.builtin.compare.curves import MEGABYTES, choose_budgets, metric_at_budget
 from dance.gan.builtin.compare.folder import Finished, by_label
-from dance.gan.builtin.output.progress import megabytes
 
 # Returns a number for a run, or None if it was not measured.
 Metric = Callable[[Finished], float | None]
@@ -65,7 +65,7 @@ def build_equal_bytes_table(runs: Sequence[Finished]) -> ResultTable:
     columns = []
     for budget_mb in choose_budgets(runs, MEGABYTES):
         metric = partial(_fid_at_budget, budget_mb=budget_mb)
-        columns.append(Column(megabytes(budget_mb * 1e6), metric, _format_short, "min"))
+        columns.append(Column(format_bytes(budget_mb * 1e6), metric, _format_short, "min"))
     table = _build_table(runs, columns, ranked_labels={run.label for run in runs})
     rows = {label: cells for label, cells in table.rows.items() if _has_measurement(cells)}
     return ResultTable(columns=table.columns, rows=rows)
@@ -92,7 +92,7 @@ def _choose_columns(runs: Sequence[Finished]) -> list[Column]:
         Column("accuracy ↑", _summary_metric("accuracy"), "{:.3f}".format, "max"),
         Column("members found", _summary_metric("membership"), "{:.2f}".format),
         Column("epsilon", _summary_metric("epsilon"), _format_short),
-        Column("bytes per D-Node ↓", _bytes_per_node, megabytes, "min"),
+        Column("bytes per D-Node ↓", _bytes_per_node, format_bytes, "min"),
         Column("uncompressed / sent", _compression_ratio, "{:.1f}x".format),
         Column("rounds", _summary_metric("rounds"), "{:.0f}".format),
     ]
@@ -151,7 +151,7 @@ def _format_mean(values: Sequence[float], formatter: Callable[[float], str]) -> 
 
     # The deviation gets the unit and the decimals that the formatter has chosen for the mean.
     number, _, unit = text.partition(" ")
-    digits = number.rstrip("x%")
+    digits = number.rstrip("x%").replace(",", "")
     _, _, fraction = digits.partition(".")
     decimals = len(fraction)
     unit_size = mean / float(digits) if float(digits) else 1.0  # about 1e6 for MB

@@ -7,23 +7,19 @@ so that results do not depend on the device.
 from __future__ import annotations
 
 import os
-import select
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from dance.base import transcript
 from dance.base.site_names import add_site_names
-from dance.base.write_text import escape_invisible
+from dance.base.transcript import SILENT
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.common.devices import check_device as check_device
 from dance.gan.common.devices import choose_device
 
 if TYPE_CHECKING:
     import torch
-
-# While this environment variable is set nothing is printed, here and in child processes.
-SILENT = "DANCE_SILENT"
 
 
 def node_device(config: RunConfig) -> torch.device:
@@ -49,26 +45,6 @@ def silent(enabled: bool = True) -> Iterator[None]:
 
 
 def say(text: str) -> None:
-    """Prints a line, with the names of sites filled in and control characters escaped.
-
-    If its reader has gone (a closed terminal or pipe), nothing is printed from then on.
-    """
-    if SILENT in os.environ:
-        return
-    try:
-        print(escape_invisible(add_site_names(text), lines=True), flush=True)
-    except OSError:
-        mute()
-
-
-def mute() -> None:
-    """Discards standard output and errors if their reader has gone, so that a run does not fail."""
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError, AttributeError):  # tests and notebooks have streams without a file
-            fd = stream.fileno()
-            poll = select.poll()
-            poll.register(fd, 0)  # with an empty mask, poll reports only errors and hang-ups
-            if poll.poll(0):
-                null_fd = os.open(os.devnull, os.O_WRONLY)
-                os.dup2(null_fd, fd)
-                os.close(null_fd)
+    """Prints lines, with the names of the nodes' sites filled in."""
+    for line in add_site_names(text).split("\n"):
+        transcript.say(line)

@@ -20,6 +20,7 @@ from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.algorithms.base import EvaluatedGenerator
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import PRIVATE, hide_data, make_stand_in
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.metrics import Evaluation, Evaluator, usefulness
 from dance.gan.builtin.metrics.network import BATCH
 from dance.gan.builtin.metrics.usefulness import MAX_TRAIN_IMAGES, membership
@@ -27,7 +28,6 @@ from dance.gan.builtin.nodes.labels import cycle_labels
 from dance.gan.builtin.nodes.node_data import FOLDERS
 from dance.gan.builtin.output import collapse
 from dance.gan.builtin.output.following import Board, OnEvaluation
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.output.report import RunWriter
 from dance.gan.builtin.output.rows import scores
 from dance.gan.builtin.output.trained import describe_error

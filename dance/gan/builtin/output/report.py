@@ -16,8 +16,6 @@ from dance.errors import DanceError, UnavailableError
 from dance.gan.builtin.config.data_paths import PRIVATE, hide_data
 
 # Names that programs import from here.
-from dance.gan.builtin.output.progress import Progress as Progress
-from dance.gan.builtin.output.progress import megabytes as megabytes
 from dance.gan.common.pictures import curves_png, samples_png
 from dance.policy import CallLog as CallLog
 

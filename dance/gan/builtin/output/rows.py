@@ -15,11 +15,12 @@ from typing import Any, TypedDict
 import torch
 
 from dance.base.files import write_atomic
+from dance.base.write_text import format_bytes
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.metrics import NOT_MEASURED, Evaluation
 from dance.gan.builtin.nodes.network import HUB
-from dance.gan.builtin.output.progress import megabytes, say
 
 # The JSON row that a node reports at an evaluation, one byte per element.
 _ROW_NUMEL = 4096
@@ -233,8 +234,8 @@ def _describe_traffic(node: int, traffic: Mapping[str, _Traffic]) -> str:
     total = sum(entry["bytes"] for entry in traffic.values())
     count = sum(entry["messages"] for entry in traffic.values())
     entries = sorted(traffic.values(), key=lambda entry: -entry["bytes"])
-    parts = ", ".join(f"{entry['content']} {megabytes(entry['bytes'])}" for entry in entries)
-    return f"node {node} sent {megabytes(total)} in {count:,} messages: {parts}"
+    parts = ", ".join(f"{entry['content']} {format_bytes(entry['bytes'])}" for entry in entries)
+    return f"node {node} sent {format_bytes(total)} in {count:,} messages: {parts}"
 
 
 def write_sent(algorithm: Algorithm, folder: Path, *, tell: bool) -> None:

@@ -20,6 +20,7 @@ from dance.errors import DanceError
 from dance.gan.builtin.algorithms.base import build_evaluated
 from dance.gan.builtin.algorithms.experts.hub import Mixture
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.build import count_parameters
 from dance.gan.builtin.models.build import generator as built_generator
@@ -27,7 +28,6 @@ from dance.gan.builtin.models.custom import is_known, registered
 from dance.gan.builtin.models.from_noise import Choice
 from dance.gan.builtin.nodes.node_data import NodeData, RunData, declared_range, is_private, run_data
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.progress import say
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator, export
 

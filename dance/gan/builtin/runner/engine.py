@@ -25,7 +25,7 @@ from dance.errors import needed_by
 from dance.gan.builtin.algorithms import gaussians
 from dance.gan.builtin.algorithms.base import build as build
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.config.process import silent
+from dance.gan.builtin.config.process import say, silent
 from dance.gan.builtin.config.simulation import parse_computing
 from dance.gan.builtin.config.validation import check_names, validate
 from dance.gan.builtin.models import Models
@@ -36,7 +36,6 @@ from dance.gan.builtin.nodes.label_history import NEW_RUN
 from dance.gan.builtin.nodes.node_data import Folders, RunData, run_data
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.following import OnEvaluation, check_tensorboard
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.output.trained import export_run
 from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.privacy import rename_private_data

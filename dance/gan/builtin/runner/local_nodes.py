@@ -16,11 +16,11 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import hide_data
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.simulation import parse_lost_nodes
 from dance.gan.builtin.nodes.label_history import hash_labels
 from dance.gan.builtin.nodes.node_data import RunData
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.output.trained import RELATIVE, describe_images
 from dance.gan.builtin.runner.ending import describe_nonfinite, make_divergence_error
 from dance.gan.builtin.runner.regrouping import State, rebuild_algorithm

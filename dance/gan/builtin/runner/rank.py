@@ -22,11 +22,11 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.settings_check import Gather
 from dance.errors import DanceError, PeerError, RunEndedError
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node_data import FOLDERS, Folders, RunData, is_private, run_data
 from dance.gan.builtin.output.following import OnEvaluation
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.runner.agreement import agree_on_settings, check_data, check_networks
 from dance.gan.builtin.runner.privacy import check_before_reading
 from dance.gan.builtin.runner.rendezvous import Rendezvous, RestartError

@@ -36,7 +36,7 @@ from dance.distributed.settings_check import GroupGather
 from dance.distributed.torch_internals import TCPStore
 from dance.errors import DanceError, PeerError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.output.progress import say
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.runner.agreement import collect_shared_settings
 
 HUB = 0

@@ -20,8 +20,8 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import AbortError, Roster
 from dance.errors import NonFiniteError, PeerError, RunEndedError
 from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.nodes.network import HUB
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.runner.ending import describe_nonfinite
 from dance.gan.builtin.runner.regrouping import RoundSnapshots, State, copy_state
 from dance.gan.builtin.runner.rendezvous import Rendezvous, RestartError

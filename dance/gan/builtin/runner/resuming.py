@@ -23,10 +23,10 @@ from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.builtin.config import AUTO, RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import flatten_settings
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import OUTPUT_AND_BUDGET_FIELDS
 from dance.gan.builtin.nodes.node_data import is_one_node
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.runner.agreement import collect_shared_settings
 from dance.gan.builtin.runner.regrouping import State
 

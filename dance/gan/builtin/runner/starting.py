@@ -12,13 +12,13 @@ from dance.errors import NonFiniteError, PeerError
 from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.model_specs import model_of
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node_data import RunData, adopt_num_classes
 from dance.gan.builtin.output.following import OnEvaluation
-from dance.gan.builtin.output.progress import say
 from dance.gan.builtin.runner.agreement import RUN
 from dance.gan.builtin.runner.privacy import check_limits, redact
 from dance.gan.builtin.runner.rendezvous import Rendezvous, RestartError

@@ -27,9 +27,9 @@ from types import FrameType
 
 from dance.base.launch import EXIT_INTERRUPTED, STOP_SIGNALS, is_orphaned, set_signal_handlers
 from dance.base.site_names import get_withdrawn_ranks
+from dance.base.transcript import mute
 from dance.distributed.members import Meeting, Notes
 from dance.distributed.torch_internals import get_store
-from dance.gan.builtin.output.progress import mute
 
 # A second Ctrl-C this long after the first aborts at once; an earlier one counts as a forwarded duplicate.
 _SECOND_CTRL_C_S = 2.0

@@ -12,20 +12,23 @@ import math
 import os
 import time
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dance.base.progress import Progress
 from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node_data import RunData, is_private
 from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.following import OnEvaluation
-from dance.gan.builtin.output.progress import Progress, say
+from dance.gan.builtin.output.progress import describe_metrics
 from dance.gan.builtin.output.rows import Row, gather_rows, make_line, write_sent
 from dance.gan.builtin.runner.agreement import RUN
 from dance.gan.builtin.runner.ending import Budget
@@ -39,7 +42,6 @@ from dance.gan.builtin.runner.stopping import Stop
 # Rounds between two collective checks of the budget; each costs a message per node.
 _CHECK_EVERY = 10
 _NEVER = -1  # in place of a round
-_PROGRESS_FIELDS = ("d_loss", "g_loss", "score", "fid", "bytes_sent", "raw_bytes", "link_rate_mbps", "codecs")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,6 +108,7 @@ class Training(LocalNodes):
         self.stop = stop
         self._rendezvous = rendezvous
         self._offline_name = offline_name
+        self._printed_round = 0
         self.interrupted = False
         self.evaluated_round = _NEVER
         self._reported_round = _NEVER  # the round in which the rows were last gathered
@@ -166,9 +169,8 @@ class Training(LocalNodes):
         config = self.config
         if self.folder is not None:
             self.folder.on_evaluation = on_evaluation
-        title = config.algorithm if self._offline_name is None else self._offline_name
-        progress = Progress(config.rounds, start=self.rounds_done, title=title, show=self.folder is not None)
-        with self.stop.training(), progress:
+        progress = Progress(self._get_title(), config.rounds, done=self.rounds_done)
+        with self.stop.training(), progress if self.folder is not None else nullcontext():
             if self.rounds_done > 0 and self.saved_round == 0:
                 # The run was resumed into another folder, which may be the only one that the user keeps.
                 self._save_uninterrupted()
@@ -368,15 +370,21 @@ class Training(LocalNodes):
     def _is_evaluation_round(self, rounds_done: int) -> bool:
         return _is_due(rounds_done, self.config.evaluate_every) or rounds_done in self.config.evaluate_at
 
+    def _get_title(self) -> str:
+        return self._offline_name or self.config.algorithm
+
     def _show_progress(self, progress: Progress) -> None:
-        """Advances the progress display, with metrics if this round was evaluated."""
-        metrics: Mapping[str, Any] = {}
-        if self.folder is not None and self.folder.last_line.get("round") == self.rounds_done:
-            metrics = self.folder.last_line
-        fields = {name: metrics.get(name) for name in _PROGRESS_FIELDS}
-        if self.config.simulate and self.config.links is None:  # Links without a limit have no rate.
-            del fields["link_rate_mbps"]
-        progress.update(self.rounds_done, **fields)
+        """Advances the progress of the node that has the folder, which also prints each evaluation."""
+        if self.folder is None:
+            return
+        position = f"round {self.rounds_done}/{self.config.rounds}"
+        progress.update(self.rounds_done, note=position)
+        metrics = self.folder.last_line
+        if metrics.get("round") == self.rounds_done != self._printed_round:
+            self._printed_round = self.rounds_done
+            if self.config.simulate and self.config.links is None:  # Links without a limit have no rate.
+                metrics = {**metrics, "link_rate_mbps": {}}
+            say(f"{self._get_title()} {position}  {describe_metrics(metrics)}")
 
     def continue_with(self, states: Mapping[int, State], new_nodes: frozenset[int], rounds_done: int) -> None:
         """Rebuilds the algorithm after nodes were lost or have joined, which outdates the gathered rows."""
