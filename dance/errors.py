@@ -66,7 +66,7 @@ PACKAGES = {
     "matplotlib": ("matplotlib", "gan"),
     "platformdirs": ("platformdirs", "gan"),
     "requests": ("requests", "gan"),
-    "urllib3": ("urllib3", "gan"),
+    "pooch": ("pooch", "gan"),
     "jinja2": ("jinja2", "gan"),
     "cloudpickle": ("cloudpickle", "gan"),
     "fsspec": ("fsspec", "patches"),

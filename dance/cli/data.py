@@ -44,7 +44,7 @@ class FetchConfig:
 
 def _fetch_dataset(arguments: list[str]) -> int:
     description = """Download a data set into $DANCE_DATA/NAME or the cache folder, and verify its SHA-256.
-An interrupted download is resumed.
+Files that are complete are kept.
 
 example:
   dance data fetch fashion-mnist"""

@@ -241,37 +241,29 @@ def test_fetch_without_network_names_the_remedy(tmp_path: Path, monkeypatch: pyt
 class Served:
     """The four files of a small set behind HTTP on this machine.
 
-    cut: answers end after half a file; encoding: `packs` each file anew although nobody asked for it, or only
-    `says` so; page: a network's login page in place of everything.
+    cut: answers end after half a file; packs: they are gzipped; page: a login page replaces them.
     """
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         write_set(folder, zipped=True)
         self.folder = folder
         self.cut = False
-        self.encoding = ""
+        self.packs = False
         self.page = b""
-        self.ranges: list[str | None] = []
+        self.num_requests = 0
         served = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 body = served.page or (folder / self.path.rsplit("/", 1)[1]).read_bytes()
-                asked = None if served.page else self.headers.get("Range")
-                served.ranges.append(asked)
-                if served.encoding == "packs":
+                served.num_requests += 1
+                self.send_response(200)
+                if served.packs:
                     body = gzip.compress(body)
-                start = int(asked.removeprefix("bytes=").rstrip("-")) if asked else 0
-                if asked and start >= len(body):
-                    self.send_error(416)
-                    return
-                self.send_response(206 if asked else 200)
-                self.send_header("Content-Length", str(len(body) - start))
-                if served.encoding:
                     self.send_header("Content-Encoding", "gzip")
+                self.send_header("Content-Length", str(len(body)))
                 self.end_headers()
-                end = (start + len(body)) // 2 if served.cut else len(body)
-                self.wfile.write(body[start:end])
+                self.wfile.write(body[: len(body) // 2] if served.cut else body)
 
             def log_message(self, *_: object) -> None:
                 pass
@@ -308,60 +300,44 @@ def test_fetch_checks_the_hash(tmp_path: Path, served: Served) -> None:
     assert len(data.load("mnist").images) == 40
 
 
-def test_fetch_goes_on_where_it_broke_off(
-    tmp_path: Path, served: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # What came in pieces smaller than this is lost with a connection.
-    monkeypatch.setattr("dance.data.common.download._CHUNK_NBYTES", 64)
+def test_fetch_leaves_no_half_file_and_repeats_no_whole_one(tmp_path: Path, served: Served) -> None:
     served.publish()
     served.cut = True
     with pytest.raises(DanceError, match="call it again"):
         data.fetch("mnist", show_progress=False)
-    (part,) = (tmp_path / "data" / "mnist").glob("*.part")
-    have = part.stat().st_size
-    assert have > 0
+    assert not list((tmp_path / "data" / "mnist").glob("*"))
     served.cut = False
     data.fetch("mnist", show_progress=False)
-    assert served.ranges[:2] == [None, f"bytes={have}-"]
-    assert not list((tmp_path / "data" / "mnist").glob("*.part"))
     assert len(data.load("mnist").images) == 40
-    served.ranges.clear()
-    data.fetch("mnist", show_progress=False)  # all there: nothing is asked for
-    assert served.ranges == []
+    served.num_requests = 0
+    data.fetch("mnist", show_progress=False)
+    assert served.num_requests == 0
 
 
-@pytest.mark.parametrize("encoding", ["packs", "says"])
-def test_fetch_takes_the_file_out_of_an_encoding(tmp_path: Path, served: Served, encoding: str) -> None:
+def test_fetch_takes_the_file_out_of_an_encoding(served: Served) -> None:
     served.publish()
-    served.encoding = encoding
+    served.packs = True
     folder = data.fetch("mnist", show_progress=False)
     for name in served.source.sha256:
         assert (folder / name).read_bytes() == (served.folder / name).read_bytes()
+        assert (folder / name).stat().st_mode == (served.folder / name).stat().st_mode
 
 
-def test_fetch_tells_a_login_page_from_a_file(tmp_path: Path, served: Served) -> None:
+def test_fetch_takes_no_login_page_for_a_file(served: Served) -> None:
     served.publish()
-    folder = tmp_path / "data" / "mnist"
-    folder.mkdir(parents=True)
-    part = folder / f"{next(iter(served.source.sha256))}.part"
-    part.write_bytes((served.folder / part.stem).read_bytes()[:50])
-    served.page = b"\n<!DOCTYPE html><html>Welcome to our network"
-    with pytest.raises(DanceError, match=r"a web page came in place of the file.*login"):
+    served.page = b"<!DOCTYPE html><html>Welcome to our network"
+    with pytest.raises(DanceError, match=r"SHA-256 does not match.*login"):
         data.fetch("mnist", show_progress=False)
-    assert len(part.read_bytes()) == 50  # what had come stays
-    served.page = b""
-    data.fetch("mnist", show_progress=False)
-    assert len(data.load("mnist").images) == 40
 
 
-def test_fetch_begins_anew_after_the_beginning_of_another_file(tmp_path: Path, served: Served) -> None:
+def test_fetch_replaces_what_a_killed_download_has_left(tmp_path: Path, served: Served) -> None:
     served.publish()
     folder = tmp_path / "data" / "mnist"
     folder.mkdir(parents=True)
-    for name, length in zip(served.source.sha256, (10, 1 << 20), strict=False):
-        (folder / f"{name}.part").write_bytes(bytes(length))
+    for name in served.source.sha256:
+        (folder / f"{name}.part").write_bytes(bytes(1 << 20))
     data.fetch("mnist", show_progress=False)
-    assert len(data.load("mnist").images) == 40
+    assert {path.name for path in folder.iterdir()} == set(served.source.sha256)
 
 
 def test_several_that_fetch_at_once_download_once(served: Served) -> None:
@@ -369,7 +345,7 @@ def test_several_that_fetch_at_once_download_once(served: Served) -> None:
     with ThreadPoolExecutor(4) as pool:
         folders = list(pool.map(lambda _: data.fetch("mnist", show_progress=False), range(4)))
     assert len(set(folders)) == 1
-    assert served.ranges == [None] * 4  # the set has four files
+    assert served.num_requests == 4  # the set has four files
     assert len(data.load("mnist").images) == 40
 
 

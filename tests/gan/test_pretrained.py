@@ -116,6 +116,6 @@ def test_nodes_of_one_machine_download_once_and_then_need_no_server(tmp_path: Pa
         printed += start().communicate(timeout=170)[0]
         server.shutdown()
     assert printed.count("(4, 8, 16)") == 3, printed
-    assert printed.count(f"downloading the pretrained network {RESNET18} (47 MB)") == 1
+    assert f"downloading model.safetensors of the pretrained network {RESNET18}" in printed
     assert requests.count(f"GET {REVISIONS[RESNET18]}/model.safetensors") == 1
     assert len(requests) == asked

@@ -43,8 +43,6 @@ def download_archive(
 ) -> None:
     """Keeps a file at ``path`` that has the digest of `hash_contents`. Raises DanceError."""
     compute_digest = partial(hash_contents, suffixes=suffixes)
-    if path.exists() and compute_digest(path) == sha256:
-        return
     try:
         download(url, sha256, path, show_progress, compute_digest=compute_digest)
     except DownloadError as error:

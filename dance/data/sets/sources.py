@@ -1,4 +1,4 @@
-"""Datasets known by name: where their files are, and downloads that resume and are checked by SHA-256.
+"""Datasets known by name: where their files are, and downloads that are checked by SHA-256.
 
 Two need no files: scikit-learn's digits, and points around eight modes, the usual test of mode collapse (Metz
 et al. 2017, appendix).
@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dance.data.common.download import DownloadError, cache_dir, compute_sha256, download
+from dance.data.common.download import DownloadError, cache_dir, download
 from dance.data.common.images import ImageData
 from dance.data.common.reading import import_optional
 from dance.data.sets import cells, cifar, idx, labs
@@ -232,7 +232,7 @@ def _list_search_folders(source: Source) -> list[Path]:
 def fetch(name: str, *, show_progress: bool = True) -> Path:
     """Downloads a public dataset and verifies its SHA-256.
 
-    Existing files are kept and partial downloads resumed. Concurrent calls wait for the first.
+    Complete files are kept. Concurrent calls wait for the first.
 
     Args:
         name: "mnist", "fashion-mnist" or "cifar10"; or "cells" or "labs", which have a folder of images for
@@ -282,14 +282,10 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
 
 def _fetch_file(source: Source, file: str, folder: Path, show_progress: bool) -> None:
     """Tries each mirror in turn. Raises DanceError with the failure of each."""
-    target = folder / file
-    sha256 = source.sha256[file]
-    if target.exists() and compute_sha256(target) == sha256:
-        return
     failures: list[str] = []
     for mirror in source.homes:
         try:
-            download(mirror + file, sha256, target, show_progress)
+            download(mirror + file, source.sha256[file], folder / file, show_progress)
             return
         except DownloadError as error:  # noqa: PERF203
             failures.append(f"{mirror}{file}: {error}")

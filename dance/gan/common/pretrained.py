@@ -1,14 +1,12 @@
 """Pretrained networks: their files, from huggingface.co or from a folder, and a frozen ResNet-18.
 
-huggingface_hub, filelock and safetensors are optional, and are imported where they are needed.
+huggingface_hub and safetensors are optional, and are imported where they are needed.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +15,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
-from dance.data import cache_dir
+from dance.base.transcript import say
 from dance.distributed.streams import upload
 from dance.errors import UnavailableError, remedy
 
@@ -26,7 +24,6 @@ DINOV2 = "facebook/dinov2-small"
 WEIGHTS = "model.safetensors"
 # This environment variable names a folder that has a subfolder for each network, such as `dinov2-small`.
 _FOLDER_VARIABLE = "DANCE_PRETRAINED"
-_MEGABYTES = {RESNET18: 47, DINOV2: 88}
 # Commits, so that all sites hold the same weights whenever they have downloaded them.
 REVISIONS = {
     RESNET18: "491b427b45c94c7fb0e78b5474cc919aff584bbf",
@@ -72,7 +69,7 @@ def locate(source: str | Path, files: Sequence[str] = (WEIGHTS,)) -> Path:
     if isinstance(source, Path) or name.count("/") != 1 or name.startswith((".", "/", "~")):
         raise UnavailableError(f"{name} is neither a folder nor a name on huggingface.co, such as {DINOV2}")
     try:
-        return _find_in_cache(name, files) or _download(name, files)
+        paths = [_fetch_file(name, file) for file in files]
     except Exception as error:  # the hub's client raises exceptions of several libraries
         cause = remedy("it", error) if isinstance(error, ImportError) else None
         if cause is None:
@@ -84,49 +81,25 @@ def locate(source: str | Path, files: Sequence[str] = (WEIGHTS,)) -> Path:
             f"connection, or run `{command}` on another machine, copy `networks` here, and set "
             f"{_FOLDER_VARIABLE} to its path"
         ) from error
-
-
-def _find_in_cache(name: str, files: Sequence[str]) -> Path | None:
-    """Returns the folder in Hugging Face's cache that has all the files, or None."""
-    from huggingface_hub import try_to_load_from_cache
-
-    paths = []
-    for file in files:
-        path = try_to_load_from_cache(name, file, revision=REVISIONS.get(name))
-        if not isinstance(path, str):
-            return None
-        paths.append(Path(path))
     return paths[0].parent
 
 
-def _download(name: str, files: Sequence[str]) -> Path:
-    """Downloads the files into Hugging Face's cache, one process at a time, and returns their folder."""
-    from filelock import FileLock
-    from huggingface_hub import constants, hf_hub_download
+def _fetch_file(name: str, file: str) -> Path:
+    """Returns the path of a file in Hugging Face's cache, after a download if it is not there."""
+    from huggingface_hub import constants, hf_hub_download, try_to_load_from_cache
 
+    path = try_to_load_from_cache(name, file, revision=REVISIONS.get(name))
+    if isinstance(path, str):
+        return Path(path)
     if constants.HF_HUB_OFFLINE:
         raise ConnectionError("HF_HUB_OFFLINE is set")
-    with ExitStack() as stack:
-        with suppress(OSError):  # without the lock the download is only announced more than once
-            cache_dir().mkdir(parents=True, exist_ok=True)
-            stack.enter_context(FileLock(cache_dir() / "pretrained.lock"))
-        folder = _find_in_cache(name, files)
-        if folder is not None:  # another node has downloaded it meanwhile
-            return folder
-        size = f" ({_MEGABYTES[name]} MB)" if name in _MEGABYTES else ""
-        own_folder = os.environ.get(_FOLDER_VARIABLE)
-        hint = f"If it stalls, copy the network from another machine, and set {_FOLDER_VARIABLE}"
-        if own_folder:
-            hint = f"{_FOLDER_VARIABLE} is {own_folder}, which has no folder {Path(name).name}"
-        with suppress(OSError):
-            print(
-                f"downloading the pretrained network {name}{size} from huggingface.co into "
-                f"{constants.HF_HUB_CACHE}, once; HF_HUB_OFFLINE=1 forbids this. {hint}",
-                file=sys.stderr,
-                flush=True,
-            )
-        paths = [hf_hub_download(name, file, revision=REVISIONS.get(name)) for file in files]
-    return Path(paths[0]).parent
+    say(
+        f"downloading {file} of the pretrained network {name} from huggingface.co into "
+        f"{constants.HF_HUB_CACHE}, once; HF_HUB_OFFLINE=1 forbids this. If it stalls, copy the network from "
+        f"another machine into the folder ${_FOLDER_VARIABLE}/{Path(name).name}",
+        to_stderr=True,
+    )
+    return Path(hf_hub_download(name, file, revision=REVISIONS.get(name)))
 
 
 def _describe_root_cause(error: BaseException) -> str:
