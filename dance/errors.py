@@ -6,6 +6,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+__all__ = [
+    "DanceError",
+    "DeviceError",
+    "FrameError",
+    "NonFiniteError",
+    "PeerError",
+    "PictureError",
+    "RunEndedError",
+    "UnavailableError",
+    "VersionError",
+]
+
 
 class DanceError(Exception):
     """Base class of the exceptions of this package; wrong arguments raise plain ``ValueError``."""

@@ -17,8 +17,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-from dance.codecs import SPARSE, Codec, Like, Uncompressed, codec
-from dance.codecs.sparse import Dgc, TopK
+from dance.codecs import Codec, Like, Uncompressed, codec
+from dance.codecs.sparse import SPARSE, Dgc, TopK
+
+__all__ = ["Plan", "plan"]
 
 SHARD_ALIGN = 256  # shards and chunks start at multiples of it, so residuals stay valid if the codec changes
 CHUNK_NUMEL = 1 << 19  # 2 MiB of float32, 4 ms of int8 at 1 Gbit/s

@@ -28,7 +28,7 @@ from benchmarks.findings import RESULTS, findings, say
 from benchmarks.testbed.profiles import Profile
 from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.trial import LOOPBACK, Parent, at_rank, bed_of, trial
-from dance.bandwidth import parse_link
+from dance.bandwidth.link import parse_link
 from dance.plan import plan
 
 MODULE = "benchmarks.collectives.all_reduce"

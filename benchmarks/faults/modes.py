@@ -17,12 +17,12 @@ def local_sgd(address: str, port: int, node: int, nodes: Sequence[int], say: Say
     import torch.distributed as dist
 
     from dance.distributed.members import Members
-    from dance.elastic import ElasticLocalSGD
+    from dance.local_sgd import LocalSGD
 
     torch.set_num_threads(1)
     store = dist.TCPStore(address, port, is_master=False, wait_for_workers=False)
     model = torch.nn.Linear(1000, 100)
-    local = ElasticLocalSGD(model, Members(store, node, nodes), every=every, codec="sign")
+    local = LocalSGD(model, members=Members(store, node, nodes), every=every, codec="sign")
     while True:
         with torch.no_grad():
             model.weight -= 0.01 * (model.weight - node)

@@ -17,12 +17,12 @@ import dance
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig
 from dance.gan.builtin.algorithms.acgan.low_rank import LowRankAverage
+from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.algorithms.experts.summary import CLASS_SIZE, SIZE
 from dance.gan.builtin.algorithms.standalone import Standalone
 from dance.gan.builtin.config.image_blocks import image_block
 from dance.gan.builtin.nodes.network import Network
 from dance.gan.builtin.nodes.node import build_discriminator_net
-from dance.gan.builtin.runner.engine import build
 
 PAGE = Path(__file__).parents[1] / "results" / "messages.md"
 N, B, ROUNDS, EPOCH = 8, 16, 20, 10

@@ -30,7 +30,7 @@ from benchmarks.markdown import table, write_page
 from benchmarks.race import TASKS, Link, Network, Point, Strategy, Workers, train
 from dance.bandwidth import LinkMeter, Trace, parse_trace, read_trace
 from dance.bandwidth.reading import read_slowest
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.local_sgd.choice import CANDIDATES, Choice
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
@@ -140,7 +140,7 @@ class Local(Strategy):
             copied_s = link.traces[0].finish_s(0.0, 8 * numel)  # a tree of depth 2; before the run begins
             self.tuner = Tuner(
                 *(sizes, link.workers, codecs, None, Limits(), lambda: link.clocks[0], copied_s),
-                speed_of=lambda codec: Speed(encode_s=0.0, decode_s=0.0),
+                speed_of=lambda codec: CodecSpeed(encode_s=0.0, decode_s=0.0),
             )
             self.follow(self.tuner.choice, link)
         else:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from dance.base.files import write_atomic
-from dance.data import cache_dir
+from dance.data.common.download import cache_dir
 from dance.gan.common.dinov2 import check_judge
 from dance.gan.common.pretrained import normalize_for_imagenet
 from dance.gan.common.scores import compare_features

@@ -21,7 +21,8 @@ from benchmarks.testbed.namespaces import Testbed, why_unavailable
 from benchmarks.testbed.profiles import PROFILES, Profile
 from benchmarks.testbed.ranks import Ranks, end_on_sigterm
 from benchmarks.testbed.replay import Replay, parse_steps
-from dance.bandwidth import Trace, parse_link, parse_trace, read_trace
+from dance.bandwidth import Trace, parse_trace, read_trace
+from dance.bandwidth.link import parse_link
 from dance.bandwidth.units import parse_seconds
 
 COMMAND = "python -m benchmarks.testbed"

@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks.testbed.namespaces import LOWEST_MBPS, Testbed
-from dance.bandwidth import Trace, parse_link
+from dance.bandwidth import Trace
+from dance.bandwidth.link import parse_link
 
 _SECONDS = {"ms": 1e-3, "s": 1.0}
 

@@ -23,7 +23,7 @@ from typing import Any
 
 from benchmarks.testbed.namespaces import Testbed, why_unavailable
 from benchmarks.testbed.ranks import Bed, Loopback, Ranks
-from dance.bandwidth import parse_link
+from dance.bandwidth.link import parse_link
 
 LOOPBACK = "loopback"
 _FLAG = "--rank"

@@ -8,24 +8,11 @@ iperf, iperf_json, iperf_text   traces from the logs of iperf3
 old_pickles                     the meters of version 0.5 and earlier
 """
 
-from typing import TYPE_CHECKING
-
-from dance.bandwidth.meter import LinkEstimate, LinkInfo, LinkMeter, Measured, TcpEstimate
+from dance.bandwidth.link import Link, Links, parse_links
+from dance.bandwidth.meter import LinkEstimate, LinkInfo, LinkMeter, TcpEstimate
+from dance.bandwidth.readers import read_trace
 from dance.bandwidth.reading import Reading
-from dance.base.lazy import offer_lazily
-
-# Only simulations need these.
-if TYPE_CHECKING:
-    from dance.bandwidth.link import Link, Links, parse_link, parse_links
-    from dance.bandwidth.readers import read_trace
-    from dance.bandwidth.trace import Trace, cellular, markov, parse_trace, periodic, steps, walk
-else:
-    __getattr__, __dir__ = offer_lazily(
-        __name__,
-        link=["Link", "Links", "parse_link", "parse_links"],
-        readers=["read_trace"],
-        trace=["Trace", "cellular", "markov", "parse_trace", "periodic", "steps", "walk"],
-    )
+from dance.bandwidth.trace import Trace, parse_trace
 
 __all__ = [
     "Link",
@@ -33,17 +20,10 @@ __all__ = [
     "LinkInfo",
     "LinkMeter",
     "Links",
-    "Measured",
     "Reading",
     "TcpEstimate",
     "Trace",
-    "cellular",
-    "markov",
-    "parse_link",
     "parse_links",
     "parse_trace",
-    "periodic",
     "read_trace",
-    "steps",
-    "walk",
 ]

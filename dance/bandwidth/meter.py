@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Protocol
 
 from dance.bandwidth.old_pickles import convert_attributes
 from dance.bandwidth.units import mbps_of, seconds_per_byte
+from dance.base.moved import offer_moved_classes
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs._native import Meter
 
@@ -38,9 +39,6 @@ class LinkInfo(Protocol):
     def estimate(self) -> LinkEstimate | None: ...
 
     def predict_s(self, num_bytes: int) -> float | None: ...
-
-
-Measured = LinkInfo  # the name in version 0.2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -260,3 +258,6 @@ class LinkMeter:
             min_intercept_s = self.path.round_trip_s
         values = self._process_backlog().estimate(min_intercept_s)
         return None if values is None else _Fit._make(values)
+
+
+offer_moved_classes(__name__)

@@ -9,9 +9,6 @@ class LinearTimeModel:
     """Takes the attributes of a pickled line."""
 
 
-Line = LinearTimeModel  # its name in version 0.1
-
-
 class ChangeDetector:
     """Takes the attributes of a pickled detector."""
 

@@ -1,166 +1,160 @@
-"""Import paths of earlier versions: `import dance.exchange` gives the module `dance.distributed.exchange`.
+"""Lets pickles of earlier versions find the classes that have moved or were renamed since.
 
-Pickled generators name some private ones. Type checkers find the public ones in `dance-stubs/`.
+`pickle` imports a module by its stored name, and then looks up the class in it. So a module that is gone gets
+a stand-in, which has only the classes of the table. A module that still exists, but lacks such a class, calls
+`offer_moved_classes`.
 """
 
 from __future__ import annotations
 
-import importlib
 import sys
-from collections.abc import Sequence
-from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from collections.abc import Iterator, Sequence
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
-# The modules that lay directly in `dance.data` until version 0.12, by their present package.
-_DATA_MODULES = {
-    "common": "images picture pages reading value_range key_names label_text labels case_files "
-    "folder_tree download class_names",
-    "sets": "array_files arrays cells cifar dataset idx in_memory partitions pickled pixel_cells "
-    "pixel_columns pixel_lines pixel_table pixels sources",
-    "sites": "folder_dataset folder_index held_out layout notes picture_survey mask_pixels mask_survey",
-    "guesses": "mask_files side_files patients site_layout named_columns folder_layout label_columns "
-    "label_table tables table_files split_lists",
-}
-# An entry also covers the modules in a package; entries for single modules come before that of their package.
-MOVED_MODULES = {
-    "dance._native": "dance.codecs._native",
-    "dance.arrays": "dance.codecs.arrays",
-    "dance.bandwidth.changes": "dance.bandwidth.old_pickles",
-    "dance.bandwidth.generators": "dance.bandwidth.trace",
-    "dance.bandwidth.groups": "dance.bandwidth.link",
-    "dance.bandwidth.line": "dance.bandwidth.old_pickles",
-    "dance.bench": "dance.cli.bench",
-    "dance.calibrate": "dance.cli.calibrate",
-    "dance.calibrate_gan": "dance.cli.calibrate_gan",
-    "dance.checkpoint": "dance.gan.builtin.output.checkpoint",
-    "dance.codec_speed": "dance.codecs.speed",
-    "dance.coding": "dance.codecs.coding",
-    "dance.compare": "dance.gan.builtin.compare",
-    **{
-        f"dance.data.{module}": f"dance.data.{package}.{module}"
-        for package, modules in _DATA_MODULES.items()
-        for module in modules.split()
-    },
-    "dance.distributed.device": "dance.distributed.nccl",
-    "dance.distributed.exchange.waiting": "dance.distributed.timeouts",
-    "dance.distributed.measured": "dance.distributed.stats",
-    "dance.distributed.members.beats": "dance.distributed.members.heartbeats",
-    "dance.distributed.members.groups": "dance.distributed.lifetime",
-    "dance.distributed.members.quiet": "dance.distributed.store_logging",
-    "dance.distributed.members.store_logging": "dance.distributed.store_logging",
-    "dance.distributed.same": "dance.distributed.settings_check",
-    "dance.distributed.spread": "dance.distributed.gloo.gather",
-    "dance.distributed.streamed": "dance.local_sgd.streamed",
-    "dance.distributed.verbs": "dance.distributed.collectives",
-    "dance.distributed.waiters": "dance.distributed.threads",
-    "dance.distributed.wire": "dance.distributed.gloo.wire",
-    "dance.distributed.wire_call": "dance.distributed.gloo.call",
-    "dance.exchange.waiting": "dance.distributed.timeouts",
-    "dance.exchange.worker": "dance.distributed.threads",
-    "dance.exchange": "dance.distributed.exchange",
-    "dance.feedback": "dance.codecs.feedback",
-    "dance.files": "dance.base.files",
-    "dance.gan.acgan": "dance.gan.builtin.algorithms.acgan",
-    "dance.gan.algorithms.auto": "dance.gan.builtin.algorithms.acgan",
-    "dance.gan.algorithms.experts.mixture": "dance.gan.builtin.algorithms.experts.hub",
-    "dance.gan.attached.blended_norms": "dance.gan.attached.sharing.blended_norms",
-    "dance.gan.attached.noise_shapes": "dance.gan.noise.shapes",
-    "dance.gan.attached.sector_geometry": "dance.gan.noise.geometry",
-    "dance.gan.attached.sectors": "dance.gan.noise.sectors",
-    "dance.gan.augment": "dance.gan.builtin.nodes.augment",
-    "dance.gan.auto.forecast": "dance.gan.builtin.algorithms.acgan.controller",
-    "dance.gan.auto": "dance.gan.builtin.algorithms.acgan",
-    "dance.gan.builtin.output.fitted": "dance.gan.styled.site_images",
-    "dance.gan.builtin.output.sampling": "dance.gan.sampling",
-    "dance.gan.builtin.metrics.copies": "dance.gan.common.copies",
-    "dance.gan.builtin.metrics.judge": "dance.gan.common.judge",
-    "dance.gan.builtin.models.pretrained": "dance.gan.common.pretrained",
-    "dance.gan.builtin.models.torch_defaults": "dance.gan.common.torch_defaults",
-    "dance.gan.builtin.output.pictures": "dance.gan.common.pictures",
-    "dance.gan.engine": "dance.gan.builtin.runner.engine",
-    "dance.gan.from_noise": "dance.gan.builtin.models.from_noise",
-    "dance.gan.losses": "dance.gan.builtin.models.losses",
-    "dance.gan.models.attention": "dance.gan.builtin.models.layers",
-    "dance.gan.models.shape": "dance.gan.builtin.models.layers",
-    "dance.gan.network": "dance.gan.builtin.nodes.network",
-    "dance.gan.nodes.parts": "dance.gan.builtin.nodes.node_data",
-    "dance.gan.optimizers": "dance.gan.builtin.nodes.optimizers",
-    "dance.gan.parts": "dance.gan.builtin.nodes.node_data",
-    "dance.gan.runner.crew": "dance.gan.builtin.runner.rendezvous",
-    "dance.gan.runner.survival": "dance.gan.builtin.runner.replica",
-    "dance.gan.settings": "dance.gan.builtin.config.settings",
-    "dance.gan.trained": "dance.gan.builtin.output.trained",
-    "dance.gan.training": "dance.gan.builtin.runner.training",
-    "dance.gan.validation": "dance.gan.builtin.config.validation",
-    "dance.gan.algorithms": "dance.gan.builtin.algorithms",
-    "dance.gan.by_hand": "dance.gan.builtin.by_hand",
-    "dance.gan.compare": "dance.gan.builtin.compare",
-    "dance.gan.config": "dance.gan.builtin.config",
-    "dance.gan.metrics": "dance.gan.builtin.metrics",
-    "dance.gan.models": "dance.gan.builtin.models",
-    "dance.gan.nodes": "dance.gan.builtin.nodes",
-    "dance.gan.output": "dance.gan.builtin.output",
-    "dance.gan.runner": "dance.gan.builtin.runner",
-    "dance.gossip.crew": "dance.gossip.replica",
-    "dance.header": "dance.codecs.header",
-    "dance.launch": "dance.base.launch",
-    "dance.local_sgd.learning": "dance.local_sgd.tuner",
-    "dance.metrics": "dance.gan.builtin.metrics",
-    "dance.packet": "dance.codecs.packet",
-    "dance.partition": "dance.data.sets.partitions",
-    "dance.policy.calibration": "dance.policy.table",
-    "dance.policy.cost": "dance.policy.candidates",
-    "dance.policy.decision": "dance.policy.base",
-    "dance.policy.explanation": "dance.policy.base",
-    "dance.policy.history": "dance.policy.consensus",
-    "dance.policy.selection": "dance.policy.auto",
-    "dance.policy.send": "dance.policy.base",
-    "dance.powersgd": "dance.ddp.powersgd",
-    "dance.report": "dance.gan.builtin.output.report",
-    "dance.roofline": "dance.cli.roofline",
-}
+# The former module and the present one, both below `dance`, and the classes; "Old=New" is a renamed one.
+# A class belongs here if a release could pickle it within a result, a setting, a state or a generator.
+MOVED_CLASSES = (
+    # Codecs and collectives
+    ("arrays.cupy", "codecs.arrays.cupy", "CupyKind"),
+    ("arrays.numpy", "codecs.arrays.numpy", "NumpyKind"),
+    ("arrays.torch", "codecs.arrays.torch", "TorchKind"),
+    ("codec_speed", "codecs.speed", "CodecSpeeds Speed=CodecSpeed"),
+    ("codecs.feedback", "codecs.undo_log", "Before"),
+    ("codecs.value", "codecs.base", "_rebuilt"),
+    ("distributed.residuals", "distributed.spikes", "Spikes"),
+    ("distributed.work", "distributed.call_stats", "CallStats"),
+    ("exchange.message", "distributed.exchange.message", "Expected Message"),
+    ("exchange.simulated", "distributed.exchange.simulated", "SimulatedExchange"),
+    ("exchange.traffic", "distributed.exchange.traffic", "Count Meters Traffic"),
+    ("feedback", "codecs.feedback", "ErrorFeedback"),
+    ("header", "codecs.header", "Header"),
+    ("packet", "codecs.packet", "Packet"),
+    # Estimates and policies
+    ("bandwidth.changes", "bandwidth.old_pickles", "ChangeDetector"),
+    ("bandwidth.line", "bandwidth.old_pickles", "LinearTimeModel Line=LinearTimeModel"),
+    ("bandwidth.meter", "bandwidth.meter", "Measured=LinkInfo"),
+    ("policy.calibration", "policy.table", "Calibration"),
+    ("policy.decision", "policy.base", "Decision Policy"),
+    ("policy.explanation", "policy.base", "Cost Explanation Row=CandidateCost"),
+    ("policy.history", "policy.consensus", "CallHistory"),
+    ("policy.history", "policy.model", "AgreedCall"),
+    ("policy.model", "policy.transport_model", "_Transport=TransportModel"),
+    ("policy.selection", "policy.auto", "Candidate DecisionState Selection"),
+    ("policy.send", "policy.base", "Outcome Send"),
+    ("report", "policy.log", "CallLog"),
+    # Data parallel training
+    ("ddp.powersgd", "ddp.powersgd_settings", "PowerSGD"),
+    ("ddp.powersgd", "ddp.stacks", "Stacks"),
+    ("elastic.local_sgd", "local_sgd.local", "ElasticLocalSGD=LocalSGD"),
+    ("integrations.transformers", "integrations.callbacks", "DanceCallback"),
+    ("local_sgd.learning", "local_sgd.tuner", "Learning=Tuner"),
+    ("powersgd", "ddp.powersgd", "LowRank Matrix"),
+    ("powersgd", "ddp.powersgd_settings", "PowerSGD"),
+    # Data
+    ("data.folder_dataset", "data.sites.folder_dataset", "FolderDataset ImageReader MaskReader"),
+    ("data.folder_index", "data.sites.folder_dataset", "FolderDataset"),
+    ("data.folder_index", "data.sites.folder_index", "FolderIndex IndexedImage"),
+    ("data.images", "data.common.images", "ImageData"),
+    ("data.layout", "data.sites.layout", "Layout"),
+    ("data.pages", "data.common.pages", "Page"),
+    ("data.picture", "data.common.picture", "Fit"),
+    ("data.sources", "data.sets.sources", "Available Source"),
+    # Settings and results of GANs
+    ("gan.attached.blended_norms", "gan.attached.sharing.blended_norms", "BlendedNorms _BlendedCall"),
+    ("gan.attached.sectors", "gan.noise.sectors", "Sectors"),
+    ("gan.builtin.metrics.judge", "gan.common.judge", "Judgement"),
+    ("gan.by_hand.hub", "gan.builtin.by_hand.hub", "Joined"),
+    ("gan.config", "gan.builtin.config", "RunConfig"),
+    ("gan.config.settings", "gan.builtin.config.settings", "AcganConfig ExpertsConfig FlganConfig"),
+    ("gan.config.settings", "gan.builtin.config.settings", "GossipganConfig MdganConfig"),
+    ("gan.engine", "gan.builtin.runner.training", "Result"),
+    ("gan.metrics.evaluator", "gan.builtin.metrics.evaluator", "Evaluation"),
+    ("gan.metrics.judge", "gan.common.judge", "Judgement"),
+    ("gan.metrics.usefulness", "gan.builtin.metrics.usefulness", "Usefulness"),
+    ("gan.output.judging", "gan.builtin.output.judging", "Judged"),
+    ("gan.runner.training", "gan.builtin.runner.training", "Result"),
+    ("gan.settings", "gan.builtin.config.settings", "AcganConfig ExpertsConfig FlganConfig"),
+    ("gan.settings", "gan.builtin.config.settings", "GossipganConfig MdganConfig"),
+    ("metrics.evaluator", "gan.builtin.metrics.evaluator", "Evaluation"),
+    # Networks
+    ("gan.algorithms.experts.hub", "gan.builtin.algorithms.experts.hub", "Mixture"),
+    ("gan.algorithms.experts.mixture", "gan.builtin.algorithms.experts.hub", "Mixture"),
+    ("gan.algorithms.moments.generator", "gan.builtin.algorithms.moments.generator", "MixtureOfNormals"),
+    ("gan.builtin.models.pretrained", "gan.common.pretrained", "FrozenResNet _Convolution=Convolution"),
+    ("gan.builtin.output.trained", "gan.common.trained", "TrainedGenerator"),
+    ("gan.common.pretrained", "gan.common.pretrained", "_Convolution=Convolution"),
+    ("gan.from_noise", "gan.builtin.models.from_noise", "Choice FromNoise"),
+    ("gan.models.adapting", "gan.builtin.models.adapting", "_Input _Output"),
+    ("gan.models.attention", "gan.builtin.models.layers", "Attention"),
+    ("gan.models.build", "gan.builtin.models.build", "_Beside"),
+    ("gan.models.custom", "gan.builtin.models.custom", "Models"),
+    ("gan.models.dcgan", "gan.builtin.models.dcgan", "Discriminator Generator"),
+    ("gan.models.from_noise", "gan.builtin.models.from_noise", "Choice FromNoise"),
+    ("gan.models.gaussians", "gan.builtin.models.gaussians", "Gaussians Layout"),
+    ("gan.models.growing", "gan.builtin.models.growing", "Discriminator Generator"),
+    ("gan.models.layers", "gan.builtin.models.layers", "Attention Logit NetShape Pyramid"),
+    ("gan.models.layers", "gan.builtin.models.layers", "SpectralConv2d SpectralLinear"),
+    ("gan.models.mlp", "gan.builtin.models.mlp", "Discriminator Generator"),
+    ("gan.models.painter", "gan.builtin.models.painter", "Generator Sketched _Residual"),
+    ("gan.models.pretrained", "gan.common.pretrained", "FrozenResNet _Convolution=Convolution"),
+    ("gan.models.shape", "gan.builtin.models.layers", "NetShape Pyramid"),
+    ("gan.models.sngan", "gan.builtin.models.sngan", "Discriminator Down Generator Up"),
+    ("gan.output.trained", "gan.common.trained", "TrainedGenerator"),
+    ("gan.styled.discriminator", "gan.styled.features", "Features"),
+    ("gan.trained", "gan.common.trained", "TrainedGenerator"),
+)
 
 
-class _MovedModuleFinder(MetaPathFinder, Loader):
-    """Finder and loader that return the new module for an old path."""
+def iterate_moves() -> Iterator[tuple[str, str]]:
+    """Yields the former and the present full name of each class in the table."""
+    for former_module, module, entries in MOVED_CLASSES:
+        for entry in entries.split():
+            former_name, _, name = entry.partition("=")
+            yield f"dance.{former_module}.{former_name}", f"dance.{module}.{name or former_name}"
+
+
+_PRESENT_NAMES = dict(iterate_moves())
+
+
+def offer_moved_classes(former_module: str) -> None:
+    """Lets a module answer for the classes that it once had, and imports them only on request."""
+
+    def find_class(former_name: str) -> object:
+        full_name = _PRESENT_NAMES.get(f"{former_module}.{former_name}")
+        if full_name is None:
+            raise AttributeError(f"module {former_module!r} has no attribute {former_name!r}")
+        module, _, name = full_name.rpartition(".")
+        return getattr(import_module(module), name)
+
+    vars(sys.modules[former_module])["__getattr__"] = find_class
+
+
+def allow_former_names(*classes: type) -> None:
+    """Lets ``torch.load`` open these classes of plain data under their former names, if torch is imported."""
+    serialization = sys.modules.get("torch.serialization")
+    if serialization is None:
+        return
+    by_name = {f"{cls.__module__}.{cls.__name__}": cls for cls in classes}
+    serialization.add_safe_globals(
+        [(by_name[name], former_name) for former_name, name in _PRESENT_NAMES.items() if name in by_name]
+    )
+
+
+class StandInFinder(Loader):
+    """The entry of ``sys.meta_path`` that makes the stand-ins, and the packages that held them."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Returns a spec whose ``origin`` is the module's present name, or None if it has not moved."""
-        if name.startswith("dance."):
-            for old_path, new_path in MOVED_MODULES.items():
-                if name == old_path or name.startswith(f"{old_path}."):
-                    return ModuleSpec(name, self, origin=new_path + name.removeprefix(old_path))
-        return None
+        if not name.startswith("dance.") or not any(old.startswith(f"{name}.") for old in _PRESENT_NAMES):
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is not None and spec.has_location:  # An upgrade may leave a folder without files.
+            return None
+        return ModuleSpec(name, self, is_package=True)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Replaces the empty module that Python has created for the old name with the real one."""
-        assert module.__spec__ is not None
-        assert module.__spec__.origin is not None
-        moved = importlib.import_module(module.__spec__.origin)
-        sys.modules[module.__name__] = moved
-        # Importing a submodule by its old path would bind it in place of a function of the same name.
-        for name, value in list(vars(moved).items()):
-            submodule = sys.modules.get(f"{moved.__name__}.{name}")
-            if submodule is not None and submodule is not value:
-                sys.modules[f"{module.__name__}.{name}"] = submodule
-
-
-def allow_former_names(former_package: str, *classes: type) -> None:
-    """Lets ``torch.load`` open these classes of plain data under the names that they had in that package.
-
-    It compares names, and imports no old path. This does nothing unless torch is imported.
-    """
-    serialization = sys.modules.get("torch.serialization")
-    if serialization is None:
-        return
-    for cls in classes:
-        former_module = former_package + cls.__module__.removeprefix(MOVED_MODULES[former_package])
-        serialization.add_safe_globals([(cls, f"{former_module}.{cls.__qualname__}")])
-
-
-def install() -> None:
-    """Registers the old paths ahead of other finders, which could find empty folders left by an upgrade."""
-    sys.meta_path.insert(0, _MovedModuleFinder())
+        offer_moved_classes(module.__name__)

@@ -50,7 +50,7 @@ example:
   dance by-hand summary --data photos --name clinic-a"""
     config = parse(SummaryConfig, "dance by-hand summary", description, arguments)
     _check_node_flags(config)
-    from dance.gan.builtin import by_hand
+    from dance.gan import by_hand
 
     out = _choose_output(config, "summary")
     path = by_hand.summary(config.data, config.name, out, _make_run_config(config))
@@ -76,7 +76,7 @@ of all. A plan holds the clusters that the node trains on, and all settings of t
 example:
   dance by-hand plan *.summary --out plans --rounds 5000"""
     config = parse(PlanConfig, "dance by-hand plan", description, merge_repeats(arguments, ("--codecs",)))
-    from dance.gan.builtin import by_hand
+    from dance.gan import by_hand
 
     plans = by_hand.plan(
         config.files, config.run.out or "plans", config.run, named=find_explicit_settings(arguments)
@@ -113,7 +113,7 @@ example:
     if not config.plan:
         raise ValueError("--plan: give the file that the hub has sent")
     from dance.base.transcript import mute
-    from dance.gan.builtin import by_hand
+    from dance.gan import by_hand
 
     out = Path(config.out or Path(config.plan).with_suffix(".generator").name).expanduser()
     result = by_hand.train(config.plan, config.data, out, threads=config.threads, device=config.device)
@@ -146,7 +146,7 @@ example:
   dance by-hand private --data photos --name clinic-a --epsilon 1"""
     config = parse(PrivateConfig, "dance by-hand private", description, arguments)
     _check_node_flags(config)
-    from dance.gan.builtin import by_hand
+    from dance.gan import by_hand
 
     out = _choose_output(config, "private")
     path = by_hand.private(config.data, config.name, out, _make_run_config(config))
@@ -174,7 +174,7 @@ example:
   dance by-hand gaussians --data photos --name clinic-a"""
     config = parse(GaussiansConfig, "dance by-hand gaussians", description, arguments)
     _check_node_flags(config)
-    from dance.gan.builtin import by_hand
+    from dance.gan import by_hand
 
     out = _choose_output(config, "gaussians")
     path = by_hand.gaussians(config.data, config.name, out, _make_run_config(config))
@@ -201,7 +201,7 @@ example:
   dance by-hand join *.generator --out runs/joined
   dance sample runs/joined -n 1000 --out drawn"""
     config = parse(JoinConfig, "dance by-hand join", description, arguments)
-    from dance.gan.builtin import by_hand
+    from dance.gan import by_hand
 
     result = by_hand.join(config.files, config.out, data=config.data)
     print(escape_invisible(f"joined: {', '.join(result.names)}"))
@@ -234,7 +234,7 @@ that a plan assigns to a node, or a generator's samples.
 example:
   dance by-hand show clinic-a.summary"""
     config = parse(ShowConfig, "dance by-hand show", description, arguments)
-    from dance.gan.builtin import by_hand
+    from dance.gan import by_hand
 
     print(by_hand.show(config.file, config.out))
     return 0

@@ -1,7 +1,7 @@
 """`dance calibrate`: measures codec speeds here and computes which codec is best for which link.
 
 For every size, mean rate and deviation, calls are simulated over a seeded synthetic trace
-(dance.bandwidth.cellular) once with each codec, as Oboe does for video (Akhtar et al., SIGCOMM 2018). The
+(`cellular`) once with each codec, as Oboe does for video (Akhtar et al., SIGCOMM 2018). The
 time of a call is the one that `dance.policy.Auto` predicts from the measured codec speeds. The *deviation* of
 a trace is the standard deviation of its rate, relative to the mean.
 """
@@ -19,12 +19,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 import dance
-from dance.bandwidth import Trace, cellular
+from dance.bandwidth import Trace
+from dance.bandwidth.trace import cellular
 from dance.base.write_text import escape_invisible, print_rows
 from dance.cli.bench import codec_of, elements, sized
 from dance.cli.roofline import torch_with_gpu
 from dance.codecs import Codec, Uncompressed
-from dance.codecs.speed import Speed, measure_speed
+from dance.codecs.speed import CodecSpeed, measure_speed
 from dance.plan import plan
 from dance.policy import Calibration, Send
 from dance.policy.candidates import CandidateCodecs, call_cost
@@ -167,7 +168,9 @@ def make_trace(mbps: float, deviation: float, seed: int) -> Trace:
     return Trace(times_s=trace.times_s[:-1], mbps=trace.mbps * (mbps / trace.mbps.mean()))
 
 
-def _simulate_call(config: CalibrateConfig, codec: Codec, numel: int, speed: Speed, trace: Trace) -> float:
+def _simulate_call(
+    config: CalibrateConfig, codec: Codec, numel: int, speed: CodecSpeed, trace: Trace
+) -> float:
     """Returns the mean seconds of a call of the collective over `trace`, encoding and decoding included."""
     call_plan = plan(config.collective, codec, numel, config.world)
     latency_s = max(1, call_plan.phases) * config.latency_ms * 1e-3

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.dispatch import Command, NoConfig
 from dance.cli.parsing import parse
-from dance.data import available, fetch
 from dance.data.common.folder_tree import LEDGER
 from dance.data.sets import cells, labs
+from dance.data.sets.sources import available, fetch
 
 if TYPE_CHECKING:
     from dance.gan.builtin.algorithms.moments.account import Account

@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 import dance
-from dance.codecs import DTYPES
+from dance.codecs.base import DTYPES
 from dance.errors import UnavailableError
 
 REDUCED = 4  # packets in one `reduce`

@@ -32,7 +32,7 @@ from functools import lru_cache
 from typing import TypeAlias
 
 from dance.codecs import _native, dense, sparse
-from dance.codecs.base import DTYPES, HEADER_NBYTES, Codec, Layout, dtype_number, parse
+from dance.codecs.base import Codec, Layout, parse
 from dance.codecs.dense import *  # noqa: F403
 from dance.codecs.dense import DENSE
 from dance.codecs.lossless import Lossless
@@ -41,19 +41,10 @@ from dance.codecs.sparse import SPARSE
 from dance.errors import FrameError
 
 __all__ = [
-    "CODECS",
-    "DENSE",
-    "DTYPES",
-    "HEADER_NBYTES",
-    "SPARSE",
     "Codec",
     "Layout",
-    "Like",
     "Lossless",
     "codec",
-    "dtype_number",
-    "from_header",
-    "of_text",
 ]
 __all__ += dense.__all__
 __all__ += sparse.__all__

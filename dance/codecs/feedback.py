@@ -19,18 +19,16 @@ from dance.base.snapshot import (
     unwrap_snapshot,
     wrap_snapshot,
 )
-from dance.codecs import DTYPES, SPARSE, Codec, Like, codec, dtype_number
+from dance.codecs import Codec, Like, codec
 from dance.codecs.arrays import KINDS, Array, Kind, kind_of
 from dance.codecs.arrays.errors import describe_type
+from dance.codecs.base import DTYPES, dtype_number
 from dance.codecs.encoding import encode_feedback_prepared
 from dance.codecs.feedback_snapshot import (
-    PLURAL,
     FeedbackState,
-    check_residuals,
     name_unnamed,
     refused,
     reshard,
-    slots_of,
 )
 from dance.codecs.momentum import MomentumCorrection, check_momentum, make_warmup_codecs
 from dance.codecs.packet import Packet, derive_seed
@@ -42,19 +40,7 @@ KEY_REQUIRED = (
     "key='layer1.weight'. A residual that was saved without a key has the key ''"
 )
 
-# Released versions offer all of these names here.
-__all__ = [
-    "DTYPES",
-    "PLURAL",
-    "SPARSE",
-    "Before",
-    "ErrorFeedback",
-    "Like",
-    "check_residuals",
-    "refused",
-    "reshard",
-    "slots_of",
-]
+__all__ = ["ErrorFeedback", "reshard"]
 
 
 class ErrorFeedback(HasRankState):

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import Any, TypedDict
 
 from dance.base.snapshot import PER_RANK_REMEDY, unwrap_snapshot
-from dance.codecs import DTYPES
 from dance.codecs import codec as to_codec
 from dance.codecs.arrays import Array, kind_of
 from dance.codecs.arrays.errors import describe_type
+from dance.codecs.base import DTYPES
 
 PLURAL = {"residual": "residuals", "velocity": "velocities"}
 

@@ -10,8 +10,9 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from dance.codecs import DTYPES, HEADER_NBYTES, Codec, Like, _native, codec, dtype_number, from_header
+from dance.codecs import Codec, Like, _native, codec, from_header
 from dance.codecs.arrays import kind_of
+from dance.codecs.base import DTYPES, HEADER_NBYTES, dtype_number
 from dance.errors import FrameError
 
 # Without an expectation, a receiver allocates no more than this many elements (1 GiB of float32).

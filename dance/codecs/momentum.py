@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from dance.codecs import SPARSE, Codec
+from dance.codecs import Codec
 from dance.codecs.arrays import Array, Kind
+from dance.codecs.sparse import SPARSE
 
 
 class MomentumCorrection:

@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dance.codecs import DTYPES, HEADER_NBYTES, Codec, Layout, Lossless, _native, lossless
+from dance.codecs import Codec, Layout, Lossless, _native, lossless
 from dance.codecs.arrays import CPU, Array, Kind, Memory, kind_of
 from dance.codecs.arrays.kind import ALL_FINITE, FLOAT32, NO_INDEX, HostBytes, Stream
+from dance.codecs.base import DTYPES, HEADER_NBYTES
 from dance.codecs.header import Expect, Header, parse_header
 from dance.errors import NonFiniteError
 

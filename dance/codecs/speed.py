@@ -30,9 +30,6 @@ class CodecSpeed:
     decode_s: float
 
 
-Speed = CodecSpeed  # its name in earlier versions
-
-
 def measure_speed(
     codec: Codec, *, feedback: bool = False, device: str = "cpu", numel: int = _NUMEL
 ) -> CodecSpeed:

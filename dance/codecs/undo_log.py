@@ -18,8 +18,6 @@ class Before:
     Without ``copies`` only the keys of the changed arrays are kept.
     """
 
-    __module__ = "dance.codecs.feedback"  # its path in pickles
-
     _borrowed: tuple[tuple[str | None, Array], ...] = ()  # (key, replaced residual), kept instead of copies
 
     def __init__(self, *, copies: bool = True) -> None:

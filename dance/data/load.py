@@ -50,7 +50,8 @@ def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
         DanceError: Files cannot be used; the message names them and the remedy.
 
     Example:
-        >>> data = dance.data.load_folder(Path("photos"))
+        >>> from dance.data.load import load_folder
+        >>> data = load_folder(Path("photos"))
     """
     from dance.data.sets.in_memory import load_image_folder
 

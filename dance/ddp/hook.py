@@ -19,7 +19,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from dance.codecs import DTYPES
+from dance.codecs.base import DTYPES
 from dance.ddp.algorithm import Algorithm, warn_if_harmful
 from dance.ddp.broadcast_buffers import warn_of_broadcast_buffers
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket

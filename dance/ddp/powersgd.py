@@ -49,8 +49,6 @@ from dance.distributed.streams import Download
 from dance.distributed.work import Work
 from dance.plan import plan
 
-__all__ = ["LowRank", "LowRankSnapshot", "Matrices", "Matrix", "PowerSGD", "make_orthonormal"]
-
 _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache
 _STATS = ("bytes_sent", "bytes_received", "seconds", "encode_s", "decode_s", "nonfinite")
 _EXPONENT_MASK = 0x7F800000  # these bits of a float32 are the power of two below its magnitude

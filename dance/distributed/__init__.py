@@ -63,6 +63,7 @@ from dance.errors import needed_by
 with needed_by(__name__):
     import torch.distributed
 
+    from dance.distributed.call_stats import CallStats
     from dance.distributed.collectives import (
         all_reduce,
         all_reduce_coalesced,
@@ -71,7 +72,7 @@ with needed_by(__name__):
     from dance.distributed.gathers import all_gather, all_gather_into_tensor, broadcast
     from dance.distributed.pairwise import all_to_all_single, neighbor_exchange
     from dance.distributed.stats import links, policy, probe, stats
-    from dance.distributed.work import CallStats, Work
+    from dance.distributed.work import Work
 
 # The names in torch 2.13, which has the older ones too.
 all_gather_single = all_gather_into_tensor

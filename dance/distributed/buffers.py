@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, ClassVar
 
 import torch
 
-from dance.codecs import DTYPES, SPARSE, Codec, Lossless, Uncompressed, coding
+from dance.codecs import Codec, Lossless, Uncompressed, coding
+from dance.codecs.base import DTYPES
 from dance.codecs.packet import Packet, derive_seed
 from dance.codecs.reducing import encode_weighted_sum
+from dance.codecs.sparse import SPARSE
 from dance.distributed.overflow import has_float16_codes, report_overflow, write_sum
 from dance.distributed.pieces import Pieces, divide_exactly, divided, find_headroom
 from dance.errors import NonFiniteError

@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.bypass import bypass
+from dance.distributed.call_stats import CallStats
 from dance.distributed.gloo.exact import (
     GLOO_DTYPES,
     Combine,
@@ -30,7 +31,7 @@ from dance.distributed.settings_check import has_nccl
 from dance.distributed.streams import Stopwatch
 from dance.distributed.torch_internals import get_timeout, start_with_timeout
 from dance.distributed.transport import Transport
-from dance.distributed.work import CallStats, Pending, Work
+from dance.distributed.work import Pending, Work
 from dance.plan import Span, broadcast_sends, direct_nbytes
 
 # By the names that the installed version of torch prefers: it warns about the older ones.

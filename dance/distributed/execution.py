@@ -20,7 +20,7 @@ import torch.distributed as dist
 from dance.codecs import Lossless
 from dance.distributed.buffers import EXACT, EncodeBuffer, ScatteredBuffer
 from dance.distributed.bypass import bypass
-from dance.distributed.call_stats import describe
+from dance.distributed.call_stats import CallStats, describe
 from dance.distributed.codec_choice import choose_codecs
 from dance.distributed.group import GroupState, get_group_and_state
 from dance.distributed.headroom import Headroom, needs_headroom
@@ -37,7 +37,7 @@ from dance.distributed.streams import Download, Enqueued, record_event, wait_for
 from dance.distributed.timeouts import add_likely_causes
 from dance.distributed.transport import Transport
 from dance.distributed.unawaited import keep_group, release_group
-from dance.distributed.work import CallStats, Pending, Waitable, Work, capture_exception
+from dance.distributed.work import Pending, Waitable, Work, capture_exception
 
 # The part of a call that uses its transport. An enqueued one may return `Transport.collect_error_flags`.
 Body: TypeAlias = "Callable[[Transport], torch.Tensor | None]"

@@ -16,7 +16,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.codecs import DTYPES, _native
+from dance.codecs import _native
+from dance.codecs.base import DTYPES
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
 from dance.distributed.gathers import broadcast

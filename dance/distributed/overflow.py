@@ -10,8 +10,9 @@ from collections.abc import Callable
 
 import torch
 
-from dance.codecs import DTYPES, Codec, Fp16, Lossless, Sparse, Uncompressed
+from dance.codecs import Codec, Fp16, Lossless, Sparse, Uncompressed
 from dance.codecs.arrays.kind import NO_INDEX
+from dance.codecs.base import DTYPES
 from dance.codecs.packet import Packet, kernel_flags
 
 OVERFLOW_NOTE = (

@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
+from dance.distributed.call_stats import CallStats
 from dance.distributed.direct import gather_at_once
 from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.group import GroupState, get_state
@@ -21,7 +22,6 @@ from dance.distributed.meters import GroupLink
 from dance.distributed.request import NONE, Bundle, Request, format_dtype, join_bundles
 from dance.distributed.streams import Download, upload
 from dance.distributed.timeouts import describe_failure
-from dance.distributed.work import CallStats
 from dance.errors import PeerError
 from dance.plan import plan
 from dance.policy import Auto, Outcome, Policy, Send

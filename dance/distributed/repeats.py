@@ -20,6 +20,7 @@ import torch.distributed as dist
 from dance.codecs import Codec
 from dance.distributed.buffers import EncodeBuffer, make_placeholder
 from dance.distributed.bypass import bypass
+from dance.distributed.call_stats import CallStats
 from dance.distributed.codec_choice import asks_policy, plan_repeated_choice
 from dance.distributed.direct import Direct
 from dance.distributed.execution import Execution, find_call_hierarchy
@@ -31,7 +32,6 @@ from dance.distributed.pieces import divide_in_any_mode, find_headroom
 from dance.distributed.profiling import is_profiling
 from dance.distributed.request import CallId, Request, make_bundle
 from dance.distributed.timeouts import add_likely_causes
-from dance.distributed.work import CallStats
 from dance.errors import DanceError, PeerError
 from dance.plan import direct_nbytes
 

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 import torch.distributed as dist
 
-from dance.codecs import DTYPES, Codec, Lossless, Uncompressed
+from dance.codecs import Codec, Lossless, Uncompressed
+from dance.codecs.base import DTYPES
 from dance.codecs.feedback import KEY_REQUIRED, ErrorFeedback
 from dance.plan import Span
 

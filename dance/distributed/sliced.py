@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import torch
 
-from dance.codecs import SPARSE
+from dance.codecs.sparse import SPARSE
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.request import Bundle, Request
 from dance.distributed.temporaries import concatenate, new_temporary

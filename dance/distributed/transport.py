@@ -11,9 +11,10 @@ import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer, ScatteredBuffer
 from dance.distributed.bypass import bypass
+from dance.distributed.call_stats import CallStats
 from dance.distributed.request import Request
 from dance.distributed.streams import Stopwatch
-from dance.distributed.work import CallStats, Pending
+from dance.distributed.work import Pending
 
 # One of torch's own collectives, and the tensor that it changes.
 PlainCall: TypeAlias = "tuple[Callable[..., Any], torch.Tensor]"

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import torch
 
 from dance.codecs import Codec
-from dance.distributed.call_stats import CallStats as CallStats
+from dance.distributed.call_stats import CallStats
 from dance.distributed.streams import Enqueued
 from dance.errors import DanceError, PeerError
 

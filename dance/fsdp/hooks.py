@@ -10,8 +10,9 @@ import torch
 import torch.distributed as dist
 
 import dance.distributed as dd
-from dance.codecs import SPARSE, Codec
+from dance.codecs import Codec
 from dance.codecs import codec as to_codec
+from dance.codecs.sparse import SPARSE
 from dance.distributed.request import MIN_BYTES
 from dance.distributed.settings_check import check_same, common_seed, describe_codec
 from dance.errors import UnavailableError

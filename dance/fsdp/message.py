@@ -159,9 +159,6 @@ class GradientMessage:
             offset += shard_numel
 
 
-Message = GradientMessage  # name of version 0.1
-
-
 def find_gradient_messages(module: torch.nn.Module) -> tuple[GradientMessage, ...]:
     """Returns the messages of all FSDP modules in ``module``; ValueError if there are none.
 

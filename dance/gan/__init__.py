@@ -8,6 +8,7 @@
 
 The last two do not load each other. All share `common`, `noise` and `skew`.
 `loading` opens the generator of a saved run, and `sampling` writes its images.
+`by_hand` and `models` have the public names for offline runs, and for your own networks in `run`.
 The *skew* says how much of the differences between the nodes' updates
 persists, which is a sign of non-IID data. A *count sketch* is the short random projection of a vector from
 which the skew is computed.
@@ -15,45 +16,72 @@ which the skew is computed.
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
-from dance.errors import needed_by
+from dance.base.lazy import offer_lazily
 
+# `attach` and `run` do not load each other, and settings need no torch.
 if TYPE_CHECKING:
+    from dance.gan import by_hand as by_hand
+    from dance.gan import models as models
     from dance.gan import styled as styled
-    from dance.gan.attached import AttachedGan as AttachedGan
-    from dance.gan.attached import attach as attach
-    from dance.gan.attached.evaluation.scores import Scores as Scores
-    from dance.gan.attached.evaluation.scores import SiteScores as SiteScores
-    from dance.gan.builtin import by_hand as by_hand
-    from dance.gan.builtin import compare as compare
-    from dance.gan.builtin import config as config
-    from dance.gan.builtin import metrics as metrics
-    from dance.gan.builtin import models as models
-    from dance.gan.builtin import output as output
-    from dance.gan.builtin.config import RunConfig as RunConfig
-    from dance.gan.builtin.config.settings import AcganConfig as AcganConfig
-    from dance.gan.builtin.config.settings import ExpertsConfig as ExpertsConfig
-    from dance.gan.builtin.config.settings import FlganConfig as FlganConfig
-    from dance.gan.builtin.config.settings import GossipganConfig as GossipganConfig
-    from dance.gan.builtin.config.settings import MdganConfig as MdganConfig
-    from dance.gan.builtin.output.judging import evaluate as evaluate
-    from dance.gan.builtin.runner.engine import Result as Result
-    from dance.gan.builtin.runner.engine import run as run
-    from dance.gan.clearing.applying import clear as clear
-    from dance.gan.clearing.checking import check as check
-    from dance.gan.clearing.config import CheckConfig as CheckConfig
-    from dance.gan.clearing.verdict import Verdict as Verdict
-    from dance.gan.common.trained import TrainedGenerator as TrainedGenerator
-    from dance.gan.fitting.config import FitConfig as FitConfig
-    from dance.gan.fitting.history import read_scores as read_scores
-    from dance.gan.fitting.launching import fit as fit
-    from dance.gan.learning.batches import MixedBatches as MixedBatches
-    from dance.gan.learning.command import Learned as Learned
-    from dance.gan.learning.command import learn as learn
-    from dance.gan.learning.config import LearnConfig as LearnConfig
-    from dance.gan.loading import load_generator as load_generator
+    from dance.gan.attached import AttachedGan, attach
+    from dance.gan.attached.evaluation.scores import Scores, SiteScores
+    from dance.gan.builtin.config import RunConfig
+    from dance.gan.builtin.config.settings import (
+        AcganConfig,
+        ExpertsConfig,
+        FlganConfig,
+        GossipganConfig,
+        MdganConfig,
+    )
+    from dance.gan.builtin.output.judging import evaluate
+    from dance.gan.builtin.runner.engine import run
+    from dance.gan.builtin.runner.training import Result
+    from dance.gan.clearing.applying import clear
+    from dance.gan.clearing.checking import check
+    from dance.gan.clearing.config import CheckConfig
+    from dance.gan.clearing.verdict import Verdict
+    from dance.gan.common.trained import TrainedGenerator
+    from dance.gan.fitting.config import FitConfig
+    from dance.gan.fitting.history import read_scores
+    from dance.gan.fitting.launching import fit
+    from dance.gan.learning.batches import MixedBatches
+    from dance.gan.learning.command import Learned, learn
+    from dance.gan.learning.config import LearnConfig
+    from dance.gan.loading import load_generator
+else:
+    __getattr__, __dir__ = offer_lazily(
+        __name__,
+        {
+            "attached": ["AttachedGan", "attach"],
+            "attached.evaluation.scores": ["Scores", "SiteScores"],
+            "builtin.config": ["RunConfig"],
+            "builtin.config.settings": [
+                "AcganConfig",
+                "ExpertsConfig",
+                "FlganConfig",
+                "GossipganConfig",
+                "MdganConfig",
+            ],
+            "builtin.output.judging": ["evaluate"],
+            "builtin.runner.engine": ["run"],
+            "builtin.runner.training": ["Result"],
+            "clearing.applying": ["clear"],
+            "clearing.checking": ["check"],
+            "clearing.config": ["CheckConfig"],
+            "clearing.verdict": ["Verdict"],
+            "common.trained": ["TrainedGenerator"],
+            "fitting.config": ["FitConfig"],
+            "fitting.history": ["read_scores"],
+            "fitting.launching": ["fit"],
+            "learning.batches": ["MixedBatches"],
+            "learning.command": ["Learned", "learn"],
+            "learning.config": ["LearnConfig"],
+            "loading": ["load_generator"],
+        },
+        submodules=("by_hand", "models", "styled"),
+    )
 
 __all__ = [
     "AcganConfig",
@@ -83,61 +111,3 @@ __all__ = [
     "read_scores",
     "run",
 ]
-_BUILTIN_PACKAGES = (
-    "algorithms",
-    "by_hand",
-    "compare",
-    "config",
-    "metrics",
-    "models",
-    "nodes",
-    "output",
-    "runner",
-)
-# The module below `dance.gan` of each name that is imported on first access.
-_LAZY_MODULES = {
-    "AcganConfig": "builtin.config.settings",
-    "AttachedGan": "attached",
-    "CheckConfig": "clearing.config",
-    "ExpertsConfig": "builtin.config.settings",
-    "FitConfig": "fitting.config",
-    "FlganConfig": "builtin.config.settings",
-    "GossipganConfig": "builtin.config.settings",
-    "LearnConfig": "learning.config",
-    "Learned": "learning.command",
-    "MdganConfig": "builtin.config.settings",
-    "MixedBatches": "learning.batches",
-    "Result": "builtin.runner.engine",
-    "RunConfig": "builtin.config",
-    "Scores": "attached.evaluation.scores",
-    "SiteScores": "attached.evaluation.scores",
-    "TrainedGenerator": "common.trained",
-    "Verdict": "clearing.verdict",
-    "attach": "attached",
-    "check": "clearing.checking",
-    "clear": "clearing.applying",
-    "evaluate": "builtin.output.judging",
-    "fit": "fitting.launching",
-    "learn": "learning.command",
-    "load_generator": "loading",
-    "read_scores": "fitting.history",
-    "run": "builtin.runner.engine",
-}
-
-
-if not TYPE_CHECKING:  # a type checker that saw this would accept any attribute name
-
-    def __getattr__(name: str) -> object:
-        """Imports a name on first access: `attach` and `run` stay apart, and configs need no torch."""
-        if name in _BUILTIN_PACKAGES:  # programs use `dance.gan.config` after `import dance.gan`
-            return import_module(f"dance.gan.builtin.{name}")
-        if name == "styled":
-            return import_module("dance.gan.styled")
-        if name in _LAZY_MODULES:
-            with needed_by(f"dance.gan.{name}"):
-                return getattr(import_module(f"dance.gan.{_LAZY_MODULES[name]}"), name)
-        raise AttributeError(f"module 'dance.gan' has no attribute {name!r}")
-
-
-def __dir__() -> list[str]:
-    return sorted(__all__)

@@ -16,36 +16,17 @@ Terms:
 - A *guard* watches a public copy, and raises an alarm if the step size is too large.
 """
 
-from typing import TYPE_CHECKING
-
-from dance.base.lazy import offer_lazily
 from dance.errors import needed_by
 
 with needed_by(__name__):
-    from dance.gossip.node import GossipNode
+    from dance.gossip.choco import ChocoGossip
     from dance.gossip.step_size import (
-        AGREE_EVERY,
-        DivergenceGuard,
         GossipOptions,
-        default_step_size,
         theory_step_size,
     )
 
-# The sites of `gan.attach` need only `GossipNode`.
-if TYPE_CHECKING:
-    from dance.gossip.choco import ChocoGossip
-    from dance.gossip.hub import HubNode, HubRelay
-else:
-    __getattr__, __dir__ = offer_lazily(__name__, choco=["ChocoGossip"], hub=["HubNode", "HubRelay"])
-
 __all__ = [
-    "AGREE_EVERY",
     "ChocoGossip",
-    "DivergenceGuard",
-    "GossipNode",
     "GossipOptions",
-    "HubNode",
-    "HubRelay",
-    "default_step_size",
     "theory_step_size",
 ]

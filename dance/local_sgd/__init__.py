@@ -52,10 +52,9 @@ Terms:
 from dance.errors import needed_by
 
 with needed_by(__name__):
-    from dance.distributed.model_tensors import Parameters
     from dance.local_sgd.classifier import fit_classifier
     from dance.local_sgd.local import LocalSGD
-    from dance.local_sgd.outer import OuterSGD, averaging, diloco
+    from dance.local_sgd.outer import OuterSGD, diloco
     from dance.local_sgd.snapshot import reshard
 
-__all__ = ["LocalSGD", "OuterSGD", "Parameters", "averaging", "diloco", "fit_classifier", "reshard"]
+__all__ = ["LocalSGD", "OuterSGD", "diloco", "fit_classifier", "reshard"]

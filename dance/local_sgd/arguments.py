@@ -11,8 +11,9 @@ from typing import TypeGuard
 import torch
 import torch.distributed as dist
 
-from dance.codecs import SPARSE, Codec, Uncompressed
+from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
+from dance.codecs.sparse import SPARSE
 from dance.distributed.request import CodecLike
 
 MAX_INTERVAL = 1024

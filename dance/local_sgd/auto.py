@@ -15,8 +15,9 @@ from functools import partial
 import torch
 
 import dance.distributed as dd
-from dance.codecs import SPARSE, Codec
+from dance.codecs import Codec
 from dance.codecs import codec as to_codec
+from dance.codecs.sparse import SPARSE
 from dance.codecs.speed import CodecSpeeds
 from dance.distributed.device_packets import coding_device
 from dance.distributed.group import get_group_and_state

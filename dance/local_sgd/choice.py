@@ -19,9 +19,10 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from dance.bandwidth import LinkInfo
-from dance.codecs import HEADER_NBYTES, Codec, Uncompressed
+from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.codecs.speed import Speed
+from dance.codecs.base import HEADER_NBYTES
+from dance.codecs.speed import CodecSpeed
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 from dance.local_sgd.arguments import MAX_INTERVAL
 from dance.plan import adds_again, for_two_hops, plan
@@ -86,7 +87,7 @@ class Situation:
     step_s: float
     steps: int
     link: LinkInfo | None = None
-    speeds: Mapping[Codec, Speed] = field(default_factory=dict)
+    speeds: Mapping[Codec, CodecSpeed] = field(default_factory=dict)
     spread: float = 1.0
     credit_nbytes: float = math.inf
     income_nbytes: float = math.inf

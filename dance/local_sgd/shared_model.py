@@ -12,8 +12,9 @@ from typing import Any
 
 import torch
 
-from dance.codecs import SPARSE, Codec, Uncompressed
+from dance.codecs import Codec, Uncompressed
 from dance.codecs.feedback import ErrorFeedback
+from dance.codecs.sparse import SPARSE
 from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.residuals import Residual
 from dance.errors import NonFiniteError

@@ -23,7 +23,7 @@ from dance.bandwidth.reading import Reading
 from dance.bandwidth.units import mbps_of
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
-from dance.codecs.speed import CodecSpeeds, Speed
+from dance.codecs.speed import CodecSpeed, CodecSpeeds
 from dance.local_sgd.choice import Situation, choose, message_nbytes, predict_message_s
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
@@ -48,7 +48,7 @@ _MIN_COMMON_SHARE = 1e-3  # of the updates' squared norm; bounds the spread of u
 _MIN_BYTE_S = 1e-13  # keeps the rate of a link finite
 _UNKNOWN_BYTE_S = -1.0
 
-SpeedOf = Callable[[Codec], Speed]
+SpeedOf = Callable[[Codec], CodecSpeed]
 
 
 class _Measurements(NamedTuple):
@@ -115,7 +115,7 @@ class Tuner:
         self._latest = (copied_nbytes, 0.0, byte_s)  # of the latest message: bytes per phase, call_s, byte_s
 
         # Equal at all ranks; `_Measurements` explains the times.
-        self._speeds: dict[Codec, Speed] = {}
+        self._speeds: dict[Codec, CodecSpeed] = {}
         self._calls_s: deque[float] = deque(maxlen=_LATENCY_WINDOW)
         self._byte_s = 0.0
         self._step_s = 0.0
@@ -202,7 +202,7 @@ class Tuner:
         traffic = plan("all_reduce", codec, numel, self._world, two_hops=True)
         if not traffic.bytes_sent or link is None:
             return
-        speed = self._speeds.get(codec, Speed(encode_s=0.0, decode_s=0.0))
+        speed = self._speeds.get(codec, CodecSpeed(encode_s=0.0, decode_s=0.0))
         coding_s = traffic.encoded * speed.encode_s + traffic.decoded * speed.decode_s
         self._own_work_s = message.work_s / numel
         transfer_s = link.predict_transfer_s(traffic.bytes_sent)
@@ -234,7 +234,7 @@ class Tuner:
             )
         slowest_speeds = speeds.amax(0).view(-1, 2).tolist()
         for codec, (encode_s, decode_s) in zip(self._codecs, slowest_speeds, strict=True):
-            self._speeds[codec] = Speed(encode_s=encode_s, decode_s=decode_s)
+            self._speeds[codec] = CodecSpeed(encode_s=encode_s, decode_s=decode_s)
         if minima.byte_s >= 0.0:
             phase_nbytes, _, _ = self._latest
             if is_sharded:
@@ -445,7 +445,7 @@ class Tuner:
         self._speeds = {}
         for codec_name, encode_s, decode_s in state["speeds"]:
             codec = to_codec(str(codec_name))
-            self._speeds[codec] = Speed(encode_s=float(encode_s), decode_s=float(decode_s))
+            self._speeds[codec] = CodecSpeed(encode_s=float(encode_s), decode_s=float(decode_s))
 
     def _compare_limits(self, state: TunerState) -> None:
         """Notes whether `agree_on_limits` is due after loading ``state``, and restarts a changed budget."""
@@ -461,9 +461,6 @@ class Tuner:
             self.sent = 0
             self._passed = (self.steps, 0.0)
             self._started_s = self._left_s  # which `_load_step_times` has just set to the present time
-
-
-Learning = Tuner  # the name in pickles of earlier versions
 
 
 def average_sketches_by_site(rows: torch.Tensor, sites: Sequence[Sequence[int]]) -> torch.Tensor:

@@ -17,11 +17,12 @@ from typing import Any
 
 import torch
 
-from dance.codecs import SPARSE, Codec, Lossless
+from dance.codecs import Codec, Lossless
 from dance.codecs.arrays import kind_of
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
+from dance.codecs.sparse import SPARSE
 from dance.distributed.buffers import EncodeBuffer, make_placeholder
 from dance.distributed.pieces import GPU_SPAN_NUMEL, Pieces, span_numel_for, unflatten_like
 from dance.distributed.staging import lock_if_staged

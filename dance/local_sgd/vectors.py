@@ -7,7 +7,7 @@ from itertools import compress
 
 import torch
 
-from dance.codecs import DTYPES
+from dance.codecs.base import DTYPES
 from dance.distributed.pieces import Pieces, copy_each, slice_elements
 from dance.distributed.streams import Download
 from dance.plan import Span

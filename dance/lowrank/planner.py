@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 import torch
 
-from dance.codecs import DTYPES, _native
+from dance.codecs import _native
+from dance.codecs.base import DTYPES
 from dance.distributed.request import format_dtype
 from dance.lowrank.budget import Budget
 from dance.lowrank.plan import Plan, Sources

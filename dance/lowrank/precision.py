@@ -6,7 +6,8 @@ codec needs no error feedback, and keeps zeros.
 
 from __future__ import annotations
 
-from dance.codecs import SPARSE, Codec, codec
+from dance.codecs import Codec, codec
+from dance.codecs.sparse import SPARSE
 
 _INT8 = codec("int8")
 _COMPARED_NUMEL = 1 << 20

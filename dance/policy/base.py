@@ -15,7 +15,7 @@ from dance.base.tcp.meter import PathEstimate
 from dance.base.write_text import format_seconds
 from dance.codecs import Codec, Lossless
 from dance.codecs import codec as to_codec
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.plan import COLLECTIVES, Plan, plan
 
 Figures: TypeAlias = "npt.NDArray[np.float64]"
@@ -169,7 +169,7 @@ def is_provisional(link: LinkInfo) -> bool:
     return isinstance(link, LinkMeter) and link.is_provisional
 
 
-def link_cost(send: Send, codec: Codec, speed: Speed | None = None) -> Cost | None:
+def link_cost(send: Send, codec: Codec, speed: CodecSpeed | None = None) -> Cost | None:
     """Returns the cost of a packet on its slowest link, None if one of its links is not measured yet.
 
     ``speed`` is that of the codec; with None only the transfer counts.
@@ -214,9 +214,6 @@ class CandidateCost:
     @property
     def predicted_s(self) -> float | None:
         return None if self.cost is None else self.cost.total_s
-
-
-Row = CandidateCost  # the name in version 0.2
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.codecs.coding import decode, encode
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.plan import COPIES, Plan
 from dance.policy.base import (
     CandidateCost,
@@ -157,7 +157,7 @@ def relative_error(codec: Codec) -> float:
     return float(f"{ratio:.2e}")
 
 
-def call_cost(call_plan: Plan, speed: Speed, wire_s: float) -> Cost:
+def call_cost(call_plan: Plan, speed: CodecSpeed, wire_s: float) -> Cost:
     """Returns the cost of a collective whose messages take ``wire_s``.
 
     Coding overlaps the wire except for the first and the last chunk. A direct call takes ``wire_s``.

@@ -32,7 +32,7 @@ from dance.base.snapshot import Copyable
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.codecs.speed import CodecSpeeds, Speed
+from dance.codecs.speed import CodecSpeed, CodecSpeeds
 from dance.plan import Plan
 from dance.policy.base import Figures, Outcome, Policy, Send, Shape, plan_of, shape_of
 from dance.policy.candidates import CALL_S
@@ -100,7 +100,7 @@ class CallHistory(Copyable):
 
     def __init__(self, speeds: CodecSpeeds | None = None) -> None:
         self.speeds = CodecSpeeds() if speeds is None else speeds
-        self.agreed_speeds: dict[tuple[Codec, bool, str], Speed] = {}
+        self.agreed_speeds: dict[tuple[Codec, bool, str], CodecSpeed] = {}
         self._codecs: list[tuple[Codec, bool, str]] = []  # whose speeds are exchanged, in this order
         self._calls: list[tuple[Send, Codec] | None] = [None] * _CALL_SLOTS
         self._figures = np.full((_ROWS, _CALL_SLOTS), _MISSING)  # the table of calls
@@ -166,7 +166,7 @@ class CallHistory(Copyable):
             return
         encode_s = outcome.encode_s / call_plan.encoded
         decode_s = outcome.decode_s / call_plan.decoded
-        speed = Speed(encode_s=encode_s, decode_s=decode_s)
+        speed = CodecSpeed(encode_s=encode_s, decode_s=decode_s)
         self.speeds.observe(codec, speed, feedback=send.feedback, device=send.device)
 
     def _update_mean_s(self, send: Send, codec: Codec, seconds: float) -> float:
@@ -230,7 +230,7 @@ class CallHistory(Copyable):
             encode_s, decode_s = speed_rows[slot]
             if encode_s == decode_s == 0.0 and not isinstance(codec, Uncompressed):
                 continue  # the codec was added after this exchange began
-            self.agreed_speeds[codec, feedback, device] = Speed(encode_s=encode_s, decode_s=decode_s)
+            self.agreed_speeds[codec, feedback, device] = CodecSpeed(encode_s=encode_s, decode_s=decode_s)
 
     def _pop_agreed_calls(self, figures: Figures) -> list[AgreedCall]:
         """Returns the calls that some rank has measured, and frees their slots."""

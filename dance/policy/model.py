@@ -21,10 +21,11 @@ from typing import Any, TypeAlias, TypedDict
 
 from dance.bandwidth import LinkMeter
 from dance.bandwidth.reading import Reading
+from dance.base.moved import offer_moved_classes
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.plan import Plan
 from dance.policy.base import Cost, Send, Shape, plan_of, shape_of
 from dance.policy.candidates import call_cost
@@ -56,7 +57,6 @@ _NOISE_DEVIATIONS = 3.0  # standard deviations that noise explains
 _MIN_WIRE_SHARE = 0.1  # least share of a call that is attributed to a wire that was not timed
 _EPSILON = 1e-9  # keeps divisors above 0
 
-_Transport = TransportModel  # the name in pickles of earlier versions
 
 Record: TypeAlias = list[Any]  # a row in a snapshot: a list, so that it is the same after JSON
 
@@ -109,7 +109,7 @@ class GroupModel:
     path: PathEstimate | None = None  # the kernel's figures of the TCP connections; a pickle may lack them
 
     def __init__(self) -> None:
-        self.speeds: dict[tuple[Codec, bool, str], Speed] = {}
+        self.speeds: dict[tuple[Codec, bool, str], CodecSpeed] = {}
         self._transports = {_DIRECT: TransportModel(), _COMPRESSED: TransportModel()}
         self._corrections: dict[tuple[Shape, Codec], Correction] = {}
         self._time = 0  # counts measurements
@@ -150,7 +150,7 @@ class GroupModel:
         if correction is not None:
             correction.count = 1
 
-    def cost(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost | None:
+    def cost(self, send: Send, codec: Codec, speed: CodecSpeed | None = None) -> Cost | None:
         """Returns the predicted cost of a call, None while the link is not measured.
 
         ``speed`` is used for a codec whose speed is not agreed on; None: coding takes no time.
@@ -162,7 +162,7 @@ class GroupModel:
         assert cost.wire_s is not None
         return replace(cost, wire_s=cost.wire_s + latency_s, total_s=cost.total_s + latency_s)
 
-    def _predict_corrected(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost:
+    def _predict_corrected(self, send: Send, codec: Codec, speed: CodecSpeed | None = None) -> Cost:
         """Returns the cost of coding and wire, plus what similar calls took beyond that."""
         cost = self._predict_uncorrected(send, codec, speed)
         correction = self._find_correction(send, codec)
@@ -390,17 +390,17 @@ class GroupModel:
             extras_s=extras_s[-_MEDIAN_COUNT:], base_s=base_s, count=count, regime=self.regime
         )
 
-    def _predict_uncorrected(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost:
+    def _predict_uncorrected(self, send: Send, codec: Codec, speed: CodecSpeed | None = None) -> Cost:
         """Returns the cost of coding and wire, without correction."""
         call_plan = plan_of(send, codec)
         phases = max(1, call_plan.phases)
         wire_s = phases * self._predict_phase_s(call_plan.algorithm == "direct", _phase_nbytes(call_plan))
         return call_cost(call_plan, self._get_speed(send, codec, speed), wire_s)
 
-    def _get_speed(self, send: Send, codec: Codec, speed: Speed | None = None) -> Speed:
+    def _get_speed(self, send: Send, codec: Codec, speed: CodecSpeed | None = None) -> CodecSpeed:
         """Returns the codec's agreed speed, else ``speed``, else one that takes no time."""
         agreed_speed = self.speeds.get((codec, send.feedback, send.device), speed)
-        return Speed(encode_s=0.0, decode_s=0.0) if agreed_speed is None else agreed_speed
+        return CodecSpeed(encode_s=0.0, decode_s=0.0) if agreed_speed is None else agreed_speed
 
     def _predict_phase_s(self, direct: bool, num_bytes: int) -> float:
         """Returns the seconds of a phase on a transport; by the other's meter until it is measured."""
@@ -468,7 +468,7 @@ class GroupModel:
 
     def load_state_dict(self, state: ModelSnapshot) -> None:
         self.speeds = {
-            (to_codec(text), feedback, device): Speed(encode_s=encode_s, decode_s=decode_s)
+            (to_codec(text), feedback, device): CodecSpeed(encode_s=encode_s, decode_s=decode_s)
             for text, feedback, device, encode_s, decode_s in state["speeds"]
         }
         self._time = state["time"]
@@ -498,3 +498,6 @@ def _predict_s(meter: LinkMeter, num_bytes: int) -> float:
 def _factor_between(a: float, b: float) -> float:
     """Returns the larger number divided by the smaller one."""
     return max(a, b) / max(min(a, b), _EPSILON)
+
+
+offer_moved_classes(__name__)

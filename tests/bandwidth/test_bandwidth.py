@@ -8,7 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dance.bandwidth import Link, LinkMeter, Links, Trace, parse_link, parse_links, read_trace
+from dance.bandwidth import Link, LinkMeter, Links, Trace, parse_links, read_trace
+from dance.bandwidth.link import parse_link
 
 
 def test_meter_tells_latency_from_rate() -> None:

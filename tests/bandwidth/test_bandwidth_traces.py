@@ -9,19 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dance.bandwidth import (
-    Trace,
-    cellular,
-    markov,
-    parse_link,
-    parse_links,
-    parse_trace,
-    periodic,
-    read_trace,
-    steps,
-    walk,
-)
-from dance.bandwidth.link import describe_traces
+from dance.bandwidth import Trace, parse_links, parse_trace, read_trace
+from dance.bandwidth.link import describe_traces, parse_link
+from dance.bandwidth.trace import cellular, markov, periodic, steps, walk
 
 
 def written(tmp_path: Path, text: str) -> Path:

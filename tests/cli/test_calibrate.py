@@ -16,13 +16,13 @@ from dance import cli, codec
 from dance.cli.calibrate import CalibrateConfig, calibrate
 from dance.codecs import Codec
 from dance.codecs import speed as codec_speed
-from dance.codecs.speed import CodecSpeeds, Speed, measure_speed
+from dance.codecs.speed import CodecSpeed, CodecSpeeds, measure_speed
 from dance.plan import plan
 from dance.policy import Table, read_calibration
 
 
-def fixed_speed(codec: Codec, **_: Any) -> Speed:
-    return Speed(
+def fixed_speed(codec: Codec, **_: Any) -> CodecSpeed:
+    return CodecSpeed(
         encode_s=0.0 if codec.name == "none" else 1e-9, decode_s=0.0 if codec.name == "none" else 2e-9
     )
 
@@ -127,10 +127,10 @@ def test_ctrl_c_leaves_an_earlier_file_as_it_was(
 
 
 def test_ctrl_c_keeps_the_sizes_that_are_done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupted(codec: Any, *, numel: int, **_: Any) -> Speed:
+    def interrupted(codec: Any, *, numel: int, **_: Any) -> CodecSpeed:
         if numel == 3000:
             raise KeyboardInterrupt
-        return Speed(encode_s=1e-9, decode_s=1e-9)
+        return CodecSpeed(encode_s=1e-9, decode_s=1e-9)
 
     monkeypatch.setattr("dance.cli.calibrate.measure_speed", interrupted)
     path = tmp_path / "table.json"
@@ -169,16 +169,16 @@ def test_speeds_of_real_calls() -> None:
     speed = measure_speed(codec("int8"))
     assert speed.encode_s > 0.0
     assert speed.decode_s > 0.0
-    assert measure_speed(codec("none")) == Speed(encode_s=0.0, decode_s=0.0)
+    assert measure_speed(codec("none")) == CodecSpeed(encode_s=0.0, decode_s=0.0)
     assert measure_speed(codec("topk:ratio=0.01"), feedback=True, numel=4096).encode_s > 0.0
 
 
 def test_speeds_follow_what_calls_take(monkeypatch: pytest.MonkeyPatch) -> None:
     measured: list[Codec] = []
 
-    def measure(codec: Codec, **_: Any) -> Speed:
+    def measure(codec: Codec, **_: Any) -> CodecSpeed:
         measured.append(codec)
-        return Speed(encode_s=1e-9, decode_s=1e-9)
+        return CodecSpeed(encode_s=1e-9, decode_s=1e-9)
 
     monkeypatch.setattr(codec_speed, "measure_speed", measure)
     speeds = CodecSpeeds()
@@ -186,10 +186,10 @@ def test_speeds_follow_what_calls_take(monkeypatch: pytest.MonkeyPatch) -> None:
     assert speeds.of(int8).encode_s == speeds.of(int8).decode_s == 1e-9
     assert measured == [int8]  # once
     for _ in range(30):
-        speeds.observe(int8, Speed(encode_s=3e-9, decode_s=0.0))
+        speeds.observe(int8, CodecSpeed(encode_s=3e-9, decode_s=0.0))
     assert speeds.of(int8).encode_s == pytest.approx(3e-9, rel=0.01)
     assert speeds.of(int8).decode_s == 1e-9  # nothing was decoded
-    speeds.observe(int8, Speed(encode_s=1.0, decode_s=1e-9))  # a call that was put aside for a second
+    speeds.observe(int8, CodecSpeed(encode_s=1.0, decode_s=1e-9))  # a call that was put aside for a second
     assert speeds.of(int8).encode_s < 7e-9
     assert speeds.of(int8, feedback=True).encode_s == 1e-9
 

@@ -106,10 +106,7 @@ def test_without_torch(tmp_path: Path) -> None:
     told = dict(line.split(" | ", 1) for line in printed.splitlines() if " | " in line)
     for name in ("bandwidth", "data", "gan", "plan", "policy", "topology"):
         assert told[f"import {name}"] == f"dance.{name}"
-    assert told["import partition"] == "dance.data.sets.partitions"  # an earlier path of it
     remedy = "needs torch: pip install torch"
-    assert told["import exchange"] == f"ModuleNotFoundError dance.distributed {remedy}"
-    assert told["import metrics"] == f"ModuleNotFoundError dance.gan.metrics {remedy}"
     for name in ("ddp", "distributed", "fsdp", "gossip", "integrations", "local_sgd", "operators"):
         assert told[f"import {name}"] == f"ModuleNotFoundError dance.{name} {remedy}"
     assert told["run"] == f"ModuleNotFoundError dance.gan.run {remedy}"

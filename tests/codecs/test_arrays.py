@@ -16,7 +16,7 @@ from dance import codecs
 from dance.codecs.arrays.cupy import CupyKind
 
 CODECS = [text for kind in codecs.CODECS for text in kind.examples]
-DTYPES = codecs.DTYPES
+DTYPES = codecs.base.DTYPES
 
 
 class Foreign:

@@ -181,7 +181,7 @@ def test_wrong_values() -> None:
 # ---- sizes
 
 
-@pytest.mark.parametrize("dtype", codecs.DTYPES)
+@pytest.mark.parametrize("dtype", codecs.base.DTYPES)
 @pytest.mark.parametrize("text", TEXTS)
 def test_packet_nbytes_is_exact_or_a_bound(text: str, dtype: str) -> None:
     c = dance.codec(text)

@@ -73,13 +73,13 @@ def test_codecs_that_leave_residuals_unbounded_are_refused(codec: str) -> None:
         dance.ErrorFeedback(codec)
 
 
-@pytest.mark.parametrize("dtype", codecs.DTYPES)
+@pytest.mark.parametrize("dtype", codecs.base.DTYPES)
 def test_residuals_are_float32_unless_told(dtype: str) -> None:
     x = torch.linspace(-1, 1, 40).to(getattr(torch, dtype))
     feedback = dance.ErrorFeedback("topk:ratio=0.1")
     assert dance.decode(feedback.encode(x, "")).dtype == x.dtype
     assert feedback.residual().dtype == torch.float32
-    for other in codecs.DTYPES:
+    for other in codecs.base.DTYPES:
         feedback = dance.ErrorFeedback("topk:ratio=0.1", residual_dtype=other)
         feedback.encode(x, "")
         residual = torch.zeros(40, dtype=getattr(torch, other))

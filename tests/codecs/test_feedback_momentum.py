@@ -49,7 +49,7 @@ def test_without_masking_and_with_all_sent_momentum_is_plain_momentum() -> None:
 
 
 @pytest.mark.parametrize("codec", [codec for codec in SPARSE if codec.bounded], ids=str)
-@pytest.mark.parametrize("dtype", codecs.DTYPES)
+@pytest.mark.parametrize("dtype", codecs.base.DTYPES)
 def test_momentum_with_every_sparse_codec_and_dtype(codec: dance.Codec, dtype: str) -> None:
     feedback = dance.ErrorFeedback(codec, momentum=0.9)
     rng = np.random.default_rng(9)

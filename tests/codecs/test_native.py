@@ -205,7 +205,8 @@ def test_whatever_may_use_several_threads_follows_torch() -> None:
     code = """
 import numpy as np, torch
 import dance
-from dance import _native, codecs
+from dance import codecs
+from dance.codecs import _native
 calls = []
 for codec, numel in (("int8", _native.PARALLEL_NUMEL), ("topk", _native.PARALLEL_SPARSE_NUMEL)):
     x = np.random.default_rng(0).standard_normal(numel).astype(np.float32)
@@ -235,7 +236,7 @@ def test_a_thread_that_has_coded_before_hears_of_a_new_number() -> None:
 from concurrent.futures import ThreadPoolExecutor
 import numpy as np, torch
 import dance
-from dance import _native
+from dance.codecs import _native
 from dance.distributed.threads import Worker
 
 x = np.zeros(_native.PARALLEL_NUMEL, np.float32)
@@ -262,7 +263,7 @@ def test_a_thread_can_leave_the_number_to_those_who_hand_it_work() -> None:
 from threading import Thread
 import numpy as np, torch
 import dance
-from dance import _native
+from dance.codecs import _native
 
 def encode():
     _native.leave_threads_to_others()
@@ -284,7 +285,8 @@ def test_fewer_elements_than_that_are_the_work_of_one_thread() -> None:
 import os
 import numpy as np
 import dance
-from dance import _native, codecs
+from dance import codecs
+from dance.codecs import _native
 dance.set_num_threads(2)
 threads = lambda: len(os.listdir("/proc/self/task"))
 before, numel = threads(), _native.PARALLEL_SPARSE_NUMEL - 1

@@ -6,7 +6,8 @@ import pytest
 import torch
 
 import dance
-from dance.codecs import DENSE, _native
+from dance.codecs import _native
+from dance.codecs.dense import DENSE
 from dance.codecs.outer_step import encode_update, outer_step
 
 CODECS = [text for kind in DENSE for text in kind.examples] + ["int8:block=4096"]

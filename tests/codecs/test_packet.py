@@ -46,7 +46,7 @@ def test_packets_travel(codec: str) -> None:
 def test_parts_travel_apart(codec: str) -> None:
     p = dance.encode(torch.from_numpy(wave()), codec, seed=5)
     head = p.header()
-    parsed = dance.parse_header(torch.frombuffer(bytearray(head), dtype=torch.uint8))
+    parsed = dance.codecs.header.parse_header(torch.frombuffer(bytearray(head), dtype=torch.uint8))
     assert parsed.check((None, (70,), "float32")) == parsed.codec
     assert parsed.payload_nbytes == p.nbytes - 64
     for header in (head, bytearray(head), parsed):
@@ -121,7 +121,7 @@ def test_each_expectation_is_checked(expect: Any, says: str) -> None:
     with pytest.raises(dance.FrameError, match=says):
         dance.Packet.from_bytes(data, expect=expect)
     with pytest.raises(dance.FrameError, match=says):
-        dance.parse_header(data[:64]).check(expect)
+        dance.codecs.header.parse_header(data[:64]).check(expect)
 
 
 @pytest.mark.parametrize("dtype", ["float32", np.float32, np.dtype("float32"), torch.float32])
@@ -171,11 +171,11 @@ def test_the_count_of_topk_is_part_of_the_expectation() -> None:
 
 def test_without_expectation_the_size_is_limited() -> None:
     fields = reference.Fields(numel=2**28, payload_nbytes=2**30)
-    assert dance.parse_header(reference.frame(fields, b"")).check(None) == dance.codec("none")
+    assert dance.codecs.header.parse_header(reference.frame(fields, b"")).check(None) == dance.codec("none")
     more = reference.frame(reference.Fields(numel=2**28 + 1, payload_nbytes=4 * (2**28 + 1)), b"")
     with pytest.raises(dance.FrameError, match=r"2\^28; pass expect"):
         dance.Packet.from_bytes(more)
-    assert dance.parse_header(more).check(("none", (2**28 + 1,), "float32"))
+    assert dance.codecs.header.parse_header(more).check(("none", (2**28 + 1,), "float32"))
 
 
 @given(

@@ -9,7 +9,8 @@ import pytest
 import torch
 
 import dance
-from dance.codecs import DTYPES, _native
+from dance.codecs import _native
+from dance.codecs.base import DTYPES
 
 
 def sum_of(packets: list[dance.Packet], weight: float) -> np.ndarray:

@@ -19,6 +19,8 @@ import torch
 from PIL import Image
 
 from dance import data
+from dance.data.sets.idx import read_idx
+from dance.data.sets.sources import SOURCES, Source, available
 from dance.errors import DanceError
 
 
@@ -45,8 +47,8 @@ def write_set(folder: Path, *, zipped: bool = False, count: int = 40) -> tuple[n
 def own_places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DANCE_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("DANCE_DATA", str(tmp_path / "data"))
-    for name, source in data.SOURCES.items():  # what this machine has installed is not part of the test
-        monkeypatch.setitem(data.SOURCES, name, dataclasses.replace(source, system_folders=()))
+    for name, source in SOURCES.items():  # what this machine has installed is not part of the test
+        monkeypatch.setitem(SOURCES, name, dataclasses.replace(source, system_folders=()))
 
 
 def test_digits() -> None:
@@ -78,7 +80,7 @@ def test_named_set_is_found_in_its_layouts(tmp_path: Path, folder: str, zipped: 
     assert mnist.labels.tolist() == labels.tolist()
     assert len(mnist.test_images) == 10
     assert mnist.num_classes == 10
-    here = [entry.name for entry in data.available() if entry.folder is not None]
+    here = [entry.name for entry in available() if entry.folder is not None]
     assert here == ["digits", "gaussians", "mnist"]
 
 
@@ -151,7 +153,7 @@ def test_sets_that_share_a_folder(tmp_path: Path) -> None:
     images, labels = write_set(tmp_path / "plain")
     for kind in ("letters", "digits"):
         for file in (tmp_path / "plain").iterdir():
-            values = data.read_idx(file)
+            values = read_idx(file)
             name = f"emnist-{kind}-{file.name.replace('t10k', 'test')}.gz"
             write_idx(tmp_path / name, values + 1 if values.ndim == 1 else values.swapaxes(1, 2), zipped=True)
     for file in (tmp_path / "plain").iterdir():
@@ -172,7 +174,7 @@ def test_idx_files_of_other_numbers(tmp_path: Path, code: int, dtype: str) -> No
     values = np.arange(2 * 8 * 8).reshape(2, 8, 8).astype(dtype)
     header = bytes((0, 0, code, 3)) + struct.pack(">3I", *values.shape)
     (tmp_path / "mine.idx").write_bytes(header + values.tobytes())
-    assert np.array_equal(data.read_idx(tmp_path / "mine.idx"), values)
+    assert np.array_equal(read_idx(tmp_path / "mine.idx"), values)
     found = data.load(tmp_path / "mine.idx", data.Fit(value_range=(0, 255)))
     np.testing.assert_allclose(found.images[:, 0].numpy(), values / 127.5 - 1, atol=1e-6)
 
@@ -228,9 +230,9 @@ def closed_port() -> str:
 
 def test_fetch_without_network_names_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home = closed_port()
-    source = data.SOURCES["mnist"]
+    source = SOURCES["mnist"]
     fields = {name: getattr(source, name) for name in source.__dataclass_fields__}
-    monkeypatch.setitem(data.SOURCES, "mnist", data.Source(**(fields | {"homes": (home,)})))
+    monkeypatch.setitem(SOURCES, "mnist", Source(**(fields | {"homes": (home,)})))
     with pytest.raises(DanceError) as error:
         data.fetch("mnist", show_progress=False)
     assert home in str(error.value)
@@ -271,8 +273,8 @@ class Served:
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
         self.home = f"http://127.0.0.1:{self.server.server_address[1]}/"
-        self.source = dataclasses.replace(data.SOURCES["mnist"], homes=(self.home,))
-        monkeypatch.setitem(data.SOURCES, "mnist", self.source)
+        self.source = dataclasses.replace(SOURCES["mnist"], homes=(self.home,))
+        monkeypatch.setitem(SOURCES, "mnist", self.source)
         self._monkeypatch = monkeypatch
 
     def publish(self) -> None:
@@ -280,7 +282,7 @@ class Served:
         sums = {
             name: hashlib.sha256((self.folder / name).read_bytes()).hexdigest() for name in self.source.sha256
         }
-        self._monkeypatch.setitem(data.SOURCES, "mnist", dataclasses.replace(self.source, sha256=sums))
+        self._monkeypatch.setitem(SOURCES, "mnist", dataclasses.replace(self.source, sha256=sums))
 
 
 @pytest.fixture
@@ -355,7 +357,7 @@ def test_fetch_goes_through_the_proxy(served: Served, monkeypatch: pytest.Monkey
         monkeypatch.delenv(name, raising=False)
     for name in ("HTTP_PROXY", "http_proxy"):
         monkeypatch.setenv(name, served.home)
-    source = dataclasses.replace(data.SOURCES["mnist"], homes=(closed_port(),))
-    monkeypatch.setitem(data.SOURCES, "mnist", source)
+    source = dataclasses.replace(SOURCES["mnist"], homes=(closed_port(),))
+    monkeypatch.setitem(SOURCES, "mnist", source)
     data.fetch("mnist", show_progress=False)
     assert len(data.load("mnist").images) == 40

@@ -10,6 +10,7 @@ import torch
 from PIL import Image
 
 from dance import data
+from dance.data.guesses.folder_layout import node_folder
 from dance.data.sets.sources import DEVIATION
 from dance.errors import DanceError
 
@@ -136,13 +137,13 @@ def test_a_bad_folder_names_the_file_and_the_remedy(tmp_path: Path, break_it: ob
 
 
 def test_folders_of_nodes(tmp_path: Path) -> None:
-    assert data.node_folder(tmp_path, 1, alone=True) == tmp_path
+    assert node_folder(tmp_path, 1, alone=True) == tmp_path
     with pytest.raises(DanceError, match=r"D-Node 1 has no folder .*node-1; put its images there"):
-        data.node_folder(tmp_path, 1, alone=False)
+        node_folder(tmp_path, 1, alone=False)
     (tmp_path / "node-2").mkdir()
-    assert data.node_folder(tmp_path, 2, alone=True) == tmp_path / "node-2"
+    assert node_folder(tmp_path, 2, alone=True) == tmp_path / "node-2"
     with pytest.raises(DanceError, match="D-Node 1 has no folder"):  # PATH holds folders of nodes by now
-        data.node_folder(tmp_path, 1, alone=True)
+        node_folder(tmp_path, 1, alone=True)
 
 
 def test_gaussians() -> None:

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dance import data
+from dance.data.sets.partitions import partition
 
 LABELS = np.random.default_rng(0).integers(0, 10, 1797)
 
@@ -25,10 +25,10 @@ def test_every_index_exactly_once(spec: str, num_nodes: int, seed: int) -> None:
     classes = int(spec[8:]) if spec.startswith("classes") else 0
     if classes and classes * num_nodes < 10:
         with pytest.raises(ValueError, match="cannot hold all 10 classes"):
-            data.partition(LABELS, spec, num_nodes, seed)
+            partition(LABELS, spec, num_nodes, seed)
         return
-    nodes = data.partition(LABELS, spec, num_nodes, seed)
-    again = data.partition(torch.from_numpy(LABELS), spec, num_nodes, seed)
+    nodes = partition(LABELS, spec, num_nodes, seed)
+    again = partition(torch.from_numpy(LABELS), spec, num_nodes, seed)
     assert len(nodes) == num_nodes
     assert np.array_equal(np.sort(np.concatenate(nodes)), np.arange(len(LABELS)))
     for indices, same in zip(nodes, again, strict=True):
@@ -48,7 +48,7 @@ EQUAL = np.repeat(np.arange(10), 96)
 @pytest.mark.parametrize("num_nodes", [5, 7, 8, 10, 13, 16, 20, 64])
 @pytest.mark.parametrize("classes", [2, 3, 7])
 def test_classes_of_equal_size_are_exactly_k_a_node(classes: int, num_nodes: int) -> None:
-    for indices in data.partition(EQUAL, f"classes:{classes}", num_nodes, seed=num_nodes):
+    for indices in partition(EQUAL, f"classes:{classes}", num_nodes, seed=num_nodes):
         assert len(np.unique(EQUAL[indices])) == classes
 
 
@@ -57,7 +57,7 @@ def test_two_classes_of_eight_nodes_are_pieces_of_the_sorted_data(
     labels: np.ndarray,
 ) -> None:
     """Against the plain words: sort by label, classes in a drawn order, cut into N equal pieces."""
-    nodes = data.partition(labels, "classes:2", 8, seed=5)
+    nodes = partition(labels, "classes:2", 8, seed=5)
     assert [len(indices) for indices in nodes] == [len(p) for p in np.array_split(labels, 8)]
     # The order of classes, read off the pieces: where a class's images lie on average.
     counts = np.array([np.bincount(labels[indices], minlength=10) for indices in nodes])
@@ -70,13 +70,13 @@ def test_two_classes_of_eight_nodes_are_pieces_of_the_sorted_data(
 
 def test_seed_changes_the_class_order() -> None:
     labels = np.repeat(np.arange(10), 10)
-    orders = {tuple(np.unique(labels[data.partition(labels, "classes:2", 5, s)[0]])) for s in range(20)}
+    orders = {tuple(np.unique(labels[partition(labels, "classes:2", 5, s)[0]])) for s in range(20)}
     assert len(orders) > 5
 
 
 def test_small_alpha_is_more_skewed_than_large() -> None:
     def skew(alpha: float) -> float:
-        nodes = data.partition(LABELS, f"dirichlet:{alpha}", 8, 1)
+        nodes = partition(LABELS, f"dirichlet:{alpha}", 8, 1)
         tables = np.stack([np.bincount(LABELS[indices], minlength=10) / len(indices) for indices in nodes])
         return float(np.square(tables - 0.1).sum())
 
@@ -103,15 +103,15 @@ def test_small_alpha_is_more_skewed_than_large() -> None:
 )
 def test_partition_errors(spec: str, num_nodes: int, message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        data.partition(LABELS, spec, num_nodes, 0)
+        partition(LABELS, spec, num_nodes, 0)
 
 
 def test_partition_without_labels() -> None:
-    assert sum(len(indices) for indices in data.partition(100, "iid", 3, 0)) == 100
+    assert sum(len(indices) for indices in partition(100, "iid", 3, 0)) == 100
     with pytest.raises(ValueError, match="needs labels"):
-        data.partition(100, "classes:2", 3, 0)
+        partition(100, "classes:2", 3, 0)
 
 
 def test_numpy_integers_split_as_those_of_python() -> None:
-    found = data.partition(np.int64(10), "iid", np.int32(3), np.int64(5))
-    assert [*map(list, found)] == [*map(list, data.partition(10, "iid", 3, 5))]
+    found = partition(np.int64(10), "iid", np.int32(3), np.int64(5))
+    assert [*map(list, found)] == [*map(list, partition(10, "iid", 3, 5))]

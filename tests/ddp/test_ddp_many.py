@@ -16,7 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 from dance.ddp.buckets import Batch
-from dance.ddp.powersgd import LowRank, Matrices, Matrix, PowerSGD
+from dance.ddp.powersgd import LowRank, Matrices, Matrix
+from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.stacks import Stacks
 
 pytestmark = pytest.mark.processes

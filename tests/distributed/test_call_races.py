@@ -10,7 +10,8 @@ import torch.distributed as dist
 from processes import run_once
 
 import dance.distributed as dd
-from dance.distributed.work import CallStats, Work
+from dance.distributed.call_stats import CallStats
+from dance.distributed.work import Work
 
 NUMEL = 20_000
 

@@ -21,7 +21,8 @@ import dance.distributed as dd
 from dance.codecs.feedback import reshard
 from dance.distributed.residuals import add_keeping_rounding_error
 from dance.gan.builtin.output.report import read_metrics
-from dance.local_sgd import LocalSGD, averaging
+from dance.local_sgd import LocalSGD
+from dance.local_sgd.outer import averaging
 from dance.policy import Fixed, PerLayer
 from dance.policy.log import CallLog
 

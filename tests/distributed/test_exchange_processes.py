@@ -20,7 +20,10 @@ import dance
 from dance import topology
 from dance.codecs.arrays import KINDS
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange, SimulatedExchange
-from dance.gossip import AGREE_EVERY, GossipNode, GossipOptions, HubNode, HubRelay
+from dance.gossip import GossipOptions
+from dance.gossip.hub import HubNode, HubRelay
+from dance.gossip.node import GossipNode
+from dance.gossip.step_size import AGREE_EVERY
 
 pytestmark = pytest.mark.processes
 

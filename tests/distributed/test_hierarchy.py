@@ -323,7 +323,9 @@ def check_nothing_is_lost(rank: int, make: Callable[[bool], tuple[Any, Any]], sc
             missing += rows.mean(0) - (found := gradient(model, rows[rank]))
             assert is_equal_everywhere(found)
         saved = state.state_dict()
-        whole = dance.feedback.reshard([saved], 0, 2) if "places" in saved else saved  # HSDP saves shards
+        whole = (
+            dance.codecs.feedback.reshard([saved], 0, 2) if "places" in saved else saved
+        )  # HSDP saves shards
         kept = whole["residuals"].get("residuals", whole["residuals"])
         residual = torch.cat([kept.get(f"weights.{k}", torch.zeros(100)).flatten() for k in range(3)])
         assert (missing - scale * of_all(residual).sum(0)).abs().max() < 1e-4

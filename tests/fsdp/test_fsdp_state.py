@@ -63,7 +63,7 @@ def reshape(rank: int, world: int) -> dict[str, np.ndarray]:
         state = dance.ErrorFeedback("int8").state_dict()
         states.append({**state, "residuals": owed, "steps": dict.fromkeys(owed, 5)})
     compression = dance.fsdp.attach(sharded(world), "int8")
-    compression.load_state_dict(dance.feedback.reshard(states, rank, world))
+    compression.load_state_dict(dance.codecs.feedback.reshard(states, rank, world))
     return arrays(compression.state_dict()["residuals"])
 
 

@@ -85,7 +85,7 @@ def save_and_load(folder: Path, rank: int) -> None:
     # Three ranks, and then one, have all the residuals; the others start from nothing.
     states = compression.full_state_dict()["ranks"]
     for world in (3, 1):
-        merged = [dance.feedback.reshard(states, each, world) for each in range(world)]
+        merged = [dance.codecs.feedback.reshard(states, each, world) for each in range(world)]
         torch.testing.assert_close(drain((2, 2), {"ranks": merged}), owed)
         torch.testing.assert_close(drain((2, 2), {"ranks": merged}, saves_again=True), owed)
 

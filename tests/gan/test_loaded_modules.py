@@ -36,5 +36,5 @@ for module in pkgutil.walk_packages(dance.gan.builtin.algorithms.__path__, "danc
 
 
 def test_configs_are_found_without_an_import_and_need_no_torch():
-    modules = list_loaded_modules("assert dance.gan.config.RunConfig is dance.gan.RunConfig")
+    modules = list_loaded_modules("dance.gan.RunConfig()")
     assert "torch" not in modules

@@ -11,7 +11,9 @@ from gossip_oracle import COMPRESS, Array, disagreement, recursion
 
 import dance
 from dance import topology
-from dance.gossip import GossipNode, GossipOptions, default_step_size, theory_step_size
+from dance.gossip import GossipOptions, theory_step_size
+from dance.gossip.node import GossipNode
+from dance.gossip.step_size import default_step_size
 from dance.topology import Topology
 
 pytestmark = [pytest.mark.slow]

@@ -12,15 +12,10 @@ import torch
 
 import dance
 from dance import topology
-from dance.gossip import (
-    AGREE_EVERY,
-    GossipNode,
-    GossipOptions,
-    HubNode,
-    HubRelay,
-    default_step_size,
-    theory_step_size,
-)
+from dance.gossip import GossipOptions, theory_step_size
+from dance.gossip.hub import HubNode, HubRelay
+from dance.gossip.node import GossipNode
+from dance.gossip.step_size import AGREE_EVERY, default_step_size
 from dance.topology import Topology
 
 pytestmark = pytest.mark.medium

@@ -30,7 +30,7 @@ def test_a_wheel_has_every_file_of_the_package(tmp_path: Path, monkeypatch: pyte
     settings = {"wheel.cmake": "false", "build-dir": str(tmp_path / "build")}
     with zipfile.ZipFile(tmp_path / build.build_wheel(str(tmp_path), settings)) as wheel:
         packed = {name for name in wheel.namelist() if ".dist-info/" not in name}
-    assert packed == sources("dance", "dance-stubs")
+    assert packed == sources("dance")
 
 
 def test_the_description_stands_without_the_repository(tmp_path, monkeypatch):
@@ -62,7 +62,7 @@ def test_a_source_archive_builds_and_has_no_data_of_tests(
     monkeypatch.chdir(ROOT)
     with tarfile.open(tmp_path / build.build_sdist(str(tmp_path))) as archive:
         packed = {name.partition("/")[2] for name in archive.getnames()}
-    needed = sources("dance", "dance-stubs", "csrc", "cuda", "cmake")
+    needed = sources("dance", "csrc", "cuda", "cmake")
     needed |= sources("CMakeLists.txt", "pyproject.toml", "PACKAGE.md", "LICENSE")
     assert needed <= packed
     assert not [

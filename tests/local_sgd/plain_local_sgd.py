@@ -7,7 +7,7 @@ import dance
 
 
 class PlainLocalSGD:
-    def __init__(self, model, every, codec="int8", outer_optimizer=dance.local_sgd.averaging):
+    def __init__(self, model, every, codec="int8", outer_optimizer=dance.local_sgd.outer.averaging):
         self.weights = [p.detach() for _, p in sorted(model.named_parameters())]
         self.start = parameters_to_vector(self.weights)  # the shared weights, equal at all ranks
         dist.broadcast(self.start, src=0)

@@ -17,7 +17,7 @@ from torch import nn
 
 import dance
 from dance.distributed.members import Members
-from dance.elastic import Checkpoints, ElasticLocalSGD
+from dance.elastic import Checkpoints
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD
 
@@ -44,7 +44,7 @@ def train(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], A
     owed: dict[str, torch.Tensor] = {}
     kept = []
 
-    local = ElasticLocalSGD(model, members, every=3, codec="int4:block=64")
+    local = LocalSGD(model, members=members, every=3, codec="int4:block=64")
     rebuild = local._replica.rebuild
 
     def watched(roster: Any) -> None:
@@ -105,7 +105,7 @@ def meet(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], An
     if difference == "version":
         dance.__version__ = "9.9"
     try:
-        local = ElasticLocalSGD(model, members, every=1)
+        local = LocalSGD(model, members=members, every=1)
     except ValueError as error:
         say(str(error))
         return

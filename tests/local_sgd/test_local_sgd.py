@@ -14,7 +14,8 @@ from processes import run_once
 
 import dance.distributed as dd
 from dance.errors import NonFiniteError
-from dance.local_sgd import LocalSGD, OuterSGD, averaging, diloco, reshard
+from dance.local_sgd import LocalSGD, OuterSGD, diloco, reshard
+from dance.local_sgd.outer import averaging
 
 pytestmark = pytest.mark.processes
 

@@ -19,7 +19,7 @@ import dance.distributed as dd
 from dance.bandwidth import LinkEstimate
 from dance.bandwidth.reading import Reading
 from dance.codecs import codec as to_codec
-from dance.local_sgd import LocalSGD, averaging
+from dance.local_sgd import LocalSGD
 from dance.local_sgd.choice import (
     CANDIDATES,
     Choice,
@@ -31,6 +31,7 @@ from dance.local_sgd.choice import (
 )
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
+from dance.local_sgd.outer import averaging
 from dance.local_sgd.tuner import Tuner
 from dance.policy import Auto
 

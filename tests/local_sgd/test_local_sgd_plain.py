@@ -13,7 +13,8 @@ from processes import run_once, run_ranks
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from dance.local_sgd import LocalSGD, averaging, diloco
+from dance.local_sgd import LocalSGD, diloco
+from dance.local_sgd.outer import averaging
 
 pytestmark = pytest.mark.processes
 

@@ -19,7 +19,8 @@ import dance.distributed as dd
 from dance.codecs import TopK
 from dance.codecs import codec as to_codec
 from dance.errors import NonFiniteError
-from dance.local_sgd import LocalSGD, averaging, diloco, reshard
+from dance.local_sgd import LocalSGD, diloco, reshard
+from dance.local_sgd.outer import averaging
 from dance.plan import plan
 from dance.policy import Fixed, PerLayer
 

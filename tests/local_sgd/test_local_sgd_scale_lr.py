@@ -19,7 +19,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD, Adam, AdamW
 
-from dance.codecs import DENSE
+from dance.codecs.dense import DENSE
 from dance.distributed.members import Members
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.learning_rate import RateScale

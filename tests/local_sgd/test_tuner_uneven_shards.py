@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from dance.bandwidth.reading import Reading
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.local_sgd.choice import list_candidates
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
@@ -24,7 +24,7 @@ def run_tuners(seed, delay):
     now_s = 0.0
 
     def make_tuner():
-        speed = Speed(encode_s=1e-9, decode_s=1e-9)
+        speed = CodecSpeed(encode_s=1e-9, decode_s=1e-9)
         sizes = [sum(SHARD_NUMELS) // 2]
         return Tuner(sizes, 2, list_candidates("auto"), delay, Limits(), lambda: now_s, None, lambda _: speed)
 

@@ -52,7 +52,7 @@ def check_that_nothing_is_lost(rank):
         backward(script.model, step, rank)
         for peer in range(4):
             backward(twin, step, peer)
-    residuals = dance.feedback.reshard(script.state.full_state_dict()["ranks"], 0, 1)["residuals"]
+    residuals = dance.codecs.feedback.reshard(script.state.full_state_dict()["ranks"], 0, 1)["residuals"]
     for name, param in script.model.named_parameters():
         residuals[name] = residuals[name].to(param.device)
         torch.testing.assert_close(
@@ -128,7 +128,7 @@ def train_late_and_resume(rank):
         backward(script.model, step, rank)
         for peer in range(4):
             backward(twin, step, peer)
-    residuals = dance.feedback.reshard(script.state.full_state_dict()["ranks"], 0, 1)["residuals"]
+    residuals = dance.codecs.feedback.reshard(script.state.full_state_dict()["ranks"], 0, 1)["residuals"]
     for name, param in script.model.named_parameters():
         total = 4 * param.grad.full_tensor() + residuals[name].to(param.device)
         torch.testing.assert_close(total, twin.get_parameter(name).grad)

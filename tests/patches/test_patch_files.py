@@ -14,7 +14,8 @@ import pytest
 
 from dance import cli
 from dance.errors import DanceError
-from dance.patches import PIECE, PatchError, apply, diff, diff_files, patch_files
+from dance.patches import PatchError, apply, diff, diff_files, patch_files
+from dance.patches.elements import PIECE
 
 torch = pytest.importorskip("torch")
 save_file = pytest.importorskip("safetensors.torch").save_file

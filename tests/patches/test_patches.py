@@ -19,7 +19,9 @@ import torch
 
 from dance import patches
 from dance.codecs import _native
-from dance.patches import PIECE, Patch, PatchError, Writer, WrongBaseError, apply, diff, digest
+from dance.patches import Patch, PatchError, WrongBaseError, apply, diff, digest
+from dance.patches.elements import PIECE
+from dance.patches.writer import Writer
 
 State = dict[str, torch.Tensor]
 

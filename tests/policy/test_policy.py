@@ -16,8 +16,8 @@ from dance.bandwidth import LinkEstimate, LinkMeter
 from dance.codecs.feedback import ErrorFeedback
 from dance.errors import DanceError
 from dance.gan.builtin.output.report import read_metrics
-from dance.policy import CANDIDATES, Auto, Fixed, PerLayer, Policy, Schedule, Send
-from dance.policy.candidates import relative_error
+from dance.policy import Auto, Fixed, PerLayer, Policy, Schedule, Send
+from dance.policy.candidates import CANDIDATES, relative_error
 from dance.policy.log import CallLog
 
 NUMEL = 1_000_000

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.policy import Auto, Fixed, Outcome, PerLayer, Policy, Send
 from dance.policy.consensus import CallHistory
 
@@ -21,9 +21,9 @@ def speeds() -> object:
     """Every rank's codecs have other speeds."""
     random = np.random.default_rng(1)
 
-    def measure(codec: Codec, **_: object) -> Speed:
+    def measure(codec: Codec, **_: object) -> CodecSpeed:
         encode_s, decode_s = 1e-10 * 10.0 ** random.uniform(-1.0, 2.0, 2)
-        return Speed(encode_s=encode_s, decode_s=decode_s)
+        return CodecSpeed(encode_s=encode_s, decode_s=decode_s)
 
     patch = pytest.MonkeyPatch()
     patch.setattr("dance.codecs.speed.measure_speed", measure)

@@ -11,10 +11,12 @@ import pytest
 from policy_world import SPEEDS, Drive, World, drive, steady, steps
 
 import dance
-from dance.bandwidth import LinkEstimate, Trace, cellular, markov, walk
+from dance.bandwidth import LinkEstimate, Trace
+from dance.bandwidth.trace import cellular, markov, walk
 from dance.codecs import Codec
-from dance.codecs.speed import Speed
-from dance.policy import WITH_FEEDBACK, WITHOUT_FEEDBACK, Auto, Fixed, Outcome, Policy, Send
+from dance.codecs.speed import CodecSpeed
+from dance.policy import Auto, Fixed, Outcome, Policy, Send
+from dance.policy.candidates import WITH_FEEDBACK, WITHOUT_FEEDBACK
 
 ALLOWED = {False: WITHOUT_FEEDBACK, True: WITH_FEEDBACK[:5]}  # with feedback: up to eden:bits=3
 
@@ -23,9 +25,9 @@ ALLOWED = {False: WITHOUT_FEEDBACK, True: WITH_FEEDBACK[:5]}  # with feedback: u
 def speeds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Codec speeds measured at the start are wrong by 30 % and by 20 %."""
 
-    def measure(codec: Codec, **_: Any) -> Speed:
+    def measure(codec: Codec, **_: Any) -> CodecSpeed:
         encode_s, decode_s = SPEEDS[codec.name]
-        return Speed(encode_s=1.3 * encode_s, decode_s=0.8 * decode_s)
+        return CodecSpeed(encode_s=1.3 * encode_s, decode_s=0.8 * decode_s)
 
     monkeypatch.setattr("dance.codecs.speed.measure_speed", measure)
 

@@ -6,7 +6,7 @@ import pytest
 
 from dance import codec
 from dance.bandwidth.reading import Reading
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.plan import plan
 from dance.policy import Outcome, Send
 from dance.policy.consensus import CallHistory
@@ -126,7 +126,7 @@ def test_a_cold_first_call_is_forgotten() -> None:
 
 def test_a_wire_that_nobody_timed_is_what_coding_leaves() -> None:
     model = GroupModel()
-    model.speeds[INT8, False, "cpu"] = Speed(encode_s=1e-8, decode_s=1e-8)
+    model.speeds[INT8, False, "cpu"] = CodecSpeed(encode_s=1e-8, decode_s=1e-8)
     parts = plan("all_reduce", INT8, NUMEL, 2)
     coding_s = (parts.encoded + parts.decoded) * 1e-8
     seconds = 0.085 + coding_s

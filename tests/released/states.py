@@ -93,7 +93,7 @@ def local_sgd(rank: int, saved: Saved | None) -> Any:
     """Saved one step before an outer one; both ranks then stand where their moves lead on average."""
     weight = torch.zeros(8, 8)
     local = dance.local_sgd.LocalSGD(
-        {"w": weight}, every=2, codec="topk:ratio=0.25", outer_optimizer=dance.local_sgd.averaging
+        {"w": weight}, every=2, codec="topk:ratio=0.25", outer_optimizer=dance.local_sgd.outer.averaging
     )
     if saved is None:
         for _ in range(3):

@@ -15,9 +15,10 @@ import numpy as np
 from dance.bandwidth import LinkMeter, Trace
 from dance.bandwidth.reading import read_slowest
 from dance.codecs import Codec
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.plan import plan
-from dance.policy import Figures, Outcome, Policy, Send
+from dance.policy import Outcome, Policy, Send
+from dance.policy.base import Figures
 
 # Seconds per element to encode and decode, similar to one core of 2026.
 SPEEDS = {
@@ -70,9 +71,9 @@ class World:
         self.seen: set[Codec] = set()
         self.meter = LinkMeter()  # of the link from each peer
 
-    def speed(self, codec: Codec) -> Speed:
+    def speed(self, codec: Codec) -> CodecSpeed:
         encode_s, decode_s = self.speeds[codec.name]
-        return Speed(encode_s=encode_s, decode_s=decode_s)
+        return CodecSpeed(encode_s=encode_s, decode_s=decode_s)
 
     def _noisy(self, seconds: float) -> float:
         seconds *= math.exp(self.noise * self.rng.standard_normal())

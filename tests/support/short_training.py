@@ -12,10 +12,9 @@ from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, RunConfig
-from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.algorithms.base import Algorithm, build
 from dance.gan.builtin.config.defaults import with_model_defaults
 from dance.gan.builtin.nodes.node_data import NodeData
-from dance.gan.builtin.runner.engine import build
 from dance.gan.common.torch_defaults import plain_torch
 
 CONVOLUTIONS = "convolutions, few photos"

@@ -115,7 +115,7 @@ def test_packets_and_their_headers_are_copied_whole(codec: str) -> None:
             assert (again.shape, again.dtype, again.codec) == (packet.shape, packet.dtype, packet.codec)
             assert type(dance.decode(again)) is type(array)
             assert (dance.decode(again) == dance.decode(packet)).all()
-        header = dance.parse_header(packet.to_bytes())
+        header = dance.codecs.header.parse_header(packet.to_bytes())
         assert pickled(header) == copy.deepcopy(header)
         assert pickled(header).raw == header.raw
 

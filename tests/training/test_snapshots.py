@@ -212,7 +212,7 @@ def test_a_snapshot_that_lost_residuals_is_refused() -> None:
     with pytest.raises(ValueError, match=r"lost 1 of its residuals on its way, that of 'b'.*full_state_dict"):
         dance.ErrorFeedback("int8").load_state_dict(state)
     with pytest.raises(ValueError, match="lost 1 of its residuals"):
-        dance.feedback.reshard([state], 0, 2)
+        dance.codecs.feedback.reshard([state], 0, 2)
     del state["owed"]
     dance.ErrorFeedback("int8").load_state_dict(state)
 

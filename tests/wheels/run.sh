@@ -36,7 +36,7 @@ uv pip install --quiet --target "$work/tools" --python "$host" --python-version 
 
 # same_files ARCHIVE-LISTING: it has every file of the package that git knows, and no other but the extension module.
 same_files() {
-  diff <(git ls-files dance dance-stubs | sort) <(sort "$1") || { echo "the package lacks files (<) or has others (>)" >&2; exit 1; }
+  diff <(git ls-files dance | sort) <(sort "$1") || { echo "the package lacks files (<) or has others (>)" >&2; exit 1; }
 }
 
 version_of() {

@@ -11,7 +11,7 @@ import numpy as np
 import dance
 from dance.cli.bench.config import STEP, SUMS, Case
 from dance.cli.roofline import REDUCED, Machine, TimedCall, element_nbytes
-from dance.codecs import SPARSE
+from dance.codecs.sparse import SPARSE
 
 if TYPE_CHECKING:
     from dance.cli.bench.low_rank import LowRankStep

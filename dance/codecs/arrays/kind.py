@@ -24,7 +24,7 @@ HostBytes: TypeAlias = "np.ndarray[Any, np.dtype[np.uint8]]"
 # the position of the dtype in `DTYPES` (0 for payloads)
 Memory: TypeAlias = "tuple[int, int, int, Any, int]"
 
-FLOAT32, FLOAT16, BFLOAT16 = range(3)  # positions in dance.codecs.DTYPES
+FLOAT32, FLOAT16, BFLOAT16 = range(3)  # positions in dance.codecs.base.DTYPES
 # The largest finite number of each dtype; its conversion from a Python float is exact.
 LARGEST = (float(np.finfo(np.float32).max), 65504.0, float.fromhex("0x1.fep127"))
 # A CPU payload of at least this many bytes is an array of the input's library. A smaller one is a NumPy array

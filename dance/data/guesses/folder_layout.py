@@ -153,7 +153,7 @@ def node_folder(path: Path, number: int, alone: bool) -> Path:
         DanceError: There is no folder for this node.
 
     Example:
-        >>> folder = dance.data.node_folder(Path("photos"), 1, alone=True)
+        >>> folder = dance.data.guesses.folder_layout.node_folder(Path("photos"), 1, alone=True)
     """
     folder = path / f"node-{number}"
     if folder.is_dir():

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from importlib import import_module
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from dance.data.common.class_names import sort_classes
 from dance.data.common.pages import Page
@@ -100,12 +99,3 @@ def build_index(
         outlines=masks.outlines,
         earlier_mask_classes=masks.earlier_classes,
     )
-
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        """Pickles and programs of earlier versions look for these here; the package offers them by name."""
-        if name not in ("FolderDataset", "index_folder"):
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module("dance.data"), name)

@@ -29,7 +29,7 @@ import torch
 import torch.distributed as dist
 
 from dance.base.snapshot import check_default_group
-from dance.codecs import HEADER_NBYTES
+from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed import lifetime

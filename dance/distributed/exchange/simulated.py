@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from dance.bandwidth import Links
-from dance.codecs import HEADER_NBYTES
+from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes, make_received

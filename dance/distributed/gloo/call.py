@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 
 from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.call_stats import CallStats
 from dance.distributed.gloo.checker import Checker
 from dance.distributed.gloo.identity import NONFINITE, REFUSED, CallIdentity
 from dance.distributed.gloo.receiver import Incoming, Receiver
@@ -35,7 +36,6 @@ from dance.distributed.gloo.wire import Wire
 from dance.distributed.overflow import OVERFLOW_NOTE, has_float16_codes
 from dance.distributed.request import CallId
 from dance.distributed.timeouts import LostPeerError
-from dance.distributed.work import CallStats
 from dance.errors import NonFiniteError
 
 

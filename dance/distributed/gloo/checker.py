@@ -10,7 +10,8 @@ import threading
 import time
 from typing import cast
 
-from dance.codecs import HEADER_NBYTES, _native
+from dance.codecs import _native
+from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.gloo.identity import (

@@ -10,7 +10,8 @@ from typing import Generic, NamedTuple, TypedDict, TypeVar
 
 import torch
 
-from dance.codecs import DTYPES, HEADER_NBYTES, Codec, Uncompressed, _native
+from dance.codecs import Codec, Uncompressed, _native
+from dance.codecs.base import DTYPES, HEADER_NBYTES
 from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet, wrap_payload
 from dance.errors import FrameError

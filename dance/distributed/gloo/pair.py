@@ -13,9 +13,11 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from dance.codecs import SPARSE, _native
+from dance.codecs import _native
 from dance.codecs.arrays import kind_of
+from dance.codecs.sparse import SPARSE
 from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.call_stats import CallStats
 from dance.distributed.gloo.call import WireCall
 from dance.distributed.gloo.identity import NONFINITE, CallIdentity
 from dance.distributed.gloo.messages import WHOLE_NBYTES, Layout, Outgoing, PacketSpec, get_layout
@@ -24,7 +26,6 @@ from dance.distributed.gloo.sender import is_announcement_due, is_link_slow
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.overflow import has_float16_codes
 from dance.distributed.request import CallId, Request
-from dance.distributed.work import CallStats
 from dance.plan import CHUNK_NUMEL
 
 

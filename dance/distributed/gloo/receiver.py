@@ -17,9 +17,10 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from dance.codecs import HEADER_NBYTES
+from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
+from dance.distributed.call_stats import CallStats
 from dance.distributed.gloo.checker import Checker
 from dance.distributed.gloo.identity import CallIdentity, describe_difference
 from dance.distributed.gloo.messages import EMPTY_LAYOUT, HeaderFields, Inbox, Layout, OpeningBuffer
@@ -27,7 +28,6 @@ from dance.distributed.gloo.sender import Sender, is_link_slow
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, Wire
 from dance.distributed.lifetime import POLL_S
 from dance.distributed.timeouts import should_drain
-from dance.distributed.work import CallStats
 from dance.errors import FrameError, PeerError
 
 _MAX_INLINE_MESSAGES = 1  # from a single source; for so few, switching threads costs more than it overlaps

@@ -14,7 +14,8 @@ from functools import cached_property, lru_cache
 from itertools import zip_longest
 from typing import NamedTuple
 
-from dance.codecs import DTYPES, Codec
+from dance.codecs import Codec
+from dance.codecs.base import DTYPES
 from dance.distributed.buffers import EXACT
 from dance.distributed.gloo.identity import MAX_MESSAGES
 from dance.distributed.gloo.messages import WINDOW_NBYTES, Layout, PacketSpec, get_layout

@@ -14,13 +14,13 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from dance.codecs import HEADER_NBYTES
+from dance.codecs.base import HEADER_NBYTES
+from dance.distributed.call_stats import CallStats
 from dance.distributed.connections import estimate_path
 from dance.distributed.gloo.checker import Checker
 from dance.distributed.gloo.identity import CallIdentity
 from dance.distributed.gloo.messages import EMPTY_LAYOUT, MARK_NBYTES, WHOLE_NBYTES, Outgoing
 from dance.distributed.gloo.wire import SEND_FRAMING_NBYTES, Wire
-from dance.distributed.work import CallStats
 from dance.errors import PeerError
 
 _ANNOUNCE_EVERY = 16  # repetitions of a small message, so that the link is still measured

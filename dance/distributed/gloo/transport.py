@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.call_stats import CallStats
 from dance.distributed.gloo.all_reduce import AllReduce
 from dance.distributed.gloo.call import WireCall
 from dance.distributed.gloo.gather import Gather
@@ -17,7 +18,6 @@ from dance.distributed.gloo.wire import Wire
 from dance.distributed.group import get_state
 from dance.distributed.request import CallId, Request
 from dance.distributed.transport import Transport, make_output
-from dance.distributed.work import CallStats
 from dance.plan import CHUNK_NUMEL
 
 

@@ -44,7 +44,9 @@ with needed_by(__name__):
     from dance.distributed.members.machine import Machine as Machine
     from dance.distributed.members.members import Members
     from dance.distributed.members.operations import Operations as Operations
-    from dance.distributed.members.outliers import OutlierError, outliers, size_of
+    from dance.distributed.members.outliers import OutlierError
+    from dance.distributed.members.outliers import outliers as outliers
+    from dance.distributed.members.outliers import size_of as size_of
     from dance.distributed.members.seat import DroppedError as DroppedError
     from dance.distributed.members.seat import Group
     from dance.distributed.members.spares import SpareStores as SpareStores
@@ -52,4 +54,4 @@ with needed_by(__name__):
     from dance.distributed.members.world import find_world as find_world
     from dance.distributed.store_logging import without_store_logging as without_store_logging
 
-__all__ = ["Group", "Members", "OutlierError", "outliers", "size_of"]
+__all__ = ["Group", "Members", "OutlierError"]

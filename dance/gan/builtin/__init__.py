@@ -1,7 +1,5 @@
 """`dance train` and `dance.gan.run`: complete programs that train the built-in networks and algorithms.
 
-Users import these packages without the word "builtin", as in `dance.gan.models`.
-
     config                    the settings, and a record for each algorithm and model
     models, nodes             networks, and the nodes that train them
     algorithms                a file or a package for each algorithm

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from dance.base.files import write_atomic
 from dance.base.progress import track_progress
-from dance.data import cache_dir
+from dance.data.common.download import cache_dir
 from dance.data.common.images import format_count, format_shape
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.common.copies import (

@@ -15,6 +15,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
+from dance.base.moved import offer_moved_classes
 from dance.base.transcript import say
 from dance.distributed.streams import upload
 from dance.errors import UnavailableError, remedy
@@ -132,9 +133,6 @@ def cut_into_squares(images: Tensor) -> Tensor:
 class Convolution(NamedTuple):
     weight: Tensor
     bias: Tensor
-
-
-_Convolution = Convolution  # its name in pickles of version 0.11
 
 
 def _fold_batch_norm(weights: dict[str, Tensor], conv_name: str, norm_name: str) -> Convolution:
@@ -255,3 +253,6 @@ def _load_resnet(file: Path, stages: int) -> FrozenResNet:
         raise UnavailableError(
             f"{file} is damaged or no ResNet-18 ({error}); delete {file.resolve()} and get {RESNET18} again"
         ) from error
+
+
+offer_moved_classes(__name__)

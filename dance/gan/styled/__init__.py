@@ -24,6 +24,6 @@ if TYPE_CHECKING:
     from dance.gan.styled.critic import Critic
     from dance.gan.styled.floor import DistanceFloor
 else:  # both load torch's compiler, which a generator does not need
-    __getattr__, __dir__ = offer_lazily(__name__, critic=["Critic"], floor=["DistanceFloor"])
+    __getattr__, __dir__ = offer_lazily(__name__, {"critic": ["Critic"], "floor": ["DistanceFloor"]})
 
 __all__ = ["Critic", "Discriminator", "DistanceFloor", "Features", "Generator", "Muon", "Teacher"]

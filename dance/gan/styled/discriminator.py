@@ -10,7 +10,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 from torch.nn.utils.parametrizations import spectral_norm
 
-from dance.gan.styled.features import Features as Features  # pickles of version 0.11 look for it here
+from dance.base.moved import offer_moved_classes
 from dance.gan.styled.features import list_zooms
 from dance.gan.styled.generator import encode_conditions
 
@@ -90,3 +90,6 @@ class Discriminator(nn.Module):
         frozen = {name: parameter.detach() for name, parameter in self.named_parameters()}
         all_logits = torch.func.functional_call(self, frozen, (fake_maps, sites, labels))
         return -torch.stack([logits.mean() for logits in all_logits]).sum()
+
+
+offer_moved_classes(__name__)

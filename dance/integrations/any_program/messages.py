@@ -24,7 +24,8 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from dance.codecs import DTYPES, HEADER_NBYTES, Codec
+from dance.codecs import Codec
+from dance.codecs.base import DTYPES, HEADER_NBYTES
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet, wrap_payload

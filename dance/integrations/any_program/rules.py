@@ -5,8 +5,9 @@ from __future__ import annotations
 import warnings
 from dataclasses import dataclass
 
-from dance.codecs import SPARSE, Codec, Like, Lossless, Uncompressed
+from dance.codecs import Codec, Like, Lossless, Uncompressed
 from dance.codecs import codec as to_codec
+from dance.codecs.sparse import SPARSE
 
 KINDS = ("sums", "pairs", "copies")
 LOSSLESS = Lossless()

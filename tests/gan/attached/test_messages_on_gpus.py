@@ -23,7 +23,8 @@ from dance.gan.attached.coding.columns import Leaf, encode_all
 from dance.gan.attached.coding.headers import allocate
 from dance.gan.builtin.nodes.node_data import NodeData
 from dance.gan.builtin.runner.regrouping import copy_state, rebuild_algorithm
-from dance.gossip import GossipNode, GossipOptions
+from dance.gossip import GossipOptions
+from dance.gossip.node import GossipNode
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 CPU = torch.device("cpu")

@@ -10,11 +10,11 @@ from tiny_gan import BASE, SHAPE, parts
 from torch import nn
 
 from dance.distributed.exchange import SimulatedExchange
+from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.algorithms.experts.hub import Mixture
 from dance.gan.builtin.config import ALGORITHMS
 from dance.gan.builtin.models.from_noise import Choice
 from dance.gan.builtin.nodes.node import build_generator
-from dance.gan.builtin.runner.engine import build
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 

@@ -15,6 +15,7 @@ import dance
 from dance.codecs import Codec
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.acgan import ModelParallel
+from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.algorithms.flgan import Flgan
 from dance.gan.builtin.algorithms.mdgan import Mdgan, swap_pairs
 from dance.gan.builtin.algorithms.standalone import Standalone
@@ -23,7 +24,6 @@ from dance.gan.builtin.config.settings import AcganConfig
 from dance.gan.builtin.nodes.network import Network
 from dance.gan.builtin.nodes.node import build_generator
 from dance.gan.builtin.nodes.optimizers import BlockAdam
-from dance.gan.builtin.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, d_nodes=2, r1=0.5, r1_every=2)

@@ -14,10 +14,9 @@ from dance.bandwidth.link import parse_node_values
 from dance.bandwidth.units import BYTES_PER_MEGABIT
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig, run
-from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.algorithms.base import Algorithm, build
 from dance.gan.builtin.config.simulation import ABSORB, FEEDBACK, GENERATE, UPDATE, parse_computing
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.runner.engine import build
 
 pytestmark = pytest.mark.medium
 

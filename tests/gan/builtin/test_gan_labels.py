@@ -13,6 +13,7 @@ from torch.nn.functional import softplus
 
 from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
+from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
 from dance.gan.builtin.config.validation import validate
@@ -21,7 +22,6 @@ from dance.gan.builtin.nodes.batches import Batches
 from dance.gan.builtin.nodes.labels import cycle_labels, draw_labels
 from dance.gan.builtin.nodes.node import build_discriminator, build_generator
 from dance.gan.builtin.nodes.node_data import NodeData, adopt_num_classes, divide_into_parts, run_data
-from dance.gan.builtin.runner.engine import build
 
 CONFIG = RunConfig(
     layout="model-parallel",

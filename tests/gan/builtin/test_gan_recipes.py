@@ -14,7 +14,7 @@ from dance import cli
 from dance.bandwidth import Link, Links, Trace
 from dance.cli import calibrate_gan
 from dance.cli.calibrate_gan import CalibrateGanConfig, Load, mean_round_s
-from dance.codecs.speed import Speed
+from dance.codecs.speed import CodecSpeed
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig
 from dance.gan.builtin.algorithms.acgan import ModelParallel
@@ -105,7 +105,9 @@ def test_a_round_takes_its_computing_its_codecs_its_bytes_and_its_latencies() ->
 
 
 def test_slow_links_want_coarser_and_rarer_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calibrate_gan, "measure_speed", lambda *_, **__: Speed(encode_s=1e-9, decode_s=1e-9))
+    monkeypatch.setattr(
+        calibrate_gan, "measure_speed", lambda *_, **__: CodecSpeed(encode_s=1e-9, decode_s=1e-9)
+    )
     monkeypatch.setattr("dance.gan.builtin.algorithms.acgan.recipes.ROUNDS", {PLAIN: 1.0, COARSE: 2.0})
     run = RunConfig(layout="model-parallel", d_nodes=4)
     config = CalibrateGanConfig(mbps=(1.0, 1e6), deviation=(0.0, 0.5), compute_ms=10.0, run=run)

@@ -16,7 +16,7 @@ import dance
 from dance.bandwidth import parse_links
 from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.algorithms.base import Algorithm, build
 from dance.gan.builtin.algorithms.flgan import Flgan, fegan_weights, participants
 from dance.gan.builtin.algorithms.gossipgan import Gossipgan, peer_of
 from dance.gan.builtin.algorithms.mdgan import Mdgan
@@ -26,7 +26,6 @@ from dance.gan.builtin.config.settings import FlganConfig, GossipganConfig, Mdga
 from dance.gan.builtin.models import FlatModule
 from dance.gan.builtin.nodes.network import LINK, Network
 from dance.gan.builtin.nodes.node_data import NodeData, run_data
-from dance.gan.builtin.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, r1=0.5, r1_every=2)

@@ -10,14 +10,13 @@ import torch
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, MdganConfig, RunConfig
-from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.algorithms.base import Algorithm, build
 from dance.gan.builtin.nodes import stacked
 from dance.gan.builtin.nodes.batches import Batches
 from dance.gan.builtin.nodes.node import DNode, build_discriminator
 from dance.gan.builtin.nodes.optimizers import BlockAdam, Rates
 from dance.gan.builtin.nodes.stacked import StackedNodes
 from dance.gan.builtin.nodes.stacked_optimizer import StackedOptimizer
-from dance.gan.builtin.runner.engine import build
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 ROUNDS = 10

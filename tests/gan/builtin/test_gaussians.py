@@ -22,7 +22,8 @@ from dance.gan.builtin.by_hand.container import read, write
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.config.specs import Algorithm
 from dance.gan.builtin.runner import engine
-from dance.gan.builtin.runner.engine import Result, run, train
+from dance.gan.builtin.runner.engine import run, train
+from dance.gan.builtin.runner.training import Result
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 Capture = pytest.CaptureFixture[str]

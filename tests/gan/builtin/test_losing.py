@@ -16,9 +16,9 @@ from torch import Tensor
 from dance.distributed.exchange import Expected, Message, SimulatedExchange
 from dance.errors import PeerError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig
-from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.algorithms.base import Algorithm, build
 from dance.gan.builtin.config.simulation import parse_lost_nodes
-from dance.gan.builtin.runner.engine import build, train
+from dance.gan.builtin.runner.engine import train
 from dance.gan.builtin.runner.regrouping import copy_state, rebuild_algorithm
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]

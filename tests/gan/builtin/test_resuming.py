@@ -16,7 +16,8 @@ from dance.data import load
 from dance.gan import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.runner.engine import Result, train
+from dance.gan.builtin.runner.engine import train
+from dance.gan.builtin.runner.training import Result
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 

@@ -45,8 +45,6 @@ from dance.gan.attached.saving.schedule import Pace, Schedule, Snapshot
 from dance.gan.attached.saving.schedules import Schedules
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
 
-__all__ = ["Checkpoints", "Stateful"]
-
 INTERVAL_S = 300.0  # between two saves within an epoch
 
 

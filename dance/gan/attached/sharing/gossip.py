@@ -20,7 +20,9 @@ from dance.gan.attached.base.rules import Method
 from dance.gan.attached.links.peer_links import Links, Part
 from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
 from dance.gan.attached.sharing.frozen_weights import FrozenWeights
-from dance.gossip import GossipNode, GossipOptions, default_step_size
+from dance.gossip import GossipOptions
+from dance.gossip.node import GossipNode
+from dance.gossip.step_size import default_step_size
 from dance.topology import ring
 
 KIND = "discriminator"

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 from dance.base.files import explain_write_errors, write_atomic
 from dance.base.write_text import escape_invisible
-from dance.codecs import HEADER_NBYTES, Codec
+from dance.codecs import Codec
+from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.errors import DanceError, FrameError

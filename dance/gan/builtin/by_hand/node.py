@@ -48,7 +48,7 @@ from dance.gan.builtin.by_hand.fields import (
 )
 from dance.gan.builtin.by_hand.node_plan import NodePlan, read_plan
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.process import check_device, say
+from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.models.build import suitability_warning
@@ -61,6 +61,7 @@ from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.resuming import Start
 from dance.gan.builtin.runner.stopping import Stop
 from dance.gan.builtin.runner.training import Result, Training
+from dance.gan.common.devices import check_device
 from dance.gan.common.torch_defaults import plain_torch
 
 _CENTRES_CODEC = dance.codec("int8")

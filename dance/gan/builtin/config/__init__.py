@@ -430,4 +430,4 @@ def under_torchrun() -> bool:
     return "RANK" in os.environ and "WORLD_SIZE" in os.environ
 
 
-allow_former_names("dance.gan.config", RunConfig, *AlgorithmSettings.__subclasses__())
+allow_former_names(RunConfig, *AlgorithmSettings.__subclasses__())

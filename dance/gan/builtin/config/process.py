@@ -15,7 +15,6 @@ from dance.base import transcript
 from dance.base.site_names import add_site_names
 from dance.base.transcript import SILENT
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.common.devices import check_device as check_device
 from dance.gan.common.devices import choose_device
 
 if TYPE_CHECKING:

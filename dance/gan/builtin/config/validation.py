@@ -16,7 +16,6 @@ from dance.gan.builtin.config import MODELS, RunConfig, under_torchrun
 from dance.gan.builtin.config.acgan_validation import check_acgan, check_recipes
 from dance.gan.builtin.config.image_blocks import codec_text
 from dance.gan.builtin.config.model_specs import MODEL_SPECS, model_of, network_argument_settings
-from dance.gan.builtin.config.process import check_device
 from dance.gan.builtin.config.settings import (
     USE_ATTACH,
     AlgorithmSettings,
@@ -25,6 +24,7 @@ from dance.gan.builtin.config.settings import (
     refusal,
 )
 from dance.gan.builtin.config.simulation import parse_computing, parse_lost_nodes
+from dance.gan.common.devices import check_device
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
 _MINIMUMS = {

@@ -23,7 +23,8 @@ from torch import Tensor, nn
 
 from dance.base.files import write_atomic
 from dance.base.threads import use_torch_threads
-from dance.data import ImageData, cache_dir
+from dance.data import ImageData
+from dance.data.common.download import cache_dir
 from dance.errors import DanceError
 from dance.gan.common.torch_defaults import plain_torch
 

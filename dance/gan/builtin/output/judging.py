@@ -27,10 +27,10 @@ from dance.data.sets.sources import BUILT_IN, list_dataset_names
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import make_stand_in
-from dance.gan.builtin.config.process import check_device
 from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.trained import load_trained
+from dance.gan.common.devices import check_device
 from dance.gan.common.judge import Judge, Judgement
 from dance.gan.common.pictures import are_points, rows_png
 from dance.gan.common.pretrained import DINOV2

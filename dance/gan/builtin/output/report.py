@@ -10,14 +10,12 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.files import clear_leftovers, explain_write_errors, to_json_value, write_atomic
-from dance.base.files import write_file as write_file
+from dance.base.files import clear_leftovers, explain_write_errors, to_json_value, write_atomic, write_file
 from dance.errors import DanceError, UnavailableError
 from dance.gan.builtin.config.data_paths import PRIVATE, hide_data
 
 # Names that programs import from here.
 from dance.gan.common.pictures import curves_png, samples_png
-from dance.policy import CallLog as CallLog
 
 if TYPE_CHECKING:
     import torch

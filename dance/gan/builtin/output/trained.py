@@ -9,9 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
 
@@ -200,12 +199,3 @@ def export_run(folder: Path, models: Models | None = None) -> None:
 def describe_error(error: BaseException) -> str:
     """Returns the error of any library as one line."""
     return f"{type(error).__name__}: {error}".strip(": ").splitlines()[0]
-
-
-if not TYPE_CHECKING:  # a type checker that saw this would accept any attribute name
-
-    def __getattr__(name: str) -> object:
-        """Keeps the import path that `load_generator` had until version 0.11."""
-        if name == "load_generator":
-            return import_module("dance.gan.loading").load_generator
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

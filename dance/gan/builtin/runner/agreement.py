@@ -32,7 +32,7 @@ from dance.gan.builtin.config.named_settings import flatten_settings
 from dance.gan.builtin.models import FlatModule
 from dance.gan.builtin.nodes.node import build_discriminator_net, build_generator_net
 from dance.gan.builtin.nodes.node_data import FOLDERS
-from dance.gan.builtin.output.commands import RUN as RUN
+from dance.gan.builtin.output.commands import RUN
 
 # The settings in which nodes may differ.
 _LOCAL_SETTINGS = {

@@ -23,7 +23,6 @@ from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import needed_by
 from dance.gan.builtin.algorithms import gaussians
-from dance.gan.builtin.algorithms.base import build as build
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.process import say, silent
 from dance.gan.builtin.config.simulation import parse_computing
@@ -47,8 +46,7 @@ from dance.gan.builtin.runner.sharing import write_data_file, write_models_file
 from dance.gan.builtin.runner.starting import fit_config_to_data, train_nodes
 from dance.gan.builtin.runner.stopping import Stop
 from dance.gan.builtin.runner.stored_labels import recall_labels
-from dance.gan.builtin.runner.training import Result as Result
-from dance.gan.builtin.runner.training import Training
+from dance.gan.builtin.runner.training import Result
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM
 
@@ -57,8 +55,6 @@ _ONE_MACHINE = (
     "one; put srun before the command, with a task for each node, and set WORLD_SIZE to their number"
 )
 _LOG = logging.getLogger("dance.gan")
-
-_Run = Training  # the name that programs written for 0.1.0 know
 
 
 @needed_by("dance.gan.run")

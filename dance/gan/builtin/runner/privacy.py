@@ -19,7 +19,7 @@ from dance.gan.builtin.algorithms.moments.terms import describe_unprotected, par
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.nodes.node_data import FOLDERS, Folders, RunData, is_one_node, is_private
-from dance.gan.builtin.runner.agreement import RUN
+from dance.gan.builtin.output.commands import RUN
 
 
 def rename_private_data(config: RunConfig, data: ImageData) -> ImageData:

@@ -13,9 +13,8 @@ from dance.base.launch import launch
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.commands import resume_command
+from dance.gan.builtin.output.commands import RUN, resume_command
 from dance.gan.builtin.output.following import Follower, OnEvaluation
-from dance.gan.builtin.runner.agreement import RUN
 from dance.gan.builtin.runner.training import Result
 
 _MAX_RESTARTS = 3  # of a node that the system has killed

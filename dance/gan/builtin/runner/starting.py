@@ -18,8 +18,8 @@ from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node_data import RunData, adopt_num_classes
+from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.output.following import OnEvaluation
-from dance.gan.builtin.runner.agreement import RUN
 from dance.gan.builtin.runner.privacy import check_limits, redact
 from dance.gan.builtin.runner.rendezvous import Rendezvous, RestartError
 from dance.gan.builtin.runner.resuming import Start

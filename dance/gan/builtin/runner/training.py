@@ -26,11 +26,11 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node_data import RunData, is_private
+from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.output.progress import describe_metrics
 from dance.gan.builtin.output.rows import Row, gather_rows, make_line, write_sent
-from dance.gan.builtin.runner.agreement import RUN
 from dance.gan.builtin.runner.ending import Budget
 from dance.gan.builtin.runner.local_nodes import LocalNodes
 from dance.gan.builtin.runner.regrouping import State

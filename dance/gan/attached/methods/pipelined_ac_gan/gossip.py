@@ -28,7 +28,9 @@ from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
 from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
     DEFAULT_GOSSIP_EVERY,
 )
-from dance.gossip import GossipNode, GossipOptions, default_step_size
+from dance.gossip import GossipOptions
+from dance.gossip.node import GossipNode
+from dance.gossip.step_size import default_step_size
 from dance.topology import ring
 
 _KIND = "discriminator"

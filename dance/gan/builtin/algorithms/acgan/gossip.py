@@ -23,7 +23,10 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.nodes.network import HUB, Edge, Network, address_packets, decode_packet
 from dance.gan.builtin.nodes.optimizers import BlockAdam
 from dance.gan.builtin.nodes.state import add_prefix, strip_prefix
-from dance.gossip import AGREE_EVERY, GossipNode, GossipOptions, HubNode, HubRelay, default_step_size
+from dance.gossip import GossipOptions
+from dance.gossip.hub import HubNode, HubRelay
+from dance.gossip.node import GossipNode
+from dance.gossip.step_size import AGREE_EVERY, default_step_size
 
 MOMENT = "moment"
 COPY = "copy"

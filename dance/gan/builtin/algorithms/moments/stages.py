@@ -135,6 +135,3 @@ class PrivacyParams:
 def _triangle_numel(size: int) -> int:
     """Returns the number of distinct elements of a symmetric matrix."""
     return size * (size + 1) // 2
-
-
-Terms = PrivacyParams  # its name in 0.2

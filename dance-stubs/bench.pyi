@@ -1,1 +1,0 @@
-from dance.cli.bench import *

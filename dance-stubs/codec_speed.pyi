@@ -1,1 +1,0 @@
-from dance.codecs.speed import *

@@ -1,1 +1,0 @@
-from dance.distributed.exchange import *

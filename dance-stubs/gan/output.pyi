@@ -1,1 +1,0 @@
-from dance.gan.builtin.output import *

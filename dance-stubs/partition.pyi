@@ -1,1 +1,0 @@
-from dance.data.sets.partitions import *

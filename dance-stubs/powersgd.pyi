@@ -1,1 +1,0 @@
-from dance.ddp.powersgd import *

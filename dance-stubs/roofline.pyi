@@ -1,1 +1,0 @@
-from dance.cli.roofline import *

@@ -1,0 +1,6 @@
+"""Your own networks in `dance.gan.run` (docs/train/tutorial.md)."""
+
+from dance.gan.builtin.models import Models
+
+__all__ = ["Models"]
+__path__: list[str] = []  # Old pickles name modules below this one (dance/base/moved.py).

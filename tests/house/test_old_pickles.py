@@ -1,0 +1,54 @@
+"""Pickles of earlier versions find the classes that have moved."""
+
+import importlib
+import pickle
+import subprocess
+import sys
+
+import pytest
+from processes import HANGS_S
+
+from dance.base.moved import iterate_moves
+
+
+def refer_to(full_name):
+    """Returns the pickle of a class."""
+    module, _, name = full_name.rpartition(".")
+    return f"c{module}\n{name}\n.".encode()
+
+
+def run_python(code, data=b""):
+    subprocess.run([sys.executable, "-c", code], input=data, timeout=HANGS_S, check=True)
+
+
+@pytest.mark.parametrize(("former_name", "name"), list(iterate_moves()))
+def test_a_former_name_leads_to_the_class(former_name, name):
+    found = pickle.loads(refer_to(former_name))
+    assert f"{found.__module__}.{found.__name__}" == name
+
+
+@pytest.mark.processes
+def test_a_process_that_has_not_imported_dance_finds_a_class():
+    code = "import pickle, sys; assert pickle.load(sys.stdin.buffer).__name__ == 'AcganConfig'"
+    run_python(code, refer_to("dance.gan.config.settings.AcganConfig"))
+
+
+def test_a_former_module_offers_nothing_else():
+    assert not hasattr(importlib.import_module("dance.feedback"), "reshard")
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("dance.gan.nodes")
+
+
+LOAD_SETTINGS = """
+import io, torch
+from dance.gan import RunConfig
+file = io.BytesIO()
+torch.save(RunConfig(seed=3), file, _use_new_zipfile_serialization=False)
+former_data = file.getvalue().replace(b"dance.gan.builtin.config", b"dance.gan.config")
+assert torch.load(io.BytesIO(former_data), weights_only=True) == RunConfig(seed=3)
+"""
+
+
+@pytest.mark.processes
+def test_torch_opens_settings_under_their_former_names():
+    run_python(LOAD_SETTINGS)
