@@ -2,8 +2,8 @@
 
 meter, reading                  `LinkMeter`, and what a rank's meters say about a collective
 link, trace, units              modelled links, rates that change with time, and their units
-readers, rows, mahimahi         a trace file's format, its lines, and Mahimahi's traces
-tables, columns, numbers        traces from tables of times and rates
+readers, mahimahi               a trace file's format, and Mahimahi's traces
+tables, columns, clock          traces from tables of times and rates
 iperf, iperf_json, iperf_text   traces from the logs of iperf3
 old_pickles                     the meters of version 0.5 and earlier
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 from unicodedata import normalize
 
 from dance.bandwidth.units import rate_unit
@@ -22,86 +22,29 @@ _TIME_WORDS = frozenset(("time", "t", "timestamp", "elapsed", "epoch", "clock", 
 _OTHER_TIMES = frozenset(
     ("rtt", "latency", "delay", "ping", "jitter", "duration", "interval", "gap", "timeout", "lag")
 )
-_RATE_WORDS = re.compile("rate|throughput|bandwidth", re.IGNORECASE)
-_SEPARATORS = ("\t", ";", ",", "|")
 _MAX_UNIT_WORDS = 4  # as in "mega bits per second"
 
-# How well a column's name shows that it holds the time of its row.
-_NO_TIME = 0
-_ONLY_DATE = 1
-_HAS_TIME_UNIT = 2
-_HAS_TIME_WORD = 3
 
+class Columns(NamedTuple):
+    """Positions and units of the times and rates. Without ``unit_s``, the times themselves imply theirs."""
 
-@dataclass(frozen=True, kw_only=True)
-class Columns:
-    """Positions and units of the times and rates in a table.
-
-    ``unit_s`` None: clock times, or numbers whose magnitude implies their unit. ``separator`` None: spaces.
-    """
-
-    separator: str | None
-    count: int
+    num_columns: int
     time_index: int
     rate_index: int
     unit_s: float | None
     unit_mbps: float
 
 
-def _list_separators(line: str) -> list[str | None]:
-    """Returns the separators to try on ``line``; the last is None, for spaces."""
-    separators = [separator for separator in _SEPARATORS if separator in line]
-    return [*separators, None]
+def parse_header(names: Sequence[str]) -> Columns | None:
+    """Returns the columns with these names; None unless they name a time and a unit of a rate.
 
-
-def split_header(line: str, separator: str | None) -> list[str]:
-    """Returns the names of a header; a unit in brackets belongs to the name before it."""
-    if separator is None:
-        return re.split(r"\s+(?![\[(])", line.strip())
-    cells = [cell.strip().strip("\"'").strip() for cell in line.split(separator)]
-    while cells and not cells[-1]:
-        cells.pop()
-    return cells
-
-
-def parse_header(line: str) -> Columns | None:
-    """Returns the columns of a header; None if the line is not a header.
-
-    Raises ValueError for a header whose rates have an ambiguous unit, or with several columns of times or
-    rates.
+    Raises ValueError if that unit is ambiguous, or for several columns of times or of rates.
     """
-    errors = []
-    line = normalize("NFKC", line.replace("\udcb5", "µ"))  # µ in Windows and Latin code pages
-    if line.isupper():  # databases write rate_mbps as RATE_MBPS; MB/S stays unclear
-        line = line.replace("BPS", "bps")
-    for separator in _list_separators(line):
-        try:
-            columns = _identify_columns(split_header(line, separator), separator)
-        except ValueError as error:
-            errors.append(error)  # another separator may still work
-            continue
-        if columns is not None:
-            return columns
-    if errors:
-        raise errors[0]
-    return None
-
-
-def find_rate_without_unit(line: str) -> str | None:
-    """Returns the name of a column of rates that has no unit, if the line looks like a header."""
-    for separator in _list_separators(line):
-        names = split_header(line, separator)
-        rate_names = [name for name in names if _RATE_WORDS.search(name)]
-        other_names = [name for name in names if name not in rate_names]
-        if rate_names and any(_score_time_name(name) != _NO_TIME for name in other_names):
-            return rate_names[0]
-    return None
-
-
-def _identify_columns(names: Sequence[str], separator: str | None) -> Columns | None:
-    """Finds the column of times and that of rates by their ``names``; see `parse_header`."""
-    rate_units: dict[int, float] = {}
-    time_scores: dict[int, int] = {}
+    names = [normalize("NFKC", name.strip("'")) for name in names]
+    if "".join(names).isupper():  # Databases write rate_mbps as RATE_MBPS; MB/S stays unclear.
+        names = [name.replace("BPS", "bps") for name in names]
+    rate_units = {}
+    time_scores = {}
     unit_errors = []
     for index, name in enumerate(names):
         try:
@@ -109,28 +52,29 @@ def _identify_columns(names: Sequence[str], separator: str | None) -> Columns | 
         except ValueError as error:
             unit_errors.append(error)
             continue
-        if unit_mbps is None:
-            time_scores[index] = _score_time_name(name)
-        else:
+        if unit_mbps is not None:
             rate_units[index] = unit_mbps
-
-    best_score = max(time_scores.values(), default=_NO_TIME)
-    if best_score == _NO_TIME or not (rate_units or unit_errors):
-        return None
-    if not rate_units:
+        elif score := _score_time_name(name):
+            time_scores[index] = score
+    if time_scores and unit_errors and not rate_units:
         raise unit_errors[0]
+    if not (time_scores and rate_units):
+        return None
+    best_score = max(time_scores.values())
     time_indices = [index for index, score in time_scores.items() if score == best_score]
     time_index = _get_only_column(names, time_indices, "times")
     rate_index = _get_only_column(names, list(rate_units), "rates")
-    time_unit = _split_words(names[time_index])[-1]
-    return Columns(
-        separator=separator,
-        count=len(names),
-        time_index=time_index,
-        rate_index=rate_index,
-        unit_s=_TIME_UNITS_S.get(time_unit),
-        unit_mbps=rate_units[rate_index],
-    )
+    unit_s = _TIME_UNITS_S.get(_split_words(names[time_index])[-1])
+    num_columns = max(index + 1 for index, name in enumerate(names) if name)
+    return Columns(num_columns, time_index, rate_index, unit_s, rate_units[rate_index])
+
+
+def reject_rate_without_unit(names: Sequence[str]) -> None:
+    """Raises ValueError if these names would be a header, had that of the rates a unit."""
+    rate_names = [name for name in names if re.search("rate|throughput|bandwidth", name, re.IGNORECASE)]
+    if rate_names and any(_score_time_name(name) for name in names if name not in rate_names):
+        name = rate_names[0]
+        raise ValueError(f"{name!r} names no unit; write {name} (Mbit/s), (kbit/s) or (MB/s)")
 
 
 def _get_only_column(names: Sequence[str], indices: Sequence[int], content: str) -> int:
@@ -141,15 +85,15 @@ def _get_only_column(names: Sequence[str], indices: Sequence[int], content: str)
 
 
 def _score_time_name(name: str) -> int:
-    """Returns how likely a column is the time of its row, from `_NO_TIME` to `_HAS_TIME_WORD`."""
+    """Returns 0 for a column that is not the time of its row, and more the surer it is that time."""
     words = _split_words(name)
     if not words or _OTHER_TIMES.intersection(words):
-        return _NO_TIME
+        return 0
     if words == ["date"]:
-        return _ONLY_DATE
+        return 1
     if _TIME_WORDS.intersection(words):
-        return _HAS_TIME_WORD
-    return _HAS_TIME_UNIT if words[-1] in _TIME_UNITS_S else _NO_TIME
+        return 3
+    return 2 if words[-1] in _TIME_UNITS_S else 0
 
 
 def _parse_rate_unit(name: str) -> float | None:

@@ -10,12 +10,12 @@ from dance.bandwidth.iperf import TWO_DIRECTIONS, Interval, Log, describe_early_
 from dance.bandwidth.iperf_text import parse_text
 
 _Object: TypeAlias = dict[str, Any]
-_OBJECT_START = re.compile(r'^\s*\{\s*(?:"|$)', re.MULTILINE)
+_OBJECT_START = re.compile(r'^[ \t]*\{\s*(?:"|$)', re.MULTILINE)
 
 
-def is_json(line: str) -> bool:
-    """Returns whether a JSON object begins in a line."""
-    return _OBJECT_START.match(line) is not None
+def is_json(text: str) -> bool:
+    """Returns whether a JSON object begins in a line of the text. Warnings may come before it."""
+    return _OBJECT_START.search(text) is not None
 
 
 def parse_json(text: str) -> list[Log]:

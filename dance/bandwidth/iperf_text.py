@@ -23,9 +23,9 @@ _SENDER_COLUMN = re.compile(r" +\d+(?: |$)")  # retransmissions or datagrams; a 
 _EXPONENTS = {"": 0, "K": 1, "M": 2, "G": 3, "T": 4}
 
 
-def is_iperf(line: str) -> bool:
-    """Returns whether only iperf prints such a line."""
-    return any(pattern.search(line) for pattern in (_HEADER, _CONNECTION, _INTERVAL, _GREETING, _MESSAGE))
+def is_iperf(text: str) -> bool:
+    """Returns whether the text has a line that only iperf prints."""
+    return any(pattern.search(text) for pattern in (_HEADER, _CONNECTION, _INTERVAL, _GREETING, _MESSAGE))
 
 
 def parse_text(lines: Iterable[tuple[int, str]]) -> list[Log]:

@@ -2,36 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from array import array
 
 import numpy as np
-import numpy.typing as npt
 
-from dance.bandwidth.rows import FileError, Rows
 from dance.bandwidth.trace import Trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT
+from dance.base.tables import Table
 
 _PACKET_NBYTES = 1500
 _MAX_BINS = 10**7
 _MAX_DIGITS = 15  # exact in a float64
 
 
-def read_mahimahi(blocks: Iterable[Rows], bin_s: float) -> Trace:
+def read_mahimahi(table: Table, bin_s: float) -> Trace:
     """Returns the rates of the packets in bins of about ``bin_s`` seconds."""
-    if not bin_s > 0.0:
-        raise FileError(f": expected bin_s above 0, got {bin_s}")
-    stamp_blocks = []
+    stamps_ms = array("q")
     last_ms = 0
-    for rows in blocks:
-        if rows.texts:
-            stamps_ms = _parse_milliseconds(rows, last_ms)
-            stamp_blocks.append(stamps_ms)
-            last_ms = int(stamps_ms[-1])
-    if last_ms == 0:
-        raise FileError(": expected a last millisecond above 0 (Mahimahi), after which the trace repeats")
-    times_s = np.concatenate(stamp_blocks) / 1e3
-    if times_s[-1] > _MAX_BINS * bin_s:
-        raise FileError(f": expected at most {_MAX_BINS} bins of {bin_s:g} s, got {last_ms} ms; raise bin_s")
+    for line, (cell, *others) in table:
+        if any(others) or not cell.isdecimal() or len(cell) > _MAX_DIGITS:
+            raise table.make_error(line, "a whole millisecond (Mahimahi)")
+        if int(cell) < last_ms:
+            raise table.make_error(line, f"no millisecond before {last_ms} (Mahimahi)")
+        last_ms = int(cell)
+        stamps_ms.append(last_ms)
+    if not bin_s > 0.0:
+        raise ValueError(f"{table.path}: expected bin_s above 0, got {bin_s}")
+    if not 0 < last_ms <= 1e3 * _MAX_BINS * bin_s:
+        raise ValueError(
+            f"{table.path}: expected a last millisecond above 0 (Mahimahi) and at most {_MAX_BINS} bins of "
+            f"bin_s = {bin_s:g} s, got {last_ms} ms"
+        )
+    times_s = np.array(stamps_ms) / 1e3
 
     # A `Trace` takes the width of its last bin from the bin before, so it needs two.
     num_bins = max(2, round(times_s[-1] / bin_s))
@@ -41,18 +43,3 @@ def read_mahimahi(blocks: Iterable[Rows], bin_s: float) -> Trace:
     counts = np.bincount(np.clip(bin_indices, 0, num_bins - 1), minlength=num_bins)
     rates = counts * (_PACKET_NBYTES / BYTES_PER_MEGABIT) / width_s
     return Trace(times_s=width_s * np.arange(num_bins, dtype=np.float64), mbps=rates)
-
-
-def _parse_milliseconds(rows: Rows, last_ms: int) -> npt.NDArray[np.int64]:
-    """Returns a block of Mahimahi's time stamps; ``last_ms`` is the end of the block before."""
-    texts = [text.strip() for text in rows.texts]
-    for index, text in enumerate(texts):
-        if not text.isdecimal() or len(text) > _MAX_DIGITS:
-            rows.fail(index, "a whole millisecond (Mahimahi)")
-    stamps_ms = np.array(list(map(int, texts)), dtype=np.int64)
-    is_falling = np.diff(stamps_ms, prepend=last_ms) < 0
-    if is_falling.any():
-        index = int(is_falling.argmax())
-        previous_ms = last_ms if index == 0 else stamps_ms[index - 1]
-        rows.fail(index, f"no millisecond before {previous_ms} (Mahimahi)")
-    return stamps_ms

@@ -3,7 +3,7 @@
 files, store, packing                atomic writes, the checkpoint store, and states as safetensors
 snapshot, other_world                snapshots of per-rank state, and their refusal by all ranks
 read_text, write_text, charts        users' text files, the escaping of their text, and charts
-tables                               the reader and the writer of all tables
+tables, numbers                      the reader and the writer of all tables, and the numbers in their cells
 transcript, progress                 lines for the user, their copy in a log, and progress bars
 launch, forking, rendezvous, slurm   local processes, their store, and Slurm as a launcher
 program, startup, site_names         a user's program under `dance run` or `dance join`

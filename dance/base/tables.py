@@ -24,8 +24,11 @@ BLANKS = " "
 """As a delimiter, this stands for any run of spaces and tabs."""
 DELIMITERS = "\t;,|" + BLANKS
 """Of delimiters that fit equally well the first is taken, since a comma beside another is a decimal comma."""
+ERROR_CELL = re.compile(r"#[^\W\d]+(?:/[^\W\d]\b|/0!|[!?])|#NV\b|#{3,}|Err:\d+")
+"""What spreadsheets save for a failed formula: #N/A, #DIV/0!, #NAME?, #NV, #### or Err:502."""
 
 _NUM_HEAD_ROWS = 60  # These decide the delimiter, and are searched for the header.
+_MAX_QUOTED_CHARS = 80
 _LINE = re.compile(r".*\n|.+")
 _DECLARED_DELIMITER = re.compile(r'"?sep=(.)"?[,;\t ]*(?=\n|$)', re.IGNORECASE)
 _ESCAPED_CELL = re.compile(r"\$'((?:[^\\]|\\[\\nrt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4})*)'")
@@ -73,11 +76,11 @@ class Table:
         """Returns the table under each of its possible delimiters, the likeliest first."""
         return [replace(self, delimiters=delimiter) for delimiter in self.delimiters]
 
-    def peek(self) -> list[Row]:
+    def peek(self, num_rows: int = _NUM_HEAD_ROWS) -> list[Row]:
         """Returns the first rows, and forgives wrong quotes, which a title may have."""
         rows: list[Row] = []
         with suppress(TableError):  # A cell is too long, as under a wrong delimiter.
-            rows.extend(islice(self._parse(strict=False), _NUM_HEAD_ROWS))
+            rows.extend(islice(self._parse(strict=False), num_rows))
         return rows
 
     def find_header(self, score: Callable[[list[str]], float]) -> tuple[Row, Table] | None:
@@ -95,6 +98,11 @@ class Table:
         lines = [row.line for row in rows]
         return header, replace(reading, first_line=lines[1]) if lines[1:] else replace(reading, text="")
 
+    def make_error(self, line: int, expected: str) -> TableError:
+        """Returns the error for a line that is not as expected, and quotes it."""
+        text = next(islice(_LINE.finditer(self.text), line - 1, None))[0].strip()
+        return TableError(self.path, line, f"expected {expected}, got {text[:_MAX_QUOTED_CHARS]!r}")
+
     def _parse(self, *, strict: bool) -> Iterator[Row]:
         matches = islice(_LINE.finditer(self.text), self.first_line - 1, None)
         lines: Iterator[str] = (match[0] for match in matches)
@@ -106,8 +114,10 @@ class Table:
         reader = csv.reader(lines, delimiter=self.delimiter, skipinitialspace=True, strict=strict)
         line = self.first_line
         try:
-            for raw_cells in reader:
-                cells = list(map(str.strip, raw_cells))
+            for cells in reader:
+                text = "".join(cells)
+                if " " in text or not text.isprintable():  # faster than stripping a row of pixels
+                    cells = list(map(str.strip, cells))
                 if any(cells):
                     yield Row(line, cells)
                 line = self.first_line + reader.line_num

@@ -101,12 +101,6 @@ def quote_for_shell(path: object) -> str:
     return shlex.quote(f"./{text}" if text.startswith("-") else text)
 
 
-def escape_for_spreadsheet(text: object) -> str:
-    """Returns the text of a cell, with an apostrophe where a spreadsheet would take it for a formula."""
-    cell = escape_invisible(text)
-    return f"'{cell}" if cell.lstrip().startswith(("=", "+", "-", "@")) else cell
-
-
 def escape_markdown(text: object) -> str:
     """Returns the text escaped for paragraphs and table cells of GitHub's Markdown."""
     return _MARKDOWN.sub(r"\\\g<0>", escape_invisible(text))

@@ -187,7 +187,7 @@ def test_files_of_one_picture_each_are_refused(tmp_path: Path) -> None:
 
 def test_a_table_of_something_else_is_named(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("file,label\na.png,cat\n")
-    with pytest.raises(DanceError, match=r"a.csv: no table of pixels .*a.png"):
+    with pytest.raises(DanceError, match=r"a.csv, line 2: expected a table of pixels.*a.png"):
         data.load(tmp_path / "a.csv")
 
 

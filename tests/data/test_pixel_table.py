@@ -177,18 +177,18 @@ LINES = ["Digits", "", *make_lines()]
         (replace_cell(LINES, 20, 3, "#REF!"), r"line 20: column 4 \('pixel2'\) is '#REF!'"),
         (replace_cell(LINES, 4, 64, ""), r"line 4: column 65 \('pixel63'\) is empty"),
         (replace_cell(LINES, 9, 3, "inf"), "line 9: .* is 'inf'"),
-        (replace_cell(LINES, 9, 3, '"7'), "line 9: the table has 65 columns"),
+        (replace_cell(LINES, 9, 3, '"7'), "line 9: a quote is not closed"),
         (replace_cell(LINES, 9, 3, "7,5"), "line 9: the table has 65 columns, .* has 66"),
         (replace_cell(LINES, 9, 0, "1x"), "line 9: the label '1x'"),
-        ([*LINES, "1,0,25"], "line 28: the table has 65 columns, but '1,0,25' has 3"),
+        ([*LINES, "1,0,25"], "line 28: the table has 65 columns, but this row has 3"),
         ([*LINES, "Total," + ",".join(map(str, PIXELS.sum(0)))], "line 28: it is a total"),
         ([*make_lines("", "P"), ",".join(map(str, PIXELS.sum(0)))], "line 25: it is a total"),
         (make_lines("age,kind,P", "age,digit,P"), "line 2: .*'age'.* and .*'kind'.* may both be the labels"),
         (make_lines("", "digit,P,L"), "line 1: 97 columns of numbers are not"),
         (make_lines("label,P", "P"), "line 1: 65 headings for rows of 64 cells"),
         (make_lines("N", "P")[:1], "line 1: a header without rows"),
-        (make_lines("", "P", ";", lambda value: f"{16 * value:,}"), "line 1: .* may be thousands"),
-        (["emotion,pixels", "0," + " ".join(NUMBERS)], "line 2 is '0,0 1 2 .* one in each cell"),
+        (make_lines("", "P", ";", lambda value: f"{16 * value:,}"), "line 1: .* may be .* no separators"),
+        (["emotion,pixels", "0," + " ".join(NUMBERS)], "line 2: .* one in each cell, got '0,0 1 2"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -286,8 +286,7 @@ def test_gradients_are_no_header(tmp_path):
     check(data.load(tmp_path / "a.csv"), None, pixels)
 
 
-def test_numpy_parses_the_usual_forms(tmp_path, monkeypatch):
-    monkeypatch.delattr(pixel_cells._Parser, "_parse_row")
+def test_decimal_commas_beside_names_and_empty_cells(tmp_path):
     check(load(tmp_path, make_lines("file,label,P", "file,name,P,blank", ";", "{},0".format)), NAMES)
     check(load(tmp_path, make_lines("", "digit,P,blank", ", ")))
     check(load(tmp_path, make_lines(form='"{},0"'.format)))

@@ -10,7 +10,13 @@ from contextvars import ContextVar
 
 _SPACE = re.compile(r"[\u00a0\u2000-\u200a\u202f\u205f]")
 _INVISIBLE = re.compile(r"[\u00ad\u200b\u2060\ufeff]")
+# Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
+_MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
 _KEEPS_SPELLINGS = ContextVar("keeps_spellings", default=False)
+
+
+def is_missing(cell: str) -> bool:
+    return _MISSING.fullmatch(cell) is not None
 
 
 def clean_label(text: str) -> str:

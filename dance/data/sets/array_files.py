@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from dance.data.common.reading import reading
 from dance.data.sets.arrays import collect_arrays
 from dance.data.sets.pickled import load_pickled
-from dance.data.sets.pixel_lines import has_rows
+from dance.data.sets.pixel_rows import has_rows
 from dance.data.sets.pixels import StoredArray, wrap_array
 from dance.errors import DanceError
 

@@ -16,15 +16,26 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dance.base.tables import ERROR_CELL
 from dance.data.common.key_names import keep_letters, means_labels
-from dance.data.guesses.label_columns import MIN_ROWS_TO_JUDGE, is_missing
-from dance.data.guesses.split_lists import are_split_names, is_split_heading, may_head_classes
-from dance.data.guesses.table_files import LABEL_HEADINGS
-from dance.data.guesses.tables import ROW_NUMBER_HEADINGS
+from dance.data.common.label_text import is_missing
 from dance.data.sets.pixel_cells import Cells
-from dance.data.sets.pixel_lines import MIN_PIXELS, TableError, is_error_cell
+from dance.data.sets.pixel_rows import MIN_PIXELS
 
-_CLASS_HEADINGS = (*LABEL_HEADINGS, "digit", "letter", "character", "emotion")
+_CLASS_HEADING = re.compile(
+    "category|diagnosis|dx|breed|species|digit|letter|character|emotion|(label|class)id"
+)
+# The headings of row numbers: none in spreadsheets, "Unnamed: 0" in pandas, "X" in R.
+_ROW_NUMBER_HEADINGS = ("", "index", "unnamed", "x", "row", "nr", "no")
+_SPLIT = "(train(ing)?|test(ing)?|val(id(ation|ate)?)?|dev|eval(uation)?|holdout|heldout)"
+_DIVISION = "(split|partition|k?fold|subset)s?"
+_SPLIT_NAME = re.compile(f"(public|private)?{_SPLIT}+(set|data)?|{_DIVISION}|extra|unlabell?ed|unused")
+_SPLIT_HEADING = re.compile(
+    f"(data|dataset|cv|official|strat|{_SPLIT}*)({_DIVISION}|set)(id|idx|index|name|no|num|number)?"
+    f"|(is|in|for){_SPLIT}(image|img|set)?"
+)
+# Among those, the ones that are as usual for the kind of an image.
+_SET_HEADING = re.compile("(data)?(sub)?sets?(id|idx|index|name|no|num|number)?|folds?(id|name)?")
 _ID_HEADING = re.compile(r".*(id|idx|index|file|filename|path)|level|rownames?")
 # Among those, the ids of something that several images may show, such as person_id.
 _GROUP_ID_HEADING = re.compile(r"(?!(image|img|photo|picture|sample|row|record|file)?id$).*id|level")
@@ -34,6 +45,7 @@ _NUM_SAMPLE_ROWS = 2000  # These decide where labels without a heading are.
 # A value that fills more of a column than this is the background of the images.
 _MAX_CLASS_SHARE = 0.75
 _MAX_CLASS_LEVEL = 1 / 8  # of the brightest pixel
+_MIN_INDEX_ROWS = 20  # Fewer distinct values may be labels.
 _MAX_SCATTERED_CLASSES = 32  # whose numbers have gaps
 _MAX_SINGLE_IMAGE_CLASSES = 99  # A font has one image for each of ASCII's 95 characters.
 _MAX_CLASS_NUMBER = 1 << 24  # float32 cannot tell larger ones apart
@@ -87,7 +99,7 @@ def find_roles(cells: Cells, *, takes_runner_up: bool = False) -> Roles:
 
 def is_absent(cell: str) -> bool:
     """Returns whether a cell stands for a missing value, or is the error of a spreadsheet's formula."""
-    return is_missing(cell) or is_error_cell(cell)
+    return is_missing(cell) or ERROR_CELL.fullmatch(cell) is not None
 
 
 def find_words(cells: Cells, column: int) -> list[int]:
@@ -171,8 +183,8 @@ def _find_pixels_by_values(cells: Cells, columns: Sequence[int], takes_runner_up
             if is_conspicuous[position] and _looks_like_classes(sample, position):
                 roles.doubtful_pixel = pixels[position]
     if not _is_image_size(len(pixels)):
-        raise TableError(
-            cells.line_numbers[0],
+        raise cells.make_error(
+            0,
             f"{len(pixels)} columns of numbers are not the pixels of a square grey image; name the pixels "
             "pixel0, pixel1, ... in a header, or save other images with numpy.savez(file, images=..., "
             "labels=...)",
@@ -198,7 +210,7 @@ def _find_conspicuous(values: NDArray[np.float64]) -> NDArray[np.bool_]:
 
 def _is_headed_as_labels(cells: Cells, column: int) -> bool:
     heading = keep_letters(cells.get_heading(column))
-    return means_labels(heading) or heading in _CLASS_HEADINGS or heading in ("labelid", "classid")
+    return means_labels(heading) or _CLASS_HEADING.fullmatch(heading) is not None
 
 
 def _counts_rows(cells: Cells, columns: Sequence[int], column: int) -> bool:
@@ -322,9 +334,9 @@ def _choose_labels(cells: Cells, extra_columns: Sequence[int], roles: Roles) -> 
         if column in named_columns:
             candidates.append(column)
         elif _is_index(cells, column, has_labels=bool(named_columns)):
-            if not cells.headings or keep_letters(cells.get_heading(column)) not in ROW_NUMBER_HEADINGS:
+            if not cells.headings or keep_letters(cells.get_heading(column)) not in _ROW_NUMBER_HEADINGS:
                 roles.unused[column] = _TELLS_ROWS_APART
-        elif is_split_heading(cells.get_heading(column)) or are_split_names(set(cells.list_texts(column))):
+        elif _lists_splits(cells, column):
             roles.unused[column] = _LISTS_SPLITS
         else:
             candidates.append(column)
@@ -334,7 +346,7 @@ def _choose_labels(cells: Cells, extra_columns: Sequence[int], roles: Roles) -> 
         roles.labels = [min(named_columns, key=lambda column: _rank_heading(cells.headings[column]))]
     elif len(candidates) > 1:
         names = " and ".join(map(cells.describe_column, candidates[:2]))
-        raise TableError(cells.line_numbers[0], f"{names} may both be the labels; name one label in a header")
+        raise cells.make_error(0, f"{names} may both be the labels; name one label in a header")
     else:
         roles.labels = candidates
         for column in candidates:
@@ -345,17 +357,23 @@ def _choose_labels(cells: Cells, extra_columns: Sequence[int], roles: Roles) -> 
             roles.unused[column] = f"{cells.describe_column(roles.labels[0])} has the labels"
 
 
+def _lists_splits(cells: Cells, column: int) -> bool:
+    names = map(keep_letters, set(cells.list_texts(column)))
+    heading = keep_letters(cells.get_heading(column))
+    return _SPLIT_HEADING.fullmatch(heading) is not None or all(map(_SPLIT_NAME.fullmatch, names))
+
+
 def _may_have_classes(cells: Cells, column: int) -> bool:
     """Returns whether a column of numbers that looks like an index or like splits could also be labels."""
     values = cells.values[:, column].astype(np.float64)
     if find_words(cells, column) or not _are_integers(values) or (np.abs(values) > _MAX_CLASS_NUMBER).any():
         return False
-    heading = cells.get_heading(column)
-    if is_split_heading(heading):
-        return may_head_classes(heading)
+    heading = keep_letters(cells.get_heading(column))
+    if _SPLIT_HEADING.fullmatch(heading):
+        return _SET_HEADING.fullmatch(heading) is not None
     num_distinct = len(set(cells.list_texts(column)))
     if _is_headed_as_index(cells, column):
-        is_group_id = _GROUP_ID_HEADING.fullmatch(keep_letters(heading)) is not None
+        is_group_id = _GROUP_ID_HEADING.fullmatch(heading) is not None
         return is_group_id and num_distinct < len(cells.values)
     return num_distinct <= _MAX_SINGLE_IMAGE_CLASSES
 
@@ -370,7 +388,7 @@ def _is_headed_as_index(cells: Cells, column: int) -> bool:
     if not cells.headings or cells.headings[column].isdecimal():
         return False
     heading = keep_letters(cells.headings[column])
-    return heading in ROW_NUMBER_HEADINGS or _ID_HEADING.fullmatch(heading) is not None
+    return heading in _ROW_NUMBER_HEADINGS or _ID_HEADING.fullmatch(heading) is not None
 
 
 def _is_index(cells: Cells, column: int, *, has_labels: bool) -> bool:
@@ -379,7 +397,7 @@ def _is_index(cells: Cells, column: int, *, has_labels: bool) -> bool:
     num_distinct = len(set(cells.list_texts(column)))
     if _is_headed_as_index(cells, column):
         return has_labels or 2 * num_distinct >= num_rows
-    return num_distinct == num_rows >= MIN_ROWS_TO_JUDGE
+    return num_distinct == num_rows >= _MIN_INDEX_ROWS
 
 
 def _are_one_hot(cells: Cells, columns: Sequence[int]) -> bool:

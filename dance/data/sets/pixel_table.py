@@ -1,6 +1,6 @@
 """Reads a table with one image per line, as MNIST has at Kaggle and OpenML, into images and labels.
 
-`pixel_lines.py` finds the header and the rows, `pixel_cells.py` parses them, and `pixel_columns.py` decides
+`pixel_rows.py` finds the header and the rows, `pixel_cells.py` parses them, and `pixel_columns.py` decides
 what each column holds. Whatever is skipped or guessed gets a note, and a fault an error with its line.
 """
 
@@ -18,16 +18,15 @@ from numpy.typing import NDArray
 
 from dance.data.common.images import format_count, shorten_name
 from dance.data.common.labels import unify_case
-from dance.data.sets.pixel_cells import Cells, make_cell_error, narrow_to_bytes, read_cells
+from dance.data.sets.pixel_cells import Cells, narrow_to_bytes, read_cells
 from dance.data.sets.pixel_columns import Roles, find_roles, find_words, has_names, is_absent
-from dance.data.sets.pixel_lines import TableError, describe_lines, iterate_lines, read_head
+from dance.data.sets.pixel_rows import describe_lines, read_head
 from dance.data.sets.pixels import StoredArray, wrap_array
 from dance.errors import DanceError
 
 _SUMMARY = re.compile(r"(grand )?totals?|sum|mean|average", re.IGNORECASE)
 _MIN_ROWS_WITH_SUM = 4
 _MAX_COLUMN_NOTES = 3
-_UNDECODED_BYTE = re.compile("[\udc80-\udcff]")  # as errors="surrogateescape" leaves it
 
 
 def read_pixel_table(path: Path, *, takes_runner_up: bool = False) -> dict[str, StoredArray]:
@@ -37,15 +36,13 @@ def read_pixel_table(path: Path, *, takes_runner_up: bool = False) -> dict[str, 
     """
     try:
         return _read_table(path, takes_runner_up)
-    except TableError as error:
-        raise DanceError(f"{path}, {error}") from None
     except ValueError as error:  # It begins with the path.
         raise DanceError(str(error)) from None
 
 
 def _read_table(path: Path, takes_runner_up: bool) -> dict[str, StoredArray]:
-    head, lines = read_head(path, iterate_lines(path))
-    cells = read_cells(head, lines)
+    head = read_head(path)
+    cells = read_cells(head)
     roles = find_roles(cells, takes_runner_up=takes_runner_up)
     pixels = _read_pixels(cells, roles.pixels)
     _reject_summary(cells, pixels)
@@ -85,9 +82,7 @@ def _read_pixels(cells: Cells, columns: Sequence[int]) -> NDArray[Any]:
     is_finite = np.isfinite(pixels)
     if not is_finite.all():
         row, position = divmod(int(is_finite.argmin()), len(columns))
-        column = columns[position]
-        cell = cells.list_texts(column)[row]
-        raise make_cell_error(cells.line_numbers[row], cells.describe_column(column), cell)
+        raise cells.make_pixel_error(row, columns[position])
     return pixels
 
 
@@ -102,7 +97,7 @@ def _reject_summary(cells: Cells, pixels: NDArray[Any]) -> None:
         if _SUMMARY.fullmatch(text) and list(texts.values()).count(text) == 1:
             is_summary = True
     if is_summary:
-        raise TableError(cells.line_numbers[-1], "it is a total or a mean, and no image; delete the line")
+        raise cells.make_error(last_row, "it is a total or a mean, and no image; delete the line")
 
 
 def _describe_columns(path: Path, cells: Cells, roles: Roles) -> list[str]:
@@ -143,19 +138,13 @@ def _read_labels(cells: Cells, column: int) -> tuple[NDArray[Any], NDArray[np.bo
     """Returns the numbers or names in a column, and which rows have one."""
     if not has_names(cells, column):
         for row in find_words(cells, column):
-            raise TableError(
-                cells.line_numbers[row],
+            raise cells.make_error(
+                row,
                 f"the label {shorten_name(cells.texts[column][row])!r} in {cells.describe_column(column)} "
                 "stands among numbers; give it a number, or delete the line",
             )
         values = cells.values[:, column]
         return values, np.isfinite(values)
     names = [normalize("NFC", name) for name in cells.list_texts(column)]
-    for row, name in enumerate(names):
-        if _UNDECODED_BYTE.search(name):
-            raw_name = name.encode("utf-8", "surrogateescape")
-            raise TableError(
-                cells.line_numbers[row], f"the label {raw_name!r} is not UTF-8; save the file as UTF-8"
-            )
     is_labelled = np.array([not is_absent(name) for name in names])
     return np.array(unify_case(names)), is_labelled

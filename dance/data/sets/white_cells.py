@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import io
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
@@ -10,6 +9,7 @@ from xml.etree import ElementTree
 
 import numpy as np
 
+from dance.base.tables import parse_table
 from dance.data.common.picture import import_pillow
 
 if TYPE_CHECKING:
@@ -65,7 +65,8 @@ def read_barcelona(files: Files) -> Iterator[Cell]:
 
 
 def read_bccd(files: Files, labels: Files) -> Iterator[Cell]:
-    for row in csv.DictReader(labels.read("labels.csv").decode().splitlines()):
+    header, *rows = _read_rows(labels, "labels.csv")
+    for row in (dict(zip(header, cells, strict=False)) for cells in rows):
         stem = f"BloodImage_{int(row['Image']):05}"
         annotation = f"BCCD/Annotations/{stem}.xml"
         if row["Category"].lower() not in CLASSES or annotation not in files.paths:
@@ -80,9 +81,13 @@ def read_bccd(files: Files, labels: Files) -> Iterator[Cell]:
 
 
 def read_tecom(files: Files, part: int = 1, window: int = 120) -> Iterator[Cell]:
-    _, *rows = csv.reader(files.read(f"Class Labels of Dataset {part}.csv").decode().splitlines())
+    _, *rows = _read_rows(files, f"Class Labels of Dataset {part}.csv")
     for number, label, *_ in rows:
         yield Cell(read_picture(files, f"Dataset {part}/{int(number):03}.bmp"), int(label) - 1, window)
+
+
+def _read_rows(files: Files, path: str) -> list[list[str]]:
+    return [row.cells for row in parse_table(path, files.read(path).decode(), ",")]
 
 
 def crop_all(cells: Iterator[Cell]) -> list[tuple[Image, int]]:

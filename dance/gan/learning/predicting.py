@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -18,7 +16,7 @@ from torch import Tensor, nn
 
 from dance.base.files import write_file
 from dance.base.progress import track_progress
-from dance.base.write_text import escape_for_spreadsheet
+from dance.base.tables import format_table
 from dance.data import Fit, FolderDataset, FolderIndex
 from dance.data.common.pages import Page, allow_large_images
 from dance.data.common.picture import contain
@@ -57,16 +55,14 @@ def write_predictions(
         for page, logits in results:
             write_image(out / names[page], png_of(_draw_mask(logits, page, pad)))
         return len(pages)
-    rows = [["file", "slice", "predicted class", *map(escape_for_spreadsheet, about.class_names)]]
+    rows = []
     try:
         for page, logits in results:
-            texts = [os.path.relpath(page.path, root), about.class_names[int(logits.argmax())]]
-            path, name = map(escape_for_spreadsheet, texts)
-            rows.append([path, str(page.number), name, *(f"{x:.4f}" for x in logits.softmax(0).tolist())])
+            name = about.class_names[int(logits.argmax())]
+            shares = [f"{x:.4f}" for x in logits.softmax(0).tolist()]
+            rows.append([os.path.relpath(page.path, root), str(page.number), name, *shares])
     finally:
-        text = io.StringIO()
-        csv.writer(text).writerows(rows)
-        write_file(out, text.getvalue().encode("utf-8-sig", "backslashreplace"))
+        write_file(out, format_table(["file", "slice", "predicted class", *about.class_names], rows))
     return len(pages)
 
 
