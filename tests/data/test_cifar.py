@@ -159,6 +159,12 @@ def test_cifar_by_its_path(tmp_path: Path, batches: dict[str, np.ndarray]) -> No
         data.load(tmp_path / "root")
 
 
+def test_cifar_beside_its_unpacked_copy(tmp_path, batches):
+    write_archive(tmp_path / "data" / "cifar10", batches)
+    write_python(tmp_path / "data" / "cifar10" / "cifar-10-batches-py", batches)
+    assert len(data.load("cifar10").images) == 5 * COUNT
+
+
 def test_several_sets_in_a_folder_are_named(tmp_path: Path, batches: dict[str, np.ndarray]) -> None:
     write_python(tmp_path / "cifar-10-batches-py", batches)
     (tmp_path / "cifar-100-python").mkdir()

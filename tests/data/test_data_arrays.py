@@ -242,8 +242,8 @@ def test_more_than_memory_holds_is_refused_before_it_is_read(tmp_path: Path) -> 
 
 def test_other_files_are_named_by_what_they_are(tmp_path: Path) -> None:
     for start, message in (
-        (b"\x89HDF\r\n\x1a\n", "an HDF5 file, which is not read; open it in Python"),
-        (b"\x89PNG\r\n\x1a\n", "a single image, .*folder"),
+        (b"\x89HDF\r\n\x1a\n", "a file that begins .*HDF.* in Python"),
+        (b"\x89PNG\r\n\x1a\n", "a file that begins .*PNG.*folder"),
         (b"hello, world", "a file that begins b'hello"),
     ):
         (tmp_path / "a.npz").write_bytes(start)

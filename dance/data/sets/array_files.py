@@ -25,9 +25,8 @@ from dance.data.sets.pixels import StoredArray, wrap_array
 from dance.errors import DanceError
 
 _ARRAY_SUFFIXES = (".npz", ".npy", ".pt", ".pth", ".safetensors", ".pkl", ".pickle")
-_TABLE_SUFFIXES = (".csv", ".tsv", ".txt")
-# The reader of tables refuses these with their remedy.
-_PACKED_TABLE_SUFFIXES = (".csv.gz", ".tsv.gz", ".xlsx", ".xls", ".ods")
+# The reader of tables refuses packed ones with their remedy.
+_TABLE_SUFFIXES = (".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".xlsx", ".xls", ".ods")
 # A dataset has fewer files than this, even with a file for the images and the labels of each split.
 _MAX_FILES = 20
 _MAX_UNPACKED_BYTES = 2 * 10**9
@@ -37,17 +36,6 @@ _NPY_MAGIC = b"\x93NUMPY"
 _GZIP_MAGIC = b"\x1f\x8b"
 _ZIP_MAGIC = b"PK"
 _PICKLE_MAGIC = b"\x80"
-_UNSUPPORTED_FORMATS = {
-    b"\x89HDF": "an HDF5 file",
-    b"MATLAB 5": "a MATLAB file",
-    b"%PDF": "a PDF",
-    b"PAR1": "a Parquet file",
-    b"ARROW1": "an Arrow file",
-    b"Rar!": "a RAR archive",
-    b"7z\xbc\xaf": "a 7z archive",
-    **dict.fromkeys((b"\x89PNG", b"\xff\xd8\xff", b"GIF8"), "a single image"),
-    **dict.fromkeys((b"II*\0", b"MM\0*"), "an image, or several pages"),
-}
 # An unnamed pair, as in torchvision's training.pt, gets the names "training" and "training labels".
 _PAIR_NAMES = {"arr_0": "", "arr_1": "labels"}
 
@@ -82,7 +70,7 @@ def has_pixel_table(path: Path) -> bool:
     """Returns whether a file is a table, or a folder has one that is wide enough for pixels."""
     if path.is_dir():
         return any(has_pixel_table(file) and _has_arrays(file) for file in path.iterdir() if file.is_file())
-    return path.name.lower().endswith(_TABLE_SUFFIXES + _PACKED_TABLE_SUFFIXES)
+    return path.name.lower().endswith(_TABLE_SUFFIXES)
 
 
 def _has_arrays(file: Path) -> bool:
@@ -107,7 +95,7 @@ def _open_file(path: Path, takes_runner_up: bool) -> dict[str, StoredArray]:
         return {"arr_0": _open_npy(path)}
     if suffix == ".safetensors":
         return _open_safetensors(path)
-    if path.name.lower().endswith(_PACKED_TABLE_SUFFIXES):
+    if has_pixel_table(path):
         return read_pixel_table(path, takes_runner_up=takes_runner_up)
     if magic.startswith(_ZIP_MAGIC):
         return _open_zip(path)
@@ -115,28 +103,16 @@ def _open_file(path: Path, takes_runner_up: bool) -> dict[str, StoredArray]:
         return collect_arrays(str(path), _load_torch(path))
     if magic.startswith(_GZIP_MAGIC):
         return collect_arrays(str(path), _load_gzip(path))
-    if suffix in _TABLE_SUFFIXES:
-        return read_pixel_table(path, takes_runner_up=takes_runner_up)
     if magic.startswith(_PICKLE_MAGIC) or suffix in (".pkl", ".pickle"):
         return collect_arrays(str(path), load_pickled(path, path.read_bytes()))
-    for prefix, description in _UNSUPPORTED_FORMATS.items():
-        if magic.startswith(prefix):
-            raise _make_format_error(path, description)
     raise _make_format_error(path, f"a file that begins {magic!r}")
 
 
 def _make_format_error(path: Path, description: str) -> DanceError:
-    """Returns the error for an unsupported file, with a remedy that suits its description."""
-    if "image" in description:
-        remedy = "give the folder that it is in"
-    elif "archive" in description:
-        remedy = "unpack it and give its folder"
-    else:
-        remedy = (
-            "open it in Python and save the images with numpy.savez(file, images=..., labels=...), or "
-            "pass them as run(config, data=...)"
-        )
-    return DanceError(f"{path}: {description}, which is not read; {remedy}")
+    return DanceError(
+        f"{path}: {description}, which is not read; give the folder of an image, unpack an archive, or open "
+        "other files in Python and save the images with numpy.savez(file, images=..., labels=...)"
+    )
 
 
 def _open_safetensors(path: Path) -> dict[str, StoredArray]:

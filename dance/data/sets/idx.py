@@ -12,8 +12,10 @@ import os
 import re
 import struct
 import zlib
+from bisect import insort
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from io import BufferedIOBase
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dance.data.common.images import ImageData
+from dance.data.common.key_names import SPLITS
 from dance.data.common.picture import Fit
 from dance.data.common.reading import reading
 from dance.data.sets.pixels import collect_images, wrap_array
@@ -40,30 +43,15 @@ _FILE_NAME = re.compile(
     r"(?P<content>image|label)",
     re.IGNORECASE,
 )
-_SPLIT_BY_WORD = {"t10k": "test", "test": "test", "val": "val"}  # All other files are for training.
 _IDX_MARK = re.compile(r"^[^.].*(idx|ubyte)", re.IGNORECASE)
 # An IDX file has no extension, or one that archives, browsers and wget add; image_idx3.png is an image.
 _IDX_SUFFIX = re.compile(r"|\.(gz|bin|\d+|idx.*|.*ubyte.*)", re.IGNORECASE)
 _GZIP_MAGIC = b"\x1f\x8b"
-_HEADER_NBYTES = 4
-_MAX_NDIM = 4
-# deflate packs at most 1,032 bytes into one, so a header that says more is damaged.
-_MAX_GZIP_RATIO = 1032
+_HEADER = re.compile(rb"\0\0[\x08\x09\x0b-\x0e][\x01-\x04]")
+_BLOCK_NBYTES = 1 << 20
 # These limit the search for IDX files, so that a tree of a million photos is not walked.
 _MAX_DEPTH = 4
 _MAX_ENTRIES = 10_000
-
-
-class _Header(NamedTuple):
-    dtype: str
-    ndim: int
-
-
-class _Role(NamedTuple):
-    """The purpose of a file within its dataset."""
-
-    split: str  # "train", "test" or "val"
-    content: str  # "image" or "label"
 
 
 class SplitFiles(NamedTuple):
@@ -97,77 +85,46 @@ def find_idx(path: Path) -> list[IdxFiles]:
     """Returns the datasets in a folder, a few levels deep, or the one that a file belongs to."""
     datasets = []
     for files in _group_by_dataset(path if path.is_dir() else path.parent):
-        if _Role("test", "image") not in files:
-            files = _rename_split(files, "val", "test")
-        if _Role("train", "image") not in files:
-            files = _rename_split(files, "test", "train")
-        if _Role("train", "image") not in files:
-            continue
         if path.is_dir() or any(path in copies for copies in files.values()):
-            datasets.append(_choose_files(files))
-    return datasets
+            # Of the splits that have images, the first is for training, and the second for testing.
+            names = [split for split in SPLITS if (split, "image") in files]
+            names = names[:2] if "train" in names else names[:1]
+            splits = [SplitFiles(files[x, "image"][0], files.get((x, "label"), [None])[0]) for x in names]
+            duplicates = [file for copies in files.values() for file in copies[1:]]
+            datasets.append(IdxFiles(splits=splits, duplicates=duplicates))
+    return [dataset for dataset in datasets if dataset.splits]
 
 
-def _group_by_dataset(root: Path) -> list[dict[_Role, list[Path]]]:
-    """Returns the files of each dataset by role. They share a folder and the start of their names."""
-    datasets: dict[tuple[Path, str], dict[_Role, list[Path]]] = {}
+def _group_by_dataset(root: Path) -> list[dict[tuple[str, str], list[Path]]]:
+    """Returns the files of each dataset, which share a folder and the start of their names.
+
+    Their keys are a split and "image" or "label". Copies are in the order "name", "name.gz", "name (1).gz".
+    """
+    datasets: dict[tuple[Path, str], dict[tuple[str, str], list[Path]]] = {}
     for file, match in _walk_idx_names(root):
         folder = file.parent
         while "idx" in folder.name.lower():  # Kaggle's archives unpack each file into a folder of its name.
             folder = folder.parent
-        split_word = match["split"] or ""
-        role = _Role(_SPLIT_BY_WORD.get(split_word.lower(), "train"), match["content"].lower())
+        split = (match["split"] or "train").lower().replace("t10k", "test")
         files = datasets.setdefault((folder, match["dataset"].lower()), {})
-        files.setdefault(role, []).append(file)
+        copies = files.setdefault((split, match["content"].lower()), [])
+        insort(copies, file, key=lambda copy: (len(copy.name), str(copy)))
     return list(datasets.values())
-
-
-def _rename_split(files: dict[_Role, list[Path]], old_split: str, new_split: str) -> dict[_Role, list[Path]]:
-    """Returns the files with those of `old_split` standing in for `new_split`."""
-    new_files = {}
-    for role, copies in files.items():
-        split = new_split if role.split == old_split else role.split
-        new_files[_Role(split, role.content)] = copies
-    return new_files
-
-
-def _choose_files(files: dict[_Role, list[Path]]) -> IdxFiles:
-    """Chooses one file per role. The shortest name wins: "name", then "name.gz", then "name (1).gz"."""
-    file_by_role = {}
-    duplicates = []
-    for role, copies in files.items():
-        file_by_role[role] = min(copies, key=lambda file: (len(file.name), str(file)))
-        duplicates += [file for file in copies if file != file_by_role[role]]
-    splits = []
-    for split in ("train", "test"):
-        images = file_by_role.get(_Role(split, "image"))
-        if images is not None:
-            splits.append(SplitFiles(images, file_by_role.get(_Role(split, "label"))))
-    return IdxFiles(splits=splits, duplicates=duplicates)
 
 
 def is_idx(path: Path) -> bool:
     """Returns whether a file starts with an IDX header, gzipped or not."""
     try:
-        with open(path, "rb") as file:
-            first_bytes = file.read(_HEADER_NBYTES)
-        if first_bytes.startswith(_GZIP_MAGIC):
-            with gzip.open(path) as gzip_file:
-                first_bytes = gzip_file.read(_HEADER_NBYTES)
+        with _open(path) as file:
+            return _HEADER.fullmatch(file.read(4)) is not None
     except (OSError, EOFError, zlib.error):
         return False
-    header = _parse_header(first_bytes)
-    return header is not None and 0 < header.ndim <= _MAX_NDIM
 
 
-def _parse_header(first_bytes: bytes) -> _Header | None:
-    """Parses the first four bytes of a file; returns None if they are not those of an IDX file."""
-    if len(first_bytes) != _HEADER_NBYTES:
-        return None
-    zeros, dtype_code, ndim = struct.unpack(">HBB", first_bytes)
-    if zeros != 0 or dtype_code not in _DTYPES:
-        return None
-    return _Header(_DTYPES[dtype_code], ndim)
+def _open(path: Path) -> BufferedIOBase:
+    with open(path, "rb") as file:
+        is_gzipped = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
+    return gzip.open(path) if is_gzipped else open(path, "rb")
 
 
 def find_related_files(path: Path) -> IdxFiles:
@@ -227,31 +184,23 @@ def read_idx(path: Path, dimensions: int | None = None) -> NDArray[Any]:
         >>> labels = dance.data.sets.idx.read_idx(Path("train-labels-idx1-ubyte.gz"), 1)
     """
     remedy = "delete it and get it again (`dance data fetch`)"
-    with reading(path, remedy), open(path, "rb") as raw_file:
-        is_gzipped = raw_file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
-        raw_file.seek(0)
-        file = gzip.GzipFile(fileobj=raw_file) if is_gzipped else raw_file
-        header = _parse_header(file.read(_HEADER_NBYTES))
-        if header is None or dimensions not in (None, header.ndim):
+    with reading(path, remedy), _open(path) as file:
+        header = file.read(4)
+        if not _HEADER.fullmatch(header) or dimensions not in (None, header[3]):
             detail = "" if dimensions is None else f" of {dimensions} dimensions"
             raise DanceError(f"{path}: not an IDX file{detail}; {remedy}")
-        shape_format = struct.Struct(f">{header.ndim}I")
-        shape = shape_format.unpack(file.read(shape_format.size))
-
-        nbytes = math.prod(shape) * np.dtype(header.dtype).itemsize
-        size_message = f"{path}: the header says {nbytes} bytes of data"
-        max_nbytes = path.stat().st_size
-        if is_gzipped:
-            max_nbytes *= _MAX_GZIP_RATIO
-        if nbytes > max_nbytes:  # This is checked before the array is allocated.
-            raise DanceError(f"{size_message}, found fewer; {remedy}")
-        array = np.empty(shape, header.dtype)
-        nbytes_read = file.readinto(array.reshape(-1).view(np.uint8).data)
-        if nbytes_read != nbytes:
-            raise DanceError(f"{size_message}, found {nbytes_read}; {remedy}")
-        if file.read(1):
-            raise DanceError(f"{size_message}, found more; {remedy}")
-        return array
+        dtype = np.dtype(_DTYPES[header[2]])
+        shape = struct.unpack(f">{header[3]}I", file.read(4 * header[3]))
+        nbytes = math.prod(shape) * dtype.itemsize
+        body = bytearray()
+        while len(body) <= nbytes and (
+            block := file.read(_BLOCK_NBYTES)
+        ):  # A damaged header may say any size.
+            body += block
+        if len(body) != nbytes:
+            found = "more" if len(body) > nbytes else len(body)
+            raise DanceError(f"{path}: the header says {nbytes} bytes of data, found {found}; {remedy}")
+        return np.frombuffer(body, dtype).reshape(shape)
 
 
 def _walk_idx_names(folder: Path) -> Iterator[tuple[Path, re.Match[str]]]:
