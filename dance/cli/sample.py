@@ -242,11 +242,8 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
     if out.is_dir():
         notes += [f"warning: {text}" for text in failures.describe(Path(run.resolve().name))]
         path = out / CARD
-        # Version 0.11 wrote only images into the folder, and no masks.
-        if not config.card_inside or (info.is_of_0_11 and not (out / "dataset.json").exists()):
+        if not config.card_inside:
             path = locate_outer_card(out)
-            if config.card_inside and not os.access(path.parent, os.W_OK):
-                return
         write_card(path, run, info, drawn.generator, drawn.site_names, notes)
         remedy = "; --no-card-inside leaves only images there" if path.parent == out else ""
         print(escape_invisible(f"{path} describes the images{remedy}"))

@@ -303,12 +303,6 @@ class ErrorFeedback(HasRankState):
         """Notes that the residual of ``key`` is zero until its next use."""
         self._empty.add(key)
 
-    # Names in earlier versions.
-    open = get_or_create
-    owes = has_residual
-    owes_any = has_any_residual
-    paid = mark_empty
-
     def save(
         self, keys: Sequence[str | None], residual: Array, velocity: Array = None
     ) -> tuple[Array, Array]:

@@ -68,10 +68,6 @@ class Before:
         for key, residual in self._borrowed:
             yield "residual", (key,), residual.reshape(-1)
 
-    # Names in earlier versions.
-    found = find_copy
-    each = iterate_copies
-
 
 def restore_arrays(arrays: Sequence[Array], flat_copy: Array, fraction: float) -> None:
     """Sets each array to fraction * array + (1 - fraction) * its part of ``flat_copy``, in place."""

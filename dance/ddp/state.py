@@ -292,8 +292,6 @@ class CompressionState(HasRankState):
             )
         self.layout.expect(self.layout.buckets)
 
-    serve = bind  # name of version 0.1
-
     def close(self) -> None:
         """Undoes `attach`; all ranks call it between the same steps.
 

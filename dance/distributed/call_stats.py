@@ -129,8 +129,6 @@ class CallStats:
         elif self.nonfinite:
             tensor.fill_(torch.nan)
 
-    spoil = fill_nan_if_nonfinite
-
 
 @dataclass(frozen=True)
 class Description:

@@ -28,7 +28,6 @@ from dance.distributed.torch_internals import default_group, get_store
 from dance.errors import VersionError
 
 Gather = Callable[[torch.Tensor], torch.Tensor]
-UNSTATED_VERSION = "0.5.0 or earlier"  # of a peer that sends none
 _VERSION_KEY = "dance/version"
 _CONFLICT_KEY = "dance/version/conflict"
 _CPU = torch.device("cpu")
@@ -62,7 +61,7 @@ def gather_first_problem(problem: str, gather: Gather) -> str:
 
 def _pop_equal_versions(settings_by_rank: Sequence[dict[str, Any]]) -> None:
     """Removes the version from the settings of each rank. Raises VersionError if they differ."""
-    rows = [{_VERSION_KEY: settings.pop(_VERSION_KEY, UNSTATED_VERSION)} for settings in settings_by_rank]
+    rows = [{_VERSION_KEY: settings.pop(_VERSION_KEY, None)} for settings in settings_by_rank]
     versions = describe_differences(rows, _VERSION_KEY, "rank")
     if versions is not None:
         raise make_version_error(versions, "rank")
@@ -175,7 +174,7 @@ class GroupGather:
     def __call__(self, values: torch.Tensor) -> torch.Tensor:
         world = dist.get_world_size(self._group)
         group = self._group or default_group()
-        if is_interruptible(group) or group in _DIRECT_GROUPS:  # earlier releases are in neither
+        if is_interruptible(group) or group in _DIRECT_GROUPS:  # whose versions are known to be equal
             self.bytes_sent += (world - 1) * (values.nbytes + SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES)
             return gather_directly(group, values)
         rows = [torch.empty_like(values, device=self._device) for _ in range(world)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -19,7 +18,6 @@ from dance.base.snapshot import (
     unwrap_snapshot,
     wrap_snapshot,
 )
-from dance.base.transcript import announce
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
@@ -70,11 +68,10 @@ class Compression(HasRankState):
 
     Attributes:
         whole_residuals: Set it to True to give the residuals in `state_dict` the shapes of the parameters
-            under HSDP too. With False they are shards; with None also, and rank 0 says so once.
+            under HSDP too, where they are otherwise shards.
     """
 
-    whole_residuals: bool | None = None
-    _has_announced_shards = False
+    whole_residuals = False
 
     def __init__(
         self,
@@ -412,23 +409,12 @@ class Compression(HasRankState):
             residuals = {name: widen_shard(shard, places.get(name)) for name, shard in residuals.items()}
         elif places:  # torch.distributed.checkpoint demands every key of a new process from the checkpoint
             state["places"] = places
-            self._announce_shards()
         state |= self._save_shards()
         discards = self._discards.state_dict(was_finite=self.low_rank.was_finite)
         if discards is not None or self._masked_keys:
             state["habits"] = (self._describe_mesh(), discards, sorted(self._masked_keys))
         # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.
         return wrap_snapshot({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
-
-    def _announce_shards(self) -> None:
-        if self.whole_residuals is None and not self._has_announced_shards and rank_and_world()[0] == 0:
-            self._has_announced_shards = True
-            announce(
-                logging.getLogger("dance.fsdp"),
-                "under HSDP, state_dict() has this rank's shards of the residuals. For the shapes of the "
-                "parameters, as in checkpoints of version 0.7, set whole_residuals = True on the result of "
-                "attach; False hides this line",
-            )
 
     def _save_shards(self) -> dict[str, Any]:
         """Returns the state that belongs to this rank's shard, in a tuple, which no library flattens."""

@@ -11,7 +11,6 @@ import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +24,6 @@ from dance.data.common.reading import read_memory_limit
 from dance.errors import DanceError
 from dance.gan.common.pictures import are_points, column_names, columns_for, png_of, samples_png
 from dance.gan.common.trained import BLOCK, TrainedGenerator, export, fits_16_bits
-from dance.gan.styled.runs import SiteMixture
 
 _PROGRAM = ".pt2"
 # Endings that ask for a file, not for a folder of that name.
@@ -195,20 +193,11 @@ def encode_image(image: NDArray[Any], generator: TrainedGenerator) -> tuple[str,
 
 
 def _class_folders(out: Path, generator: TrainedGenerator) -> list[Path]:
-    """Returns the folder of each label, named like its class if a folder can be.
-
-    A run of `dance train` or of version 0.11 has plain names in lower case, unless a trainer would then
-    number them differently.
-    """
+    """Returns the folder of each label, named like its class if a folder can be."""
     class_names = generator.class_names
     if not class_names:
         return [out]
-    names = [make_file_name(name, fallback="class") for name in class_names]
-    pairs = sorted(zip(class_names, names, strict=True))
-    keeps_order = all(first < second for (_, first), (_, second) in pairwise(pairs))
-    is_exact = isinstance(generator.module, SiteMixture) and not generator.module.has_plain_folders
-    if is_exact or not keeps_order:
-        names = list(map(_name_folder, class_names))
+    names = list(map(_name_folder, class_names))
     if len(set(names)) < len(names):
         names = [f"{number}-{name}" for number, name in enumerate(names)]
     return [

@@ -88,10 +88,6 @@ class HubNode(NodeBase):
         self._sent = None
         self.round += 1
 
-    # The names of version 0.1.
-    out = encode
-    in_ = receive
-
     def _get_state_vectors(self) -> dict[str, torch.Tensor]:
         """Returns theta_hat and m_hat, under their names in a snapshot."""
         return {"reference": self.reference, "relayed": self.relayed}
@@ -186,10 +182,6 @@ class HubRelay:
         self._received = False
         self.round += 1
         return self._packet
-
-    # The names of version 0.1.
-    out = encode
-    in_ = receive
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot of the round, the codec and all copies. Call it between two rounds."""

@@ -376,10 +376,6 @@ class GossipNode(NodeBase):
             self._mix(self.round)
         self.round += 1
 
-    # The names of version 0.1.
-    out = encode
-    in_ = receive
-
     def _check_packets(self, packets: Mapping[int, Packet]) -> None:
         """Raises ValueError unless there is exactly one packet per peer, of the size of theta."""
         if set(packets) != set(self.peers):

@@ -70,7 +70,7 @@ def enter(
     layout_json = json.dumps(layout, sort_keys=True)
     setting_texts["model"] = hashlib.sha256(layout_json.encode()).hexdigest()[:16]
     recovery = Recovery(
-        members, "local_sgd", setting_texts, least=min_nodes, wait_s=wait_s, report=_LOG.warning
+        members, "local_sgd", setting_texts, min_nodes=min_nodes, wait_s=wait_s, report=_LOG.warning
     )
     roster = recovery.enter()
     if members.joins and not roster.statuses:

@@ -61,7 +61,7 @@ def attach(
         for step in run.steps(1000):
             ...
     """
-    quorum = Quorum(min_ranks=choose_min_nodes(min_nodes, "min_ranks", min_ranks), wait_s=wait_s, save=save)
+    quorum = Quorum(min_nodes=choose_min_nodes(min_nodes, "min_ranks", min_ranks), wait_s=wait_s, save=save)
     return SynchronousRun(make_state(model, optimizer, members, codec, look_ahead, quorum), members, quorum)
 
 
@@ -81,11 +81,9 @@ def make_state(
             "attach: DistributedDataParallel is tied to one process group, and cannot survive a lost node; "
             "pass the plain model, or call dance.attach"
         )
-    min_ranks = quorum.min_ranks
-    if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 1:
-        raise ValueError(
-            f"attach: expected min_nodes or min_ranks to be a number of nodes, at least 1, got {min_ranks!r}"
-        )
+    min_nodes = quorum.min_nodes
+    if isinstance(min_nodes, bool) or not isinstance(min_nodes, int) or min_nodes < 1:
+        raise ValueError(f"attach: expected min_nodes to be a number of nodes, at least 1, got {min_nodes!r}")
     settings = parse_gradient_codec(codec)
     if look_ahead is None:
         look_ahead = "auto" if isinstance(settings, LowRankCodec) else 0

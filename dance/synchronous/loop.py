@@ -34,7 +34,7 @@ _POLL_S = 0.25
 class Quorum:
     """The arguments of `attach` that say when too few ranks are left."""
 
-    min_ranks: int = 1
+    min_nodes: int = 1
     wait_s: float = 600.0
     save: Callable[[int], object] | None = None
 
@@ -144,7 +144,7 @@ class Loop:
             "codec": str(averager.compression.settings),
             "equal_buffers": bool(state.changing.kept_names),
             "look_ahead": state.look_ahead.length,
-            "min_ranks": self._quorum.min_ranks,
+            "min_nodes": self._quorum.min_nodes,
             "model": _hash(layout),
             "order of the optimizers' parameters, which dance.attach ignores": _hash([*averager.params]),
             "optimizers": [type(optimizer).__name__ for optimizer in state.optimizers],
@@ -152,7 +152,7 @@ class Loop:
 
     def _must_wait(self) -> bool:
         """Returns whether too few nodes are left. They first complete a step that one of them has begun."""
-        return len(self.nodes) < self._quorum.min_ranks and self.lockstep.team.may_pause
+        return len(self.nodes) < self._quorum.min_nodes and self.lockstep.team.may_pause
 
     def _await_quorum(self) -> None:
         """Saves, and waits for enough nodes. One that is copying the state is awaited to its end."""
@@ -162,7 +162,7 @@ class Loop:
             list(self.nodes),
             self._state.step,
             quorum.wait_s,
-            quorum.min_ranks,
+            quorum.min_nodes,
         )
         if quorum.save is not None:
             quorum.save(self._state.step)
@@ -175,7 +175,7 @@ class Loop:
                 )
                 raise AbortError(
                     f"attach: only nodes {list(self.nodes)} are left at step {self._state.step}, but "
-                    f"min_nodes or min_ranks is {quorum.min_ranks}; {saved}. Start all nodes again, or "
+                    f"min_nodes is {quorum.min_nodes}; {saved}. Start all nodes again, or "
                     "lower that number"
                 )
             time.sleep(_POLL_S)

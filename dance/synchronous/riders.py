@@ -90,12 +90,6 @@ class ChangingTensors:
     def numel(self) -> int:
         return sum(self._list_sizes())
 
-    @property
-    def kept_nbytes(self) -> int:
-        """The size of the tensors that travel in every summary by now."""
-        sizes = [self._shapes[name].numel() for name in self._names if name in self.kept_names]
-        return torch.float32.itemsize * sum(sizes)
-
     def _list_sizes(self) -> list[int]:
         return [2 * len(self._all_names), *(self._shapes[name].numel() for name in self._names)]
 

@@ -162,7 +162,7 @@ def _sixteen(rank: int) -> None:
                     gap = (x.double() + owed.double() - came.double() - left.double()).abs().max().item()
                     assert gap <= 2.0**-24 * 8, (dtype, codec, gathers)  # of sums below 8
                     assert bool(left.any()) is (dtype is not torch.float32)
-                    assert feedback.owes("w") is (dtype is not torch.float32)
+                    assert feedback.has_residual("w") is (dtype is not torch.float32)
 
 
 def test_what_16_bits_have_no_room_for_stays_owed() -> None:
@@ -292,7 +292,7 @@ def _direct_beside_encoding(rank: int, store: str) -> None:
         dd.all_reduce(second, codec="none", key="a", feedback=feedback, group=group)
         work.wait()
         assert torch.allclose(first + second, total, atol=1e-5)
-        assert not feedback.owes("a")
+        assert not feedback.has_residual("a")
 
 
 def test_a_direct_call_waits_for_those_that_encode_the_same_key_alone(tmp_path: Path) -> None:

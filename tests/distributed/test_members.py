@@ -87,13 +87,12 @@ def _alone(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], 
 
 
 @pytest.mark.slow
-def test_regroup_waits_for_min_nodes_whose_earlier_name_is_least() -> None:
+def test_regroup_waits_for_min_nodes() -> None:
     with nodes(_alone, 0) as run:
-        run.tell({"min_nodes": 1, "least": 2}, 0)  # the new name wins
+        run.tell({"min_nodes": 1}, 0)
         assert run.next(0) == [(0,)]
-        for name in ("min_nodes", "least"):
-            run.tell({name: 2, "timeout_s": 2.0}, 0)
-            assert run.next(0)[0].endswith("only nodes [0] are left, and at least 2 must be")
+        run.tell({"min_nodes": 2, "timeout_s": 2.0}, 0)
+        assert run.next(0)[0].endswith("only nodes [0] are left, and at least 2 must be")
 
 
 def _from_env(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:

@@ -10,7 +10,6 @@ from processes import run_ranks
 import dance
 import dance.distributed as dd
 from dance.distributed.lifetime import interrupt
-from dance.distributed.settings_check import GroupGather, check_same, gather_across_versions
 from dance.local_sgd import LocalSGD
 
 pytestmark = pytest.mark.processes
@@ -59,15 +58,3 @@ def reduce_with_unequal_versions(rank: int, codec: str) -> None:
 @pytest.mark.parametrize("codec", ["none", "int8"])
 def test_the_rank_that_comes_first_learns_why_its_peer_has_ended(codec: str) -> None:
     run_ranks(reduce_with_unequal_versions, 2, codec)
-
-
-def meet_peer_without_version(rank: int) -> None:
-    if rank == 0:
-        gather_across_versions({"codec": "int8"}, GroupGather(None, torch.device("cpu")))
-        return
-    with pytest.raises(ValueError, match=rf"0\.5\.0 or earlier at rank 0, {dance.__version__} at rank 1"):
-        check_same("attach", {"codec": "int8"}, None)
-
-
-def test_a_peer_that_sends_no_version_is_an_earlier_one() -> None:
-    run_ranks(meet_peer_without_version, 2)

@@ -1,8 +1,5 @@
 """A trainer with members chooses between equal buffers after every step, and fewer bytes."""
 
-import logging
-from logging.handlers import BufferingHandler
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -26,9 +23,6 @@ def train(rank, port, options):
     sgd = torch.optim.SGD(model.parameters(), 0.1)
     node = ScheduledNode(Options.parse("sign", {"members": members, **options}), model, [sgd], 1)
     totals = []
-    log = BufferingHandler(100)
-    logging.getLogger("dance").addHandler(log)
-    logging.getLogger("dance").setLevel(logging.INFO)
     while node.begin_step(13):
         sgd.zero_grad()
         model(torch.randn(4, CHANNELS)).square().mean().backward()
@@ -37,8 +31,6 @@ def train(rank, port, options):
         totals.append(node.stats()["bytes_sent"])
         mean = model.running_mean.clone()
     node.close()
-    if rank == 0:
-        assert any("equal_buffers=False" in record.getMessage() for record in log.buffer) == (not options)
     return totals[-1] - totals[-2], mean
 
 

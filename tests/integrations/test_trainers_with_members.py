@@ -362,8 +362,8 @@ def lose_for_good(launcher: Launcher) -> Any:
 @pytest.mark.slow
 def test_too_few_nodes_save_and_end_with_an_error() -> None:
     (first, second, _), saved = direct(lose_for_good)
-    assert "min_ranks is 3; it is saved" in first.more
-    assert "min_ranks is 3; it is saved" in second.more
+    assert "min_nodes is 3; it is saved" in first.more
+    assert "min_nodes is 3; it is saved" in second.more
     assert saved == [f"out/checkpoint-{KILLED_IN + 1}", f"out/node-0001/checkpoint-{KILLED_IN + 1}"]
 
 

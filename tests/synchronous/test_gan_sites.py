@@ -176,7 +176,7 @@ def test_a_site_catches_up_while_the_others_train(victim, fault, batch_norm, has
 def test_too_few_sites_save_and_stop_and_all_resume(tmp_path):
     script = Script(min_sites=3, folder=tmp_path, codec="lowrank:bits=1")
     with running({0: script, 1: replace(script, phase="computing"), 2: script}, train) as nodes:
-        assert all("min_sites is 3" in str(error) for error in nodes.next(*SURVIVORS))
+        assert all("min_nodes is 3" in str(error) for error in nodes.next(*SURVIVORS))
         for node in ALL:
             start(nodes, node, script)
         results = nodes.next(*ALL)

@@ -125,7 +125,7 @@ def test_too_few_nodes_save_and_end_with_an_error_and_all_resume(phase, tmp_path
     with running({0: script, 1: replace(script, phase=phase, at_step=AT_STEP), 2: script}) as nodes:
         for error in nodes.next(0, 2):
             assert isinstance(error, AbortError)
-            assert "min_ranks is 3; it is saved" in str(error)
+            assert "min_nodes is 3; it is saved" in str(error)
         for node in ALL:
             start(nodes, node, script)
         results = nodes.next(*ALL)

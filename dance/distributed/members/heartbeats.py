@@ -25,13 +25,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-import dance
 from dance.distributed.members import generation
 from dance.distributed.members.arrivals import Arrivals, find_local_address
 from dance.distributed.members.connection import Meeting, StoreEndedError
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.records import History, Ready, parse_history, parse_ready
-from dance.distributed.settings_check import make_version_error
 from dance.distributed.sockets import NETWORK
 from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import Store
@@ -155,14 +153,14 @@ class Heartbeats:
         self._start_thread(self._watch_store)
 
     def _wait_until_free(self, store: Store, node: int) -> None:
-        """Waits until the processes of ``node`` and of other releases are lost. Raises if one is alive."""
+        """Waits until the other processes of ``node`` are lost. Raises if one is alive."""
         heartbeats: dict[int, set[bytes]] = {}
         while True:
             self._read(store)
             rivals = {
                 number: process
                 for number, process in self.processes.items()
-                if (process.node == node or process.ready is None) and self._may_be_alive(store, number)
+                if process.node == node and self._may_be_alive(store, number)
             }
             if not rivals:
                 return
@@ -424,9 +422,7 @@ class Heartbeats:
         return silences_s
 
 
-def _make_rival_error(process: Process) -> Exception:
-    if process.ready is None:
-        return make_version_error(f"0.5.0 or older at node {process.node}, {dance.__version__} here", "node")
+def _make_rival_error(process: Process) -> ValueError:
     return ValueError(
         f"members: node {process.node} is running already, at {process.address or 'this machine'}; give "
         "this process another RANK, or stop that one first"

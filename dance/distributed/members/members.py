@@ -144,8 +144,6 @@ class Members:
         presence = Presence(
             store, placement, members.progress, siblings, start_id=start_id, timeout_s=timeout_s
         )
-        if machine.is_delegate:
-            presence.list_waiting_nodes = members.waiting
         init_world(Board(presence))
         return members
 
@@ -245,11 +243,10 @@ class Members:
     def regroup(
         self,
         *,
-        min_nodes: int | None = None,
+        min_nodes: int = 1,
         timeout_s: float = 60.0,
         unless: Callable[[], bool] | None = None,
         late_s: float = math.inf,
-        least: int = 1,
         leader: int | None = None,
         rejoins: bool = True,
     ) -> Group:
@@ -257,7 +254,7 @@ class Members:
 
         All of them call it; at nodes that have not yet, operations of the previous group fail. Raises
         PeerError if that takes longer than ``timeout_s``, or once ``unless``, which is polled every second,
-        returns True. It waits for at least ``min_nodes`` nodes (default 1; ``least`` is its earlier name).
+        returns True. It waits for at least ``min_nodes`` nodes.
         Live nodes that have not called it after ``late_s`` are left out, if a node with the model has; they
         rejoin when they call it. Until then the node ``leader`` is awaited even if it is silent. Without
         ``rejoins``, a node that the others have left out raises DroppedError instead of asking to return.
@@ -269,7 +266,7 @@ class Members:
             self.progress.has_left = True
         proposer = Proposer(
             self._nodes,
-            min_nodes=least if min_nodes is None else min_nodes,
+            min_nodes=min_nodes,
             timeout_s=timeout_s,
             late_s=late_s,
             leader=leader,

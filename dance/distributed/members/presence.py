@@ -108,7 +108,6 @@ class Presence:
 
     Attributes:
         keys: Those of the signs by rank, and then those of the pulses.
-        list_waiting_nodes: Returns the nodes that wait for a group of the members.
         garbage: Keys that the thread deletes, since each takes a round trip.
     """
 
@@ -125,7 +124,6 @@ class Presence:
         self.placement = placement
         self.progress = progress
         self.siblings = siblings
-        self.list_waiting_nodes: Callable[[], Collection[int]] = tuple
         self.start_id = start_id
         self.launch = 1
         self.keys = [f"{kind}/{rank}" for kind in ("ranks", "pulse") for rank in range(placement.world_size)]
@@ -205,8 +203,6 @@ class Presence:
     def is_expected(self, rank: int, signs: Mapping[int, Sign], nodes: Collection[int]) -> bool:
         """Returns whether ``rank`` may belong to one of ``nodes``. Old ``signs`` will do."""
         unseen_nodes = set(nodes)
-        if self.progress.position == Position():  # dance 0.8 goes on to `attach` without a sign
-            unseen_nodes.difference_update(self.list_waiting_nodes())
         for sign in signs.values():
             if sign.launch == self.launch:
                 if rank in sign.ranks:

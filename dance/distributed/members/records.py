@@ -6,7 +6,7 @@ import json
 from dataclasses import astuple, dataclass
 from functools import lru_cache
 
-# Earlier releases connect differently. They expect a number here, and so fail with this text at once.
+# A store may have outlived a run of version 0.5, whose requests lack this word.
 _FORMAT = "needs-dance-0.6"
 
 

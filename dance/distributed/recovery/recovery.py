@@ -15,7 +15,6 @@ import dance
 from dance.distributed.members import Group, Members, OutlierError
 from dance.distributed.members.spares import SpareStores
 from dance.distributed.settings_check import (
-    UNSTATED_VERSION,
     GroupGather,
     gather_across_versions,
     make_version_error,
@@ -88,7 +87,7 @@ class Recovery:
         name: The prefix of error messages.
         settings: JSON values that must be equal at all nodes. A node that differs gets a ValueError, and the
             others continue.
-        least: The number of nodes below which the others wait for more.
+        min_nodes: The number of nodes below which the others wait for more.
         wait_s: How long they wait for a new group. After three quarters of it they continue without nodes
             that are alive but busy; those rejoin later.
         leader: A node that the others cannot replace. They wait that long for it even if it is silent.
@@ -105,7 +104,7 @@ class Recovery:
         name: str,
         settings: Mapping[str, Any],
         *,
-        least: int = 1,
+        min_nodes: int = 1,
         wait_s: float = 60.0,
         leader: int | None = None,
         tries: int = 10,
@@ -121,7 +120,7 @@ class Recovery:
         """Whether a node that was left out asks to return at once. If not, `recover` raises DroppedError."""
         self._name = name
         self._settings = dict(settings)
-        self._min_nodes = least
+        self._min_nodes = min_nodes
         self._wait_s = wait_s
         self._leader = leader
         self._tries = tries
@@ -139,13 +138,13 @@ class Recovery:
         assert self._roster is not None
         return self._roster
 
-    def enter(self, *, least: int | None = None) -> Roster:
+    def enter(self, *, min_nodes: int | None = None) -> Roster:
         """Waits for the first group of this node, of ``least`` nodes or more. Call it again for another one.
 
         Raises ValueError if a run with other settings is in progress.
         """
         self.members.is_resuming = True
-        return self._meet(None, least or self._min_nodes)
+        return self._meet(None, min_nodes or self._min_nodes)
 
     def attach(self, replica: Replica, *, begun: bool = False) -> None:
         """Begins to train ``replica``, which is rebuilt unless all nodes have ``begun`` from equal states."""
@@ -290,7 +289,7 @@ class Recovery:
         leader = next(iter(roster.current or roster.statuses or roster.nodes))
         run_settings = roster.settings[leader]
         local_settings = roster.settings[self.members.node]
-        run_version = run_settings.get("version", UNSTATED_VERSION)
+        run_version = run_settings["version"]
         if run_version != dance.__version__:
             self.members.close(finished=False)
             raise make_version_error(f"{run_version} at node {leader}, {dance.__version__} here", "node")
@@ -308,7 +307,7 @@ class Recovery:
             )
         refused_nodes = [node for node, settings in roster.settings.items() if settings != run_settings]
         for node in refused_nodes:
-            version = roster.settings[node].get("version", UNSTATED_VERSION)
+            version = roster.settings[node]["version"]
             if version != run_version:
                 error = make_version_error(f"{version} at node {node}, {run_version} here", "node")
                 _LOG.warning("dance: node %d cannot join, because %s", node, error)

@@ -186,8 +186,8 @@ def attach(
     layout = spec.choose_layout(layout)
     arguments.check_no_sync_batch_norm("generator", generators, spec.sync_batch_norm_remedy)
     arguments.check_no_sync_batch_norm("discriminator", discriminators, spec.sync_batch_norm_remedy)
-    min_sites = choose_min_nodes(min_nodes, "min_sites", min_sites)
-    arguments.check_arguments(every, weight, min_sites)
+    min_nodes = choose_min_nodes(min_nodes, "min_sites", min_sites)
+    arguments.check_arguments(every, weight, min_nodes)
     arguments.check_extra_steps(extra_steps)
     arguments.check_sectors(sectors)
     if not isinstance(share_data, bool):  # a text such as "no" must not count as consent
@@ -213,7 +213,7 @@ def attach(
         noise_only=noise_only,
         main_has_data=bool(main_has_data) or layout == "data-parallel",
         extra_steps=extra_steps,
-        min_sites=min_sites,
+        min_nodes=min_nodes,
         sectors=sectors,
         recompute=bool(recompute),
         patience_s=patience_s,

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from torch import nn
 
 from dance.distributed.members import Members
-from dance.gan.attached.base.arguments import Options, check_min_sites, describe_settings
+from dance.gan.attached.base.arguments import Options, check_min_nodes, describe_settings
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress, Role
@@ -238,7 +238,7 @@ class RoleBuilder:
     def check_serving(self) -> None:
         """Raises ValueError if the run has too few sites without rank 0."""
         assert self._cluster is not None
-        check_min_sites(self._options, len(self._cluster.group.nodes) - 1)
+        check_min_nodes(self._options, len(self._cluster.group.nodes) - 1)
 
     def _check_not_ahead(self, role: Role, saved_step: int) -> None:
         """Leaves the run and raises ValueError if joining it would discard a more advanced checkpoint."""

@@ -91,11 +91,6 @@ class RunInfo:
         return [site for site in self.sites if site.name not in self.withheld_styles]
 
     @property
-    def is_of_0_11(self) -> bool:
-        """Whether version 0.11 has begun this run, whose drawn files then keep their former names."""
-        return self.classes is None and not self.keeps_variety
-
-    @property
     def channels(self) -> int:
         return 3 if any(site.channels == 3 for site in self.sites) else 1
 
@@ -164,7 +159,6 @@ class SiteMixture(ClassLearner):
     has_class: Tensor  # (classes, sites); one row without labels
     missing_class_remedy = "take a site that has images of it, or pass --all-classes (all_classes=True)"
     _lacks_classes = False  # for pickles
-    has_plain_folders = False
 
     def __init__(
         self, net: Generator, info: RunInfo, sites: list[SiteInfo], all_classes: bool = False
@@ -175,7 +169,6 @@ class SiteMixture(ClassLearner):
         is_chosen = torch.tensor([site in sites for site in info.sites])
         self.register_buffer("has_class", torch.tensor(rows or [[True]]) & is_chosen)
         self.noise_size = net.noise_size + sum(self.has_class.shape)
-        self.has_plain_folders = info.is_of_0_11
         self._lacks_classes = not self.has_class.any(1).all()
 
     def find_learned_classes(self) -> set[int]:

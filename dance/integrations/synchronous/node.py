@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -30,16 +30,19 @@ class Options:
     members: Members
     codec: Like = "lowrank"
     look_ahead: Length | None = None
-    min_nodes: int | None = None
-    min_ranks: int = 1
+    min_nodes: int = 1
     wait_s: float = 600.0
     save: Callable[[int], object] | None = None
     own_data: bool | None = None
-    equal_buffers: bool | None = None
+    equal_buffers: bool = True
 
     @classmethod
     def parse(cls, codec: Like | None, options: Mapping[str, Any]) -> Options:
         """Raises ValueError for what can be judged without a model."""
+        options = dict(options)
+        options["min_nodes"] = choose_min_nodes(
+            options.get("min_nodes"), "min_ranks", options.pop("min_ranks", 1)
+        )
         valid_names = [field.name for field in fields(cls)]
         for name in options:
             if name not in valid_names:
@@ -48,15 +51,14 @@ class Options:
                     f"{', '.join(valid_names)}"
                 )
         parsed = cls(codec="lowrank" if codec is None else codec, **options)
-        parsed = replace(parsed, min_ranks=choose_min_nodes(parsed.min_nodes, "min_ranks", parsed.min_ranks))
         parse_gradient_codec(parsed.codec)
         if not isinstance(parsed.members, Members):
             raise ValueError(f"attach: expected members such as Members.from_env(), got {parsed.members!r}")
         if parsed.own_data not in (None, True, False):
             raise ValueError(f"attach: expected own_data to be True, False or None, got {parsed.own_data!r}")
-        if parsed.equal_buffers not in (None, True, False):
+        if parsed.equal_buffers not in (True, False):
             raise ValueError(
-                f"attach: expected equal_buffers to be True, False or None, got {parsed.equal_buffers!r}"
+                f"attach: expected equal_buffers to be True or False, got {parsed.equal_buffers!r}"
             )
         return parsed
 

@@ -20,7 +20,6 @@ from dance.integrations.synchronous.readers import Reader, make_reader
 from dance.integrations.synchronous.schedule import Schedule, Source
 from dance.synchronous import SynchronousRun
 from dance.synchronous.attachment import make_state
-from dance.synchronous.lockstep import SHARE_EVERY
 from dance.synchronous.loop import Quorum
 from dance.synchronous.watched import WatchedLockstep
 
@@ -34,16 +33,15 @@ class ScheduledNode(Node):
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
     ) -> None:
         super().__init__(options, model, optimizers, slot_length)
-        quorum = Quorum(min_ranks=options.min_ranks, wait_s=options.wait_s, save=options.save)
+        quorum = Quorum(min_nodes=options.min_nodes, wait_s=options.wait_s, save=options.save)
         plain_optimizers = [unwrap_optimizer(optimizer) for optimizer in optimizers]
         state = make_state(
             model, plain_optimizers, options.members, options.codec, options.look_ahead, quorum
         )
         self._lockstep = WatchedLockstep(state)
         self.run = SynchronousRun(state, options.members, quorum, self._lockstep)
-        if options.equal_buffers in (None, True):
+        if options.equal_buffers:
             self._lockstep.keep_buffers_equal()  # so that all nodes evaluate, and decide, alike
-        self._announces_buffers = options.equal_buffers is None
         self._schedule = Schedule(slot_length, self._find_source)
         self.run.register(dance_schedule=self._schedule)
         self._source: Source | None = None
@@ -131,17 +129,6 @@ class ScheduledNode(Node):
         if self._reader is not None and self.run.last_nodes:
             self._schedule.advance(self.run.last_nodes)
         self._fresh_nodes.clear()
-        if self._announces_buffers:
-            self._announce_buffers()
-
-    def _announce_buffers(self) -> None:
-        nbytes = self._lockstep.state.changing.kept_nbytes
-        if nbytes:
-            self._announces_buffers = False
-            report.say(
-                f"buffers that change add {nbytes:,} bytes to every step, so that all nodes evaluate alike. "
-                f"equal_buffers=False averages them every {SHARE_EVERY} steps"
-            )
 
     def go_to(self, step: int, epoch: float | None = None) -> None:
         self.run.step = step

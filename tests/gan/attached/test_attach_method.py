@@ -151,9 +151,9 @@ def check_changes(rank, folder):
         stats, _, lines = train(rank, method="ac-gan", **source)
         assert stats["steps"] == 6
         assert 'dance.gan: the method changes from "auto" to "ac-gan"' in lines
-    with pytest.raises(ValueError, match="min_sites is 3, but the run has only 2"):
+    with pytest.raises(ValueError, match="min_nodes is 3, but the run has only 2"):
         train(rank, min_sites=3)
-    with pytest.raises(ValueError, match="min_sites is 4, but the run has only 2"):
+    with pytest.raises(ValueError, match="min_nodes is 4, but the run has only 2"):
         train(rank, min_nodes=4)
     with pytest.raises(ValueError, match="method"):
         train(rank, method="ac-gan" if rank else "auto")
@@ -202,7 +202,7 @@ def test_a_run_that_has_lost_too_many_sites_saves_and_stops(options, tmp_path):
         running.signal(signal.SIGKILL, 2)
         running.tell("go on", 1)
         for message in running.next(0, 1):
-            assert f"because min_nodes or min_sites is {options['min_sites']}" in message
+            assert f"because min_nodes is {options['min_sites']}" in message
     for rank in (0, 1):
         assert 9 <= CheckpointFiles(tmp_path, rank).read_newest().position.step <= 12
 

@@ -177,7 +177,7 @@ def test_a_script_that_is_started_alone_trains_as_before(layout):
         (lambda *given: (given, {"batch_norm": "exact"}), 'method="synchronous"'),
         (lambda *given: (given, {"batch_norm": False}), "got False"),
         (lambda *given: (given, {"without": ["moments", "rates"]}), "'rates'"),
-        (lambda *given: (given, {"min_sites": 0}), "min_sites"),
+        (lambda *given: (given, {"min_sites": 0}), "min_nodes"),
         (lambda *given: (given, {"min_nodes": 2, "min_sites": 3}), "one setting; leave out min_sites"),
         (lambda *given: (given, {"method": "ac-gan", "batch_norm": "all-nodes"}), "leaves the networks as"),
         (lambda *given: (given, {"weight": "size"}), "'size'"),

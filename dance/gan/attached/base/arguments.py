@@ -46,7 +46,7 @@ class Options:
     noise_only: bool
     main_has_data: bool  # as far as `attach` knows; always in the data parallel layout, and when alone
     extra_steps: int
-    min_sites: int = 1
+    min_nodes: int = 1
     sectors: SectorKind | None = None
     recompute: bool = False
     patience_s: float | None = None
@@ -305,23 +305,21 @@ def find_coarse_codec(codecs: Codecs) -> str | None:
     return str(codec) if is_coarse else None
 
 
-def check_arguments(every: int | None, weight: float | str, min_sites: int) -> None:
+def check_arguments(every: int | None, weight: float | str, min_nodes: int) -> None:
     """Raises ValueError if one of these arguments of `attach` has an invalid value."""
-    if isinstance(min_sites, bool) or not isinstance(min_sites, int) or min_sites < 1:
-        raise ValueError(
-            f"attach: expected min_nodes or min_sites to be a number of sites, at least 1, got {min_sites!r}"
-        )
+    if isinstance(min_nodes, bool) or not isinstance(min_nodes, int) or min_nodes < 1:
+        raise ValueError(f"attach: expected min_nodes to be a number of sites, at least 1, got {min_nodes!r}")
     if every is not None and not (isinstance(every, int) and every >= 1):
         raise ValueError(f"attach: expected `every` to be a number of batches, at least 1, got {every!r}")
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
 
 
-def check_min_sites(options: Options, num_sites: int) -> None:
+def check_min_nodes(options: Options, num_sites: int) -> None:
     """Raises ValueError if ``num_sites`` are too few for the run."""
-    if num_sites < options.min_sites:
+    if num_sites < options.min_nodes:
         raise ValueError(
-            f"attach: min_nodes or min_sites is {options.min_sites}, but the run has only {num_sites} sites; "
+            f"attach: min_nodes is {options.min_nodes}, but the run has only {num_sites} sites; "
             "start more, or lower that number"
         )
 

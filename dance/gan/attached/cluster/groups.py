@@ -29,7 +29,7 @@ from dance.distributed.torch_internals import (
     get_store,
 )
 from dance.errors import PeerError
-from dance.gan.attached.base.arguments import Options, check_min_sites
+from dance.gan.attached.base.arguments import Options, check_min_nodes
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.private_world import (
@@ -131,7 +131,7 @@ class Cluster:
 
     def form_fixed_group(self) -> Group:
         """Connects all ranks of a run without members."""
-        check_min_sites(self._options, dist.get_world_size())
+        check_min_nodes(self._options, dist.get_world_size())
         nodes = tuple(range(dist.get_world_size()))
         message_group = new_gloo_group()
         add_carrier(default_group(), message_group, nodes)

@@ -2,7 +2,7 @@
 
 A rank that was dropped may wake up after the others have restarted from their checkpoints. Their rounds are
 then no longer comparable, so the ranks compare the steps of the GAN. It also ends a run that has fewer than
-``min_sites`` sites left.
+``min_nodes`` sites left.
 """
 
 from __future__ import annotations
@@ -57,16 +57,16 @@ class GanRecovery(Recovery):
         self._has_saved = False
         self._checked_replica: _CheckedReplica | None = None
 
-    def enter(self, *, least: int | None = None) -> Roster:
-        """Waits for the first group, which has at least ``min_sites`` sites."""
-        min_sites = self._options.min_sites
-        if min_sites > 1:
+    def enter(self, *, min_nodes: int | None = None) -> Roster:
+        """Waits for the first group, which has at least ``min_nodes`` sites."""
+        num_sites = self._options.min_nodes
+        if num_sites > 1:
             may_only_serve = (
-                not self._attendance.main_has_data and len(self.members.progress.nodes) > min_sites
+                not self._attendance.main_has_data and len(self.members.progress.nodes) > num_sites
             )
-            least = min_sites + may_only_serve
+            min_nodes = num_sites + may_only_serve
         self.announce_hub(has_quit=False)
-        roster = super().enter(least=least)
+        roster = super().enter(min_nodes=min_nodes)
         self._learn_of_main(roster)
         return roster
 
@@ -114,7 +114,7 @@ class GanRecovery(Recovery):
             raise self._shortage
 
     def _regroup(self, min_nodes: int) -> Group:
-        if self.needs_site and not self._may_stay_alone() and self._options.min_sites == 1:
+        if self.needs_site and not self._may_stay_alone() and self._options.min_nodes == 1:
             min_nodes = max(min_nodes, 2)
         try:
             group = super()._regroup(min_nodes)
@@ -207,13 +207,13 @@ class GanRecovery(Recovery):
 
     def _check_sites(self, roster: Roster) -> None:
         """Ends the run at all ranks of ``roster`` if it has too few sites. The loop then saves."""
-        min_sites = self._options.min_sites
+        min_nodes = self._options.min_nodes
         sites = [node for node in roster.nodes if roster.statuses.get(node, {}).get("has_data", True)]
-        if min_sites == 1 or len(sites) >= min_sites or (not sites and self._may_stay_alone()):
+        if min_nodes == 1 or len(sites) >= min_nodes or (not sites and self._may_stay_alone()):
             return
         self._shortage = AbortError(
-            f"attach: the run stops at step {self._get_step()}, because min_nodes or min_sites is "
-            f"{min_sites}, and only the sites {sites} are left; start all ranks again, and they resume from "
+            f"attach: the run stops at step {self._get_step()}, because min_nodes is "
+            f"{min_nodes}, and only the sites {sites} are left; start all ranks again, and they resume from "
             "their checkpoints"
         )
         self._raise_shortage()

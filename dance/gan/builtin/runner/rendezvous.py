@@ -87,7 +87,7 @@ class Rendezvous:
             self.members,
             "settings",
             collect_shared_settings(config),
-            least=min_nodes,
+            min_nodes=min_nodes,
             wait_s=config.timeout,
             tries=_MAX_TRIES,
             leader=HUB,
@@ -147,7 +147,7 @@ class Rendezvous:
     def _wait_for_group(self) -> Roster:
         """Enters groups until one can train on, which makes this node late, or has all nodes at the start."""
         while True:
-            roster = self.recovery.enter(least=len(self._expected_nodes))
+            roster = self.recovery.enter(min_nodes=len(self._expected_nodes))
             self.is_late = self.find_restart_reason(roster) is None
             is_anyone_training = bool(roster.statuses)
             is_complete = self._expected_nodes <= set(roster.nodes)
