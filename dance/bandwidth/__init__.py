@@ -5,7 +5,7 @@ link, trace, units              modelled links, rates that change with time, and
 readers, mahimahi               a trace file's format, and Mahimahi's traces
 tables, columns, clock          traces from tables of times and rates
 iperf, iperf_json, iperf_text   traces from the logs of iperf3
-old_pickles                     the meters of version 0.5 and earlier
+migration                       the meters of version 0.5 and earlier
 """
 
 from dance.bandwidth.link import Link, Links, parse_links

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple, Protocol
 
-from dance.bandwidth.old_pickles import convert_attributes
+from dance.bandwidth.migration import convert_attributes
 from dance.bandwidth.units import mbps_of, seconds_per_byte
 from dance.base.moved import offer_moved_classes
 from dance.base.tcp.meter import PathEstimate
@@ -153,8 +153,7 @@ class LinkMeter:
         return {**vars(self), "_waiting": self._waiting.copy(), "_core": self._core.state_dict()}
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
-        if "_core" not in attributes:
-            attributes = convert_attributes(attributes)
+        attributes = convert_attributes(attributes)
         vars(self).update(attributes)
         self._core = Meter(self._window)
         self._core.load_state_dict(attributes["_core"])

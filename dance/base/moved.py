@@ -33,8 +33,8 @@ MOVED_CLASSES = (
     ("header", "codecs.header", "Header"),
     ("packet", "codecs.packet", "Packet"),
     # Estimates and policies
-    ("bandwidth.changes", "bandwidth.old_pickles", "ChangeDetector"),
-    ("bandwidth.line", "bandwidth.old_pickles", "LinearTimeModel Line=LinearTimeModel"),
+    ("bandwidth.changes", "bandwidth.migration", "ChangeDetector"),
+    ("bandwidth.line", "bandwidth.migration", "LinearTimeModel Line=LinearTimeModel"),
     ("bandwidth.meter", "bandwidth.meter", "Measured=LinkInfo"),
     ("policy.calibration", "policy.table", "Calibration"),
     ("policy.decision", "policy.base", "Decision Policy"),
@@ -64,6 +64,7 @@ MOVED_CLASSES = (
     ("data.sources", "data.sets.sources", "Available Source"),
     # Settings and results of GANs
     ("gan.attached.blended_norms", "gan.attached.sharing.blended_norms", "BlendedNorms _BlendedCall"),
+    ("gan.attached.builder", "gan.attached.saving.migration", "_warn_untrained=ignore_call"),
     ("gan.attached.sectors", "gan.noise.sectors", "Sectors"),
     ("gan.builtin.metrics.judge", "gan.common.judge", "Judgement"),
     ("gan.by_hand.hub", "gan.builtin.by_hand.hub", "Joined"),

@@ -32,7 +32,7 @@ class NormState(TypedDict):
     offsets: list[OffsetState]
     idle_steps: list[int | None]
     summary: Tensor | None
-    layers: list[LayerState]  # missing in version 0.7.0
+    layers: list[LayerState]
 
 
 class AllSitesNorm:
@@ -214,7 +214,7 @@ class AllSitesNorm:
         for (index, name), offset_state in zip(state["keys"], state["offsets"], strict=True):
             self._layers[index].find_offset(name).load_state_dict(offset_state)
         for index, layer in enumerate(self._layers):
-            layer.load_state_dict(state["layers"][index] if "layers" in state else None)
+            layer.load_state_dict(migration.convert_layer(state, index, layer.offsets))
 
     def remove(self) -> None:
         """Gives the layers their plain ``forward`` back."""

@@ -34,8 +34,8 @@ class LayerState(TypedDict):
     order: OrderState
     old_calls: list[int]
     has_had_batch: bool
-    matches_lines: bool  # missing in version 0.8.0
-    is_of_translator: bool  # missing up to version 0.13.0
+    matches_lines: bool
+    is_of_translator: bool
 
 
 @dataclass
@@ -96,7 +96,7 @@ class SharedLayer:
         self._line_repeats: Counter[int] = Counter()  # in this step
         self._add_up = add_up
         self._calls: deque[_Call] = deque(maxlen=_MAX_RECOMPUTED_CALLS)
-        self._old_calls: list[int] = []  # of version 0.7.0, until new ones inherit their offsets
+        self._old_calls: list[int] = []  # whose offsets new calls have yet to inherit, as `migration` says
         self._has_had_batch = False  # of more than one image, in training
         self._was_spared = False
         self._counted_batches = count_batches(module)
@@ -290,18 +290,15 @@ class SharedLayer:
             "is_of_translator": self.input_kind is not None and self.input_kind.is_translator,
         }
 
-    def load_state_dict(self, state: LayerState | None) -> None:
-        """Follows the loading of the offsets. Version 0.7.0 has saved nothing but those."""
+    def load_state_dict(self, state: LayerState) -> None:
+        """Follows the loading of the offsets."""
         self.order = CallOrder()
         self._counted_batches = count_batches(self.module)
-        if state is None:
-            self._old_calls = migration.list_old_calls(self.offsets)
-            return
         self.order.load_state_dict(state["order"])
         self._old_calls = list(state["old_calls"])
         self._has_had_batch = state["has_had_batch"]
-        self._matches_lines = state.get("matches_lines", False)
-        if self.input_kind is not None and state.get("is_of_translator"):
+        self._matches_lines = state["matches_lines"]
+        if self.input_kind is not None and state["is_of_translator"]:
             self.input_kind.is_translator = True
 
 

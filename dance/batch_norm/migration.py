@@ -1,7 +1,8 @@
-"""Hands the offsets of version 0.7.0, whose names are hashes of source text, to the calls of a resumed run.
+"""Converts the states of earlier releases.
 
-A layer has stored them in the order of their first calls, so each new call inherits the next one. An offset
-then has two names until the sites exchange it under the new one; so no round is lost.
+The offsets of version 0.7.0 are named by hashes of source text, so only the calls of the resumed run can take
+them over. A layer has stored them in the order of their first calls, so each new call inherits the next one.
+An offset then has two names until the sites exchange it under the new one; so no round is lost.
 """
 
 from __future__ import annotations
@@ -9,9 +10,11 @@ from __future__ import annotations
 import itertools
 import zlib
 from collections.abc import Mapping
+from typing import Any
 
 from dance.batch_norm.names import MAX_REPEATS, CallName, is_moments, name_sums
 from dance.batch_norm.offset import Offset
+from dance.batch_norm.order import CallOrder
 
 _MAX_IDLE_STEPS = 3  # of a regular call; under DDP a GAN's cycle has so many
 _STAGES = [
@@ -20,7 +23,20 @@ _STAGES = [
 ]
 
 
-def list_old_calls(offsets: Mapping[int, Offset]) -> list[int]:
+def convert_layer(state: Mapping[str, Any], index: int, offsets: Mapping[int, Offset]) -> Any:
+    """Returns the `LayerState` at ``index`` of a `NormState`. Version 0.7.0 has saved only ``offsets``."""
+    if "layers" in state:
+        layer = state["layers"][index]
+    else:
+        layer = {
+            "order": CallOrder().state_dict(),
+            "old_calls": _list_old_calls(offsets),
+            "has_had_batch": False,
+        }
+    return {"matches_lines": False, "is_of_translator": False, **layer}
+
+
+def _list_old_calls(offsets: Mapping[int, Offset]) -> list[int]:
     """Returns the names of the regular calls among a layer's stored ``offsets``."""
     regular = [name for name, offset in offsets.items() if offset.idle_steps <= _MAX_IDLE_STEPS]
     return [name for name in regular if is_moments(name)]

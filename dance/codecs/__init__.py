@@ -8,6 +8,7 @@
     feedback, momentum                     error feedback, and its momentum correction
     feedback_snapshot, undo_log            its saved state, and the undoing of a step
     _native, arrays, gpu, fallback         the core, the memory that it gets, and a warning without kernels
+    migration                              the saved states of earlier releases
     speed                                  the measured speed of codecs on this device
 
 Terms:

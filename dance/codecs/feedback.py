@@ -26,10 +26,10 @@ from dance.codecs.base import DTYPES, dtype_number
 from dance.codecs.encoding import encode_feedback_prepared
 from dance.codecs.feedback_snapshot import (
     FeedbackState,
-    name_unnamed,
     refused,
     reshard,
 )
+from dance.codecs.migration import convert_pickle
 from dance.codecs.momentum import MomentumCorrection, check_momentum, make_warmup_codecs
 from dance.codecs.packet import Packet, derive_seed
 from dance.codecs.undo_log import Before, restore_arrays
@@ -110,9 +110,7 @@ class ErrorFeedback(HasRankState):
         return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_empty": set(), **state})  # pickles of earlier versions lack _empty
-        for slots in (self._residuals, self._velocities, self._steps):
-            name_unnamed(slots)
+        vars(self).update(convert_pickle(state))
 
     def codec_of(self, key: str | None = "") -> Codec:
         """Returns the codec of the next encode of ``key``: `codec`, or one of the warm-up."""

@@ -15,6 +15,7 @@ from dance.codecs import codec as to_codec
 from dance.codecs.arrays import Array, kind_of
 from dance.codecs.arrays.errors import describe_type
 from dance.codecs.base import DTYPES
+from dance.codecs.migration import convert_slots
 
 PLURAL = {"residual": "residuals", "velocity": "velocities"}
 
@@ -65,7 +66,7 @@ class FeedbackState:
             raise refused("it holds velocities; pass the momentum it was made with")
         for key, velocity in velocities.items():
             _check_velocity(key, velocity, residuals.get(key))
-        steps = slots_of(snapshot, "steps", "steps")
+        steps = slots_of(snapshot, "steps")
         for key, count in steps.items():
             if isinstance(count, bool) or not isinstance(count, int) or count < 0:
                 raise refused(f"expected the steps of {key!r} to be a count, got {count!r}")
@@ -76,7 +77,7 @@ class FeedbackState:
 def _load_arrays(snapshot: Mapping[str, object], name: str, expected_dtype: int) -> dict[str | None, Array]:
     """Returns a copy of the "residual" or "velocity" (``name``) of each key."""
     copies: dict[str | None, Array] = {}
-    for key, array in slots_of(snapshot, PLURAL[name], name).items():
+    for key, array in slots_of(snapshot, PLURAL[name]).items():
         label = f"{name} of {key!r}"
         copy = kind_of(array, label).copy(array)
         *_, dtype = kind_of(copy, label).write(copy, label)  # checks that it is writable; writes nothing
@@ -140,7 +141,7 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     velocities = _sum_arrays(inherited_snapshots, "velocity")
     steps: dict[str | None, int] = {}
     for snapshot in snapshots:  # all ranks have the same counts
-        for key, count in slots_of(snapshot, "steps", "steps").items():
+        for key, count in slots_of(snapshot, "steps").items():
             steps[key] = max(count, steps.get(key, 0))
     new_state = FeedbackState(residuals, velocities, steps)
     return dict(new_state.to_snapshot(snapshots[0]["codec"]))
@@ -148,14 +149,14 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
 
 def drop_arrays(snapshot: Mapping[str, Any]) -> FeedbackSnapshot:
     """Returns the part of ``snapshot`` that is equal at all ranks: the codec, and the counts of encodes."""
-    return FeedbackState({}, {}, slots_of(snapshot, "steps", "steps")).to_snapshot(snapshot["codec"])
+    return FeedbackState({}, {}, slots_of(snapshot, "steps")).to_snapshot(snapshot["codec"])
 
 
 def _sum_arrays(snapshots: Sequence[Mapping[str, Any]], name: str) -> dict[str | None, Array]:
     """Returns for each key the sum of its "residual" or "velocity" (``name``) over ``snapshots``."""
     totals: dict[str | None, Array] = {}
     for snapshot in snapshots:
-        for key, saved_array in slots_of(snapshot, PLURAL[name], name).items():
+        for key, saved_array in slots_of(snapshot, PLURAL[name]).items():
             array = widen_shard(saved_array, snapshot.get("places", {}).get(key))
             if key in totals:
                 _add(totals[key], array)
@@ -204,25 +205,12 @@ def check_residuals(state: Mapping[str, Any], who: str) -> None:
         )
 
 
-def slots_of(state: Mapping[str, Any], named: str, unnamed: str) -> dict[str | None, Any]:
-    """Returns a snapshot's arrays or counts by key.
-
-    They are those of the entry ``named``, and in older snapshots also the entry "unnamed_" + ``unnamed``.
-    """
-    named_slots = state.get(named, {})
-    if not isinstance(named_slots, Mapping):
-        raise refused(f"expected {named} by key, got {type(named_slots).__name__}")
-    slots: dict[str | None, Any] = dict(named_slots)
-    if f"unnamed_{unnamed}" in state:
-        slots[None] = state[f"unnamed_{unnamed}"]
-    name_unnamed(slots)
-    return slots
-
-
-def name_unnamed(slots: dict[str | None, Any]) -> None:
-    """Gives what was stored without a key the key "", with which stochastic codecs draw the same noise."""
-    if None in slots:
-        slots["unnamed" if "" in slots else ""] = slots.pop(None)
+def slots_of(state: Mapping[str, Any], entry: str) -> dict[str | None, Any]:
+    """Returns the arrays or counts in one ``entry`` of a snapshot, by key."""
+    slots = state.get(entry, {})
+    if not isinstance(slots, Mapping):
+        raise refused(f"expected {entry} by key, got {type(slots).__name__}")
+    return convert_slots(slots, state, entry)
 
 
 def refused(what: str) -> ValueError:

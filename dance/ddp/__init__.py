@@ -10,6 +10,7 @@ The modules:
     state, snapshot, stacks            the state between steps, its saved form, and its storage
     powersgd, powersgd_settings        PowerSGD; `orthonormal` has its Gram-Schmidt
     low_rank, timing, all_ranks_norm   the connections to `dance.lowrank`, `dance.pace` and `AllSitesNorm`
+    migration                          the snapshots of earlier releases
     masks                              the ranks' agreement on masked gradients
     broadcast_buffers                  a warning about buffers that no hook can compress
 """

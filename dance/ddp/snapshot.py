@@ -9,13 +9,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypedDict, cast
 
-import torch
-
 from dance.base.snapshot import admit_other_place, reshard_snapshots, unwrap_snapshot
 from dance.batch_norm import NormState
 from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot, drop_arrays
-from dance.ddp.buckets import is_permuted
+from dance.ddp.migration import convert_snapshot
 from dance.ddp.powersgd import LowRankSnapshot
 from dance.lowrank.discards import DiscardSnapshot
 from dance.lowrank.look_ahead import LookAheadSnapshot
@@ -44,11 +42,11 @@ class RankSnapshot(_OptionalEntries):
     rank: int
     world: int  # 0: saved before the first step
     residuals: FeedbackSnapshot
-    by_shape: bool  # False or missing (version 0.1.0): residuals are in the memory order of their parameters
+    by_shape: bool  # False until `migration.order_by_shape` has had the model
     factors: LowRankSnapshot  # the state of PowerSGD, with its "factors" by parameter name
     layout: list[list[str]]  # the names of the parameters in each bucket
     # The state of the policy that chooses codecs. A tuple keeps checkpoint libraries from flattening it.
-    policy: tuple[Mapping[str, Any]] | Mapping[str, Any] | None
+    policy: tuple[Mapping[str, Any]] | None
 
 
 def unpack_snapshot(state: object) -> RankSnapshot:
@@ -56,7 +54,7 @@ def unpack_snapshot(state: object) -> RankSnapshot:
     if isinstance(state, Mapping):
         entries = unwrap_snapshot(state)
         if "residuals" in entries:
-            return cast(RankSnapshot, entries)
+            return cast(RankSnapshot, convert_snapshot(entries))
     raise ValueError("CompressionState: expected what state_dict or reshard gave")
 
 
@@ -112,17 +110,6 @@ def adopt_snapshot(snapshot: RankSnapshot, rank: int, world: int) -> RankSnapsho
     if snapshot["world"] != world:  # otherwise the saver keeps it, and all ranks need the same layout
         adopted.pop("batch_norm", None)
     return adopted
-
-
-def reorder(residuals: error_feedback.ErrorFeedback, parameters: Mapping[str, torch.Tensor]) -> None:
-    """Brings residuals from the order of their parameters in memory into that of their shapes."""
-    snapshot = residuals.state_dict()
-    for name, residual in snapshot["residuals"].items():
-        param = parameters[name]
-        if is_permuted(param):
-            flat_residual = residual.view(-1)
-            flat_residual.copy_(flat_residual.as_strided(param.shape, param.stride()).reshape(-1))
-    residuals.load_state_dict(snapshot)
 
 
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:

@@ -35,6 +35,7 @@ from dance.ddp.algorithm import UNCOMPRESSED, Algorithm, check_algorithm, parse_
 from dance.ddp.all_ranks_norm import AllRanksNorm, BatchNormSetting
 from dance.ddp.layout import Layout
 from dance.ddp.masks import MaskedParameters
+from dance.ddp.migration import order_by_shape
 from dance.ddp.parameters import ModuleRef, Rules, named_parameters
 from dance.ddp.powersgd import LowRank, LowRankSnapshot
 from dance.ddp.powersgd_settings import PowerSGD
@@ -43,7 +44,6 @@ from dance.ddp.snapshot import (
     RankStates,
     SnapshotOrigin,
     adopt_snapshot,
-    reorder,
     reshard,
     unpack_snapshot,
 )
@@ -321,10 +321,9 @@ class CompressionState(HasRankState):
         self._in_step = False
 
     def _reorder_old_residuals(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        """Reorders residuals of version 0.1.0, which had the order of parameters in memory."""
         if parameters and not self._by_shape:
             self._by_shape = True
-            reorder(self.residuals, parameters)
+            order_by_shape(self.residuals, parameters)
 
     def names_of(self, parameters: Sequence[torch.Tensor]) -> list[str]:
         """Returns the names of ``parameters``; if they are new, finds and binds their DDP module."""
@@ -578,7 +577,7 @@ class CompressionState(HasRankState):
         self.norms.load_state_dict(*snapshot.get("batch_norm", ()))
         self.residuals.load_state_dict(snapshot["residuals"])
         self._unchecked_origin = None if self.module.is_bound else origin
-        self._by_shape = snapshot.get("by_shape", False)
+        self._by_shape = snapshot["by_shape"]
         self._reorder_old_residuals(self.module.parameters())
         self.factors.load_state_dict(snapshot["factors"])
         self.residuals.begin_step()  # `forget_step` must not go back before the snapshot
@@ -594,9 +593,7 @@ class CompressionState(HasRankState):
 
         policy_state = snapshot["policy"]
         if policy_state is not None and hasattr(self._codec, "load_state_dict"):
-            if isinstance(policy_state, tuple):  # earlier versions stored it bare
-                policy_state = policy_state[0]
-            self._codec.load_state_dict(policy_state)
+            self._codec.load_state_dict(*policy_state)
         self.layout.expect(snapshot["layout"])
         self.step = snapshot["step"]
         self._rank = snapshot["rank"]

@@ -1,6 +1,10 @@
 """Checkpoints for any world size (docs/elastic.md).
 
 A checkpoint consists of *parts*: objects whose state is saved, such as the model.
+
+    checkpoints           saving and resuming
+    files, shards, gaps   the files, sharded tensors, and missing ranks
+    migration             the manifests of earlier releases
 """
 
 from dance.errors import needed_by

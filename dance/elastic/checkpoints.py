@@ -336,7 +336,7 @@ class Checkpoints:
         _, world = self._get_rank_and_world()
         if is_complete(manifests) and len(manifests) == world:
             return False
-        return isinstance(self._parts[name], HasRankState) or manifest.get("sharded", False)
+        return isinstance(self._parts[name], HasRankState) or manifest["sharded"]
 
     def _load_part(
         self,
@@ -358,7 +358,7 @@ class Checkpoints:
             rank, world = self._get_rank_and_world()
             digests = {source["files"][name] for source in manifests}
             is_heir = manifest["rank"] == rank if manifest["world"] == world else rank < len(manifests)
-            if is_heir or (len(digests) == 1 and name not in manifest.get("distinct", ())):
+            if is_heir or (len(digests) == 1 and name not in manifest["distinct"]):
                 part.set_state(state)
         elif part is self._elastic_part:
             part.rejoin(state)

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypedDict
 
 from dance.base.snapshot import broadcast_bytes
 from dance.base.store import CheckpointStore, hash_bytes, read_verified
+from dance.elastic.migration import convert_manifest
 from dance.errors import DanceError
 
 STORE = CheckpointStore(folder_prefix="step", manifest_prefix="rank", rank_digits=4)
@@ -64,7 +65,7 @@ def read_manifests(root: Path) -> list[Manifest]:
             with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
                 envelope = json.loads(STORE.manifest_path(folder, rank).read_bytes())
                 if hash_bytes(envelope["part"].encode()) == envelope["check"]:
-                    manifests.append(json.loads(envelope["part"]))
+                    manifests.append(convert_manifest(json.loads(envelope["part"])))
     return manifests
 
 

@@ -16,8 +16,7 @@ def compute_priority(manifests: Sequence[Manifest]) -> tuple[bool, int, bool, in
     Interrupted saves rank last: `save` has not returned, and the checkpoint before resumes bit-exactly.
     """
     has_all_ranks = is_complete(manifests)
-    # Before version 0.6 a save was never confirmed, and counted only if it was complete.
-    is_confirmed = not all(manifest.get("pending", True) for manifest in manifests)
+    is_confirmed = not all(manifest["pending"] for manifest in manifests)
     return has_all_ranks or is_confirmed, manifests[0]["step"], has_all_ranks, len(manifests)
 
 
@@ -38,7 +37,7 @@ def lacks_shards(
     manifests: Sequence[Manifest], names: Sequence[str], contents: Mapping[StateFile, bytearray]
 ) -> bool:
     """Returns whether a missing rank had shards of the parts ``names`` that no other has saved."""
-    if is_complete(manifests) or not all(manifest.get("sharded", False) for manifest in manifests):
+    if is_complete(manifests) or not all(manifest["sharded"] for manifest in manifests):
         return False
     for name in names:
         states = [unpack(contents[StateFile(name, manifest["files"][name])]) for manifest in manifests]
@@ -53,7 +52,7 @@ def warn_of_gaps(manifests: Sequence[Manifest]) -> None:
     saved_ranks = {manifest["rank"] for manifest in manifests}
     lost_ranks = [str(rank) for rank in range(manifests[0]["world"]) if rank not in saved_ranks]
     if lost_ranks:
-        distinct_names = ", ".join(manifests[0].get("distinct", ()))
+        distinct_names = ", ".join(manifests[0]["distinct"])
         loss = f" and its own {distinct_names}" if distinct_names else ""
         warnings.warn(
             f"Checkpoints: the state of rank {', '.join(lost_ranks)} after step {step} is on no machine "

@@ -168,7 +168,6 @@ class ChocoGossip(HasRankState):
         """Restores a pickle or a copy. One that was fault tolerant continues in the default group."""
         vars(self).update(state)
         self._replica = None
-        vars(self).pop("_crew", None)  # the name of `_replica` in earlier versions
         if state["exchange"] is None:
             self.exchange = ProcessGroupExchange()
         self._views = self._split_by_parameter(self._node.theta)

@@ -10,11 +10,13 @@ and `compress_all` for any torch.distributed program.
     own_data, fingerprints, division     which ranks have the same data, and how they divide it
     extra_batches, stream_evaluation     the batches of extra steps, and evaluation on unequal streams
     streams, turns                       the shares of a stream, and the order in which nodes read their data
-    members                              a node's trainer and the main process; also `*_members`
+    members                              a node's trainer and the main process
+    accelerate_members                   its part for an Accelerator; `transformers_members` is for a Trainer
     module_alias                         ``model.module`` of a model without DDP
     averaging, agreement                 syncs, and agreement between ranks at different steps
     checkpoints, sharded, patching       rank files, models under FSDP2, and replaced methods
     report, overheads                    a run's output, and what else the program sends
+    migration                            the pickles of earlier releases
     any_program                          `compress_all`
 
 Terms:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dance.base.patching import PatchSet
+from dance.integrations.migration import convert_attachment
 from dance.integrations.options import check_options
 from dance.integrations.report import collect_figures
 from dance.local_sgd import LocalSGD
@@ -31,7 +32,7 @@ class Attachment:
         self._setup_nbytes = 0  # what the adapter has sent outside of the states
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        vars(self).update({"patches": PatchSet(), **state})  # pickles of version 0.7 and earlier have none
+        vars(self).update(convert_attachment(state))
 
     @property
     def _local_sgds(self) -> list[LocalSGD]:

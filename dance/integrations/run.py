@@ -31,6 +31,7 @@ from dance.integrations.agreement import Interruptions, Meetings
 from dance.integrations.attachment import Attachment
 from dance.integrations.averaging import Averaging
 from dance.integrations.division import Division
+from dance.integrations.migration import convert_run
 from dance.integrations.options import check_gradient_options
 from dance.integrations.overheads import CollectiveWatch, SocketCounter
 from dance.local_sgd import LocalSGD
@@ -86,9 +87,7 @@ class Run(Attachment):
         return vars(self) | {"_interruptions": None}
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        super().__setstate__(state)
-        if "division" not in state:  # a pickle of version 0.6 or earlier
-            self.division = Division(self.notices)
+        vars(self).update(convert_run(state))
 
     def gather(self, value: _Json) -> list[_Json]:
         """Returns the JSON ``value`` of each rank of the trainer; all of them call it."""

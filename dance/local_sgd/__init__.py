@@ -31,6 +31,7 @@ These modules serve the ones above:
     tuner, choice, limits         the measurements, choices and limits of ``every="auto"``
     masks                         parameters that the script prunes, or freezes in part
     checks, overheads, warning    warnings about the script
+    migration                     the snapshots and pickles of earlier releases
     wait_timer, pickles           the time spent waiting, and copies of `LocalSGD`
 
 tests/local_sgd/plain_local_sgd.py is the algorithm alone, in a few lines. Read it first.

@@ -526,7 +526,7 @@ class LocalSGD(HasRankState):
         return pickles.flatten(rounds) | attributes
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        """Rebuilds the parts from a result of `__getstate__`, also from one of an earlier version."""
+        """Rebuilds the parts from a result of `__getstate__`."""
         self._rounds, attributes = pickles.rebuild(state)
         vars(self).update(attributes)
         self._replica = None  # a copy is no member of the run

@@ -9,14 +9,13 @@ from typing import TypedDict
 
 import torch
 
-from dance.codecs import codec as to_codec
 from dance.local_sgd.message import Message
-from dance.local_sgd.model import Tensors, strip_wrappers
+from dance.local_sgd.model import Tensors
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import Vector, clone_tensors, make_full_spans
 
 
-class _SenderState(TypedDict, total=False):
+class _SenderState(TypedDict):
     """This rank's side of a message."""
 
     steps: int  # inner steps until it is applied
@@ -33,8 +32,6 @@ class _SenderState(TypedDict, total=False):
     rows: torch.Tensor | None  # the measurements of all ranks, for automatic choices
     before: Tensors  # the weights as they were sent
     buffers: Tensors  # the model's buffers as they were sent
-    names: list[str]  # only in version 1: the parameters, which were sent whole
-    codecs: list[tuple[list[str], str]]  # only in version 1: some of those, and their codec
 
 
 class MessageState(TypedDict):
@@ -82,8 +79,6 @@ def load_message(state: MessageState | None, shared: SharedModel) -> Message | N
     """Returns the pending message of ``shared`` from the result of `save_message`."""
     if state is None:
         return None
-    if "spans" not in state["sent"]:
-        state = _upgrade_message(state, shared)
     sender_state = state["sent"]
     device = shared.start.values.device
     spans = {name: (start, stop) for name, (start, stop) in sender_state["spans"].items()}
@@ -113,30 +108,3 @@ def load_message(state: MessageState | None, shared: SharedModel) -> Message | N
         wire_s=sender_state["wire_s"],
         work_s=sender_state["work_s"],
     )
-
-
-def _upgrade_message(state: MessageState, shared: SharedModel) -> MessageState:
-    """Returns a message of version 1 in the present form, and updates the residuals of ``shared``.
-
-    Version 1 applied the outer learning rate and the decay of residuals when a message arrived, and counted
-    encodes on sending. Its names of buffers included the prefixes of wrappers such as DDP.
-    """
-    feedback = shared.options.feedback
-    sender_state = state["sent"].copy()
-    means = dict(state["means"])
-    if not sender_state["failed"]:
-        for names, codec_name in sender_state["codecs"]:
-            rate, decay = shared.choose_rate_and_decay(to_codec(codec_name))
-            for name in names:
-                means[name] = means[name] * rate
-                if feedback is not None and feedback.residual(name) is not None:
-                    feedback.residual(name).mul_(decay)
-    if feedback is not None:
-        feedback.count_all(sender_state["names"], more=-1)  # applying the message counts them again
-    sender_state["spans"] = {name: [0, means[name].numel()] for name in sender_state["names"]}
-    sender_state["buffers"] = {
-        strip_wrappers(name): buffer for name, buffer in sender_state["buffers"].items()
-    }
-    sender_state.update({"rows": None, "infinite": False, "refused": False, "work_s": 0.0})
-    buffer_means = {strip_wrappers(name): mean for name, mean in state["buffers"].items()}
-    return MessageState(sent=sender_state, means=means, buffers=buffer_means)

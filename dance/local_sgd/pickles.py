@@ -11,12 +11,11 @@ from copy import deepcopy
 from typing import Any
 
 from dance.base.snapshot import check_default_group
-from dance.distributed.model_tensors import ModelTensors
 from dance.local_sgd.auto import TunedRounds
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.loops import make_rounds
 from dance.local_sgd.message_state import load_message, save_message
-from dance.local_sgd.model import TrackedModel
+from dance.local_sgd.migration import convert_message, convert_pickle
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.rounds import Rounds
 from dance.local_sgd.schedule import Schedule
@@ -71,7 +70,6 @@ _CHECKS_KEYS = {
     "has_stepped": "_checked",
     "resume_check": "_resuming",
 }
-_RETIRED_KEYS = ("_group", "_given", "_hierarchical", "_least", "_wait_s", "_start_vector")
 
 
 def flatten(rounds: Rounds) -> dict[str, Any]:
@@ -109,13 +107,9 @@ def _pop_attributes(state: dict[str, Any], keys: Mapping[str, str]) -> dict[str,
 
 def rebuild(flat_state: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
     """Returns the parts of a result of `flatten`, and its other entries, such as those of a subclass."""
-    state = {key: value for key, value in flat_state.items() if key not in _RETIRED_KEYS}
+    state = convert_pickle(flat_state)
     model = state.pop("_model")
     tuner = state.pop("_learning")
-    if isinstance(model, ModelTensors):  # of version 0.2, which did not keep the module
-        model = TrackedModel(source=(), tensors=model, statistics=state.pop("_buffers"))
-        # That version never split a tensor between messages. The checks of the first step are skipped.
-        state |= {"_whole_tensors": True, "_checked": True}
     model.touched = state.pop("_trained")
     schedule = Schedule(**_pop_attributes(state, _SCHEDULE_KEYS))
     checks = Checks(automatic=tuner is not None, **_pop_attributes(state, _CHECKS_KEYS))
@@ -125,5 +119,5 @@ def rebuild(flat_state: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
     vars(shared).update(_pop_attributes(state, _SHARED_KEYS))
     shared.outer_optimizer.load_state_dict(state.pop("outer_optimizer"))
     rounds = make_rounds(schedule, shared, checks, tuner)
-    rounds.pending = load_message(state.pop("_message"), shared)
+    rounds.pending = load_message(convert_message(state.pop("_message"), shared), shared)
     return rounds, state

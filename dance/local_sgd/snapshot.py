@@ -1,4 +1,4 @@
-"""Snapshots of local SGD: saves and loads them, also for other numbers of ranks and from earlier versions."""
+"""Snapshots of local SGD: saves and loads them, also for other numbers of ranks."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from dance.distributed.device_packets import coding_device
 from dance.distributed.model_tensors import digest, get_real_values
 from dance.local_sgd.checks import Resumed
 from dance.local_sgd.message_state import MessageState, load_message, save_message
+from dance.local_sgd.migration import complete_snapshot, convert_snapshot
 from dance.local_sgd.model import Tensors, TrackedModel, strip_wrappers
 from dance.local_sgd.rounds import Progress, Rounds
 from dance.local_sgd.shared_model import SharedModel
@@ -40,7 +41,7 @@ class _WeightsSummary(TypedDict, total=False):
 
 
 class _Snapshot(Progress, total=False):
-    """The result of `LocalSGD.state_dict`. Earlier versions lack some of the entries."""
+    """The result of `LocalSGD.state_dict`."""
 
     version: int
     message: MessageState | None  # the delayed message that is not applied yet
@@ -123,7 +124,7 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     rank, world = rank_and_world(shared.placement.snapshot_group())
     # Look the parameters up again: ``load_state_dict(assign=True)`` may have replaced them.
     model.survey(buffers=False)
-    state = _select_rank(state_dict, rank, world)
+    state = _select_rank(state_dict, rank, world, rounds.schedule.every)
     state, trained_params = _match_parameters(state, model)
     _check_options(state, shared)
     if rounds.pending is not None:
@@ -139,21 +140,22 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
             shared.reallocate(state["start"], kept_starts={})
         copy_tensors(shared.tensors, state["start"])
         shared.outer_optimizer.load_state_dict(state["outer_optimizer"])
-        rounds.pending = load_message(state.get("message"), shared)
+        state = cast(_Snapshot, complete_snapshot(state, shared))
+        rounds.pending = load_message(state["message"], shared)
     _load_counters(rounds, state)
 
-    model.touched = set(state.get("trained", ()))
+    model.touched = set(state["trained"])
     model.loaded = {}  # forgets which weights the program has loaded into the model so far
     model.is_replaced = state.get("replaced", False)
-    _prepare_resume_check(rounds, state.get("weights"))
+    _prepare_resume_check(rounds, state["weights"])
 
 
 def load_if_outdated(rounds: Rounds, state_dict: Mapping[str, Any]) -> bool:
     """Loads only the residuals, and returns True, if the snapshot holds no message that the start lacks."""
     shared = rounds.shared
     rank, world = rank_and_world(shared.placement.snapshot_group())
-    state = _select_rank(state_dict, rank, world)
-    num_messages = state.get("landed", state["round"]) + bool(state.get("message"))
+    state = _select_rank(state_dict, rank, world, rounds.schedule.every)
+    num_messages = state["landed"] + bool(state["message"])
     if shared.num_applied == 0 or num_messages > shared.num_applied:
         return False
     state, _ = _match_parameters(state, shared.model)
@@ -165,11 +167,9 @@ def load_if_outdated(rounds: Rounds, state_dict: Mapping[str, Any]) -> bool:
     return True
 
 
-def _prepare_resume_check(rounds: Rounds, summary: _WeightsSummary | None) -> None:
+def _prepare_resume_check(rounds: Rounds, summary: _WeightsSummary) -> None:
     """Makes the next step compare the model with ``summary``; the program may load the model until then."""
     model = rounds.shared.model
-    if not summary:  # in snapshots of earlier versions
-        summary = _WeightsSummary(digests={}, sample=rounds.shared.initial_sample)
     rounds.swaps.load_state_dict(summary.get("swap"))
     rounds.checks.has_stepped = False
     rounds.checks.resume_check = Resumed(
@@ -194,7 +194,7 @@ def _move_to_coding_device(feedback_state: Mapping[str, Any]) -> dict[str, Any]:
 def _check_options(state: _Snapshot, shared: SharedModel) -> None:
     """Raises ValueError for a snapshot of another shard, or one with residuals that would be lost."""
     placement = shared.placement
-    if placement.sharded and state.get("shard") not in (None, placement.describe_shard()):
+    if placement.sharded and state["shard"] not in (None, placement.describe_shard()):
         raise ValueError(
             f"local_sgd: the state is of shard {state['shard']}, this rank holds "
             f"{placement.describe_shard()}; load each rank's own. After sync() the model alone can be loaded "
@@ -208,16 +208,16 @@ def _check_options(state: _Snapshot, shared: SharedModel) -> None:
 
 
 def _load_counters(rounds: Rounds, state: _Snapshot) -> None:
-    """Loads how far the run has come. The defaults are for snapshots of earlier versions."""
+    """Loads how far the run has come."""
     rounds.resume(state)
     schedule = rounds.schedule
-    schedule.steps = int(state.get("steps", schedule.round * schedule.every + schedule.steps_in_round))
-    schedule.whole_tensors = state.get("whole_tensors", True)
+    schedule.steps = int(state["steps"])
+    schedule.whole_tensors = state["whole_tensors"]
 
     shared = rounds.shared
-    shared.num_applied = int(state.get("landed", schedule.round))
-    shared.has_folded_errors = state.get("folded", False)
-    shared.initial_sample = state["origin"].cpu() if "origin" in state else shared.start.sample()
+    shared.num_applied = int(state["landed"])
+    shared.has_folded_errors = state["folded"]
+    shared.initial_sample = state["origin"].cpu()
     # Before their next message the ranks compare this, to detect snapshots of different moments.
     shared.resume_point = (digest(shared.start.values), schedule.steps_in_round)
 
@@ -258,7 +258,7 @@ def _reshard_feedback(states: Sequence[Mapping[str, Any]], rank: int, world: int
     return state
 
 
-def _select_rank(state: object, rank: int, world: int) -> _Snapshot:
+def _select_rank(state: object, rank: int, world: int, every: int) -> _Snapshot:
     """Returns the snapshot of ``rank``, from its own or those of all ranks. Raises ValueError for others."""
     entries: Mapping[str, Any] = {}
     if isinstance(state, Mapping) and "ranks" in state:  # a result of full_state_dict
@@ -273,7 +273,7 @@ def _select_rank(state: object, rank: int, world: int) -> _Snapshot:
             )
     if entries.get("version", 1) > VERSION:
         raise ValueError(f"local_sgd: the state is of version {entries['version']}; upgrade dance to load it")
-    return cast(_Snapshot, entries)
+    return cast(_Snapshot, convert_snapshot(entries, every))
 
 
 def _match_parameters(state: _Snapshot, model: TrackedModel) -> tuple[_Snapshot, Tensors]:
@@ -293,7 +293,7 @@ def _match_parameters(state: _Snapshot, model: TrackedModel) -> tuple[_Snapshot,
         current_names[saved_name] = name
         if name not in params or get_real_values(params[name]).shape != start.shape:
             mismatches.append(saved_name)
-    frozen_names = {strip_wrappers(name) for name in state.get("frozen", ())}
+    frozen_names = {strip_wrappers(name) for name in state["frozen"]}
     names_without_start = model.trained.keys() - current_names.values()
     mismatches += [name for name in names_without_start if strip_wrappers(name) not in frozen_names]
     if mismatches:

@@ -27,6 +27,7 @@ from dance.codecs.speed import CodecSpeed, CodecSpeeds
 from dance.local_sgd.choice import Situation, choose, message_nbytes, predict_message_s
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
+from dance.local_sgd.migration import convert_tuner_state
 from dance.local_sgd.tuner_state import TunerState, load_choice, save_choice
 from dance.plan import plan
 
@@ -411,6 +412,7 @@ class Tuner:
 
     def load_state_dict(self, state: TunerState) -> None:
         """Resumes from a snapshot, but keeps the limits given to the constructor."""
+        state = convert_tuner_state(state, self._list_arguments())
         self.steps = state["steps"]
         self.sent = state["sent"]
         self._rounds = state["_rounds"]
@@ -439,7 +441,7 @@ class Tuner:
         """Loads the timings of the link and of the codecs."""
         self._byte_s = state["_byte_s"]
         self._calls_s = deque(state["calls_s"], maxlen=_LATENCY_WINDOW)
-        self._own_work_s, self._work_s = state.get("work_s", [0.0, 0.0])
+        self._own_work_s, self._work_s = state["work_s"]
         phase_nbytes, call_s, byte_s = state["latest"]
         self._latest = (int(phase_nbytes), call_s, byte_s)
         self._speeds = {}
@@ -452,7 +454,7 @@ class Tuner:
         limits = self._limits
         self.last = limits.steps
         arguments = self._list_arguments()
-        saved_arguments = list(state.get("limits", arguments))
+        saved_arguments = list(state["limits"])
         self._other_limits = saved_arguments != arguments
         self.limits_are_new = self._other_limits or limits.end_s is not None
         saved_nbytes, saved_period_s, *_ = saved_arguments

@@ -10,7 +10,7 @@ from dance.local_sgd.choice import Choice
 
 
 class TunerState(TypedDict, total=False):
-    """The result of `Tuner.state_dict`. Earlier versions lack ``limits`` and ``work_s``."""
+    """The result of `Tuner.state_dict`."""
 
     steps: int
     sent: int  # bytes

@@ -8,6 +8,7 @@ group make the same decision, from measurements that they have agreed on (`Polic
     base, candidates, log               the base class, the codecs that a send may use, and the log of times
     auto, fixed, table, per_layer       the policies
     consensus, model, transport_model   what ranks agree on, and the predicted time of a collective
+    migration                           the states of earlier releases
 
 Terms:
 

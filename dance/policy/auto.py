@@ -36,6 +36,7 @@ from dance.policy.candidates import (
     relative_error,
 )
 from dance.policy.consensus import ConsensusPolicy
+from dance.policy.migration import convert_decision
 
 _HEADROOM = 0.8  # a less lossy codec must leave a fifth of the budget, so that noise does not cause changes
 _DWELL_ROUNDS = 20
@@ -398,9 +399,7 @@ class DecisionState:
     @staticmethod
     def from_state(state: Mapping[str, Any]) -> DecisionState:
         """Rebuilds an object from its `state_dict`."""
-        values = dict(state)
-        if "rose" in values:  # the name in version 0.2
-            values["switched_to_finer"] = values.pop("rose")
+        values = convert_decision(state)
         values["codec"] = None if state["codec"] is None else to_codec(state["codec"])
         values["trials"] = {to_codec(text): count for text, count in state["trials"]}
         return DecisionState(**values)

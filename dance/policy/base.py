@@ -17,6 +17,7 @@ from dance.codecs import Codec, Lossless
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeed
 from dance.plan import COLLECTIVES, Plan, plan
+from dance.policy.migration import convert_policy
 
 Figures: TypeAlias = "npt.NDArray[np.float64]"
 
@@ -359,6 +360,7 @@ class Policy:
         return {"log": [asdict(decision) for decision in self.log], "round": self.round}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        state = convert_policy(state)
         self.log = [Decision(**entry) for entry in state["log"]]
-        self.round = int(state.get("round", 0))
+        self.round = int(state["round"])
         self._latest = {(decision.kind, decision.target): to_codec(decision.codec) for decision in self.log}

@@ -29,6 +29,7 @@ from dance.codecs.speed import CodecSpeed
 from dance.plan import Plan
 from dance.policy.base import Cost, Send, Shape, plan_of, shape_of
 from dance.policy.candidates import call_cost
+from dance.policy.migration import convert_model
 from dance.policy.transport_model import TransportModel, TransportSnapshot
 
 # Keys of the two transports, and values of the arguments named ``direct``.
@@ -67,7 +68,7 @@ class ModelSnapshot(TypedDict):
     speeds: list[Record]  # [codec, feedback, device, encode_s, decode_s]
     time: int
     regime: int
-    path: dict[str, Any] | None  # the fields of a `PathEstimate`; earlier versions lack it
+    path: dict[str, Any] | None  # the fields of a `PathEstimate`
     direct: TransportSnapshot
     compressed: TransportSnapshot
     cells: list[Record]  # [shape, codec, and the fields of its `Correction`]
@@ -467,13 +468,14 @@ class GroupModel:
         )
 
     def load_state_dict(self, state: ModelSnapshot) -> None:
+        state = convert_model(state)
         self.speeds = {
             (to_codec(text), feedback, device): CodecSpeed(encode_s=encode_s, decode_s=decode_s)
             for text, feedback, device, encode_s, decode_s in state["speeds"]
         }
         self._time = state["time"]
         self.regime = state["regime"]
-        path_fields = state.get("path")
+        path_fields = state["path"]
         self.path = PathEstimate(**path_fields) if path_fields else None
         self._transports[_DIRECT].load_state_dict(state["direct"])
         self._transports[_COMPRESSED].load_state_dict(state["compressed"])

@@ -21,10 +21,10 @@ class TransportSnapshot(TypedDict):
     cold: bool
     at: int
     num_bytes: int
-    coding_s: float  # earlier versions lack it
-    read_changes: int  # likewise
-    is_read: bool  # likewise
-    deviation: float  # likewise
+    coding_s: float
+    read_changes: int
+    is_read: bool
+    deviation: float
     other: tuple[float, int] | None
 
 
@@ -88,10 +88,10 @@ class TransportModel:
         self.cold = state["cold"]
         self.at = state["at"]
         self.num_bytes = state["num_bytes"]
-        self.coding_s = state.get("coding_s", 0.0)
-        self.read_changes = state.get("read_changes", 0)
-        self.is_read = state.get("is_read", False)
-        self.deviation = state.get("deviation", 0.0)
+        self.coding_s = state["coding_s"]
+        self.read_changes = state["read_changes"]
+        self.is_read = state["is_read"]
+        self.deviation = state["deviation"]
         self.other = None
         if state["other"] is not None:
             baseline_s, baseline_changes = state["other"]  # JSON has made it a list

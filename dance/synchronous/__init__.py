@@ -24,6 +24,7 @@ The modules, in order:
     ddp/              `dance.attach` with members: averages when the backward pass ends, as DDP does
     run               `SynchronousRun`, which this package's `attach` builds (`attachment`)
     watched           its lockstep, which averages when a `gradient_watch` sees the script read a gradient
+    migration         the states of earlier releases
     loop              takes a node through its steps, for both
     lockstep          the rounds of a step, for one or several groups of parameters
     averager          one group's mean; `compression` sends it by "lowrank" or a plain codec

@@ -24,6 +24,7 @@ from dance.lowrank.precision import is_fine
 from dance.lowrank.reducer import ReducerSnapshot
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import Compression, GradientCodec, Vector
+from dance.synchronous.migration import convert_averager
 from dance.synchronous.rounds import Round
 
 _MAX_IDLE_ROUNDS = 64  # without any gradient, after which a parameter is no longer sent
@@ -35,8 +36,8 @@ class AveragerState(TypedDict):
 
     idle_rounds: dict[str, int]  # of the active parameters
     total_weight: float
-    loss_scale: float | None  # states that were saved without it are read as None
-    fine_rounds: int  # likewise as 0
+    loss_scale: float | None
+    fine_rounds: int
     compression: ReducerSnapshot
 
 
@@ -258,12 +259,13 @@ class GradientAverager:
 
     def load_state_dict(self, state: AveragerState) -> None:
         """Loads the shared state, and clears the residuals."""
+        state = convert_averager(state)
         self._idle_rounds = {
             name: state["idle_rounds"][name] for name in self.params if name in state["idle_rounds"]
         }
         self._total_weight = state["total_weight"]
-        self.loss_scale = state.get("loss_scale")
-        self._fine_rounds = state.get("fine_rounds", 0)
+        self.loss_scale = state["loss_scale"]
+        self._fine_rounds = state["fine_rounds"]
         self.compression.load_state_dict(state["compression"])
         self._vector = None
         self.used_names = set()

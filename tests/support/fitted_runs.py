@@ -19,7 +19,7 @@ def describe_run(classes_by_site, channels=3, value_range=None, unit=""):
         )
         for name, classes in classes_by_site.items()
     ]
-    return RunInfo(number=7, image_size=32, pad=False, sites=sites, folders=[], keeps_variety=True)
+    return RunInfo(number=7, image_size=32, pad=False, sites=sites, folders=[])
 
 
 def write_run(folder, info, net, scores, best_step=None):

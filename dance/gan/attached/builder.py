@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 from torch import nn
 
+from dance.base.moved import offer_moved_classes
 from dance.distributed.members import Members
 from dance.gan.attached.base.arguments import Options, check_min_nodes, describe_settings
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
@@ -263,5 +264,4 @@ def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:
         )
 
 
-def _warn_untrained(*_: object) -> None:
-    """Is named by the untrained discriminators that a rank 0 of version 0.13 or earlier has pickled."""
+offer_moved_classes(__name__)

@@ -48,7 +48,7 @@ from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.rescue import Rescue
-from dance.gan.attached.saving.old_states import convert_gan_state
+from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.attached.saving.script_state import ScriptState
 from dance.gan.attached.state import GanState, capture_state, check_state, restore_state

@@ -26,7 +26,6 @@ from dance.gan.styled.runs import DESCRIPTION, MAX_CLASSES, RunInfo, SiteInfo, r
 
 _WAIT_S = 600.0
 _POLL_S = 0.2
-_AVERAGE_STEPS = 500
 
 
 class _RunInProgressError(PeerError):
@@ -68,11 +67,8 @@ def _begin_run(work: Work, members: Members) -> RunInfo:
         pad=config.pad,
         sites=sites,
         folders=folders,
-        average_steps=_AVERAGE_STEPS,
         classes=order_classes({name for site in sites for name in site.class_names}, config.class_names),
         teaches_classes=config.labels,
-        keeps_variety=True,
-        matches_masks=True,
         layout=copy_layout(config) if folders else None,
         parent=describe_parent(config),
     )

@@ -29,7 +29,6 @@ class SectorState(TypedDict):
     weights: dict[int, float]
     is_used: bool
     is_halved: bool
-    follows_labels: bool
     unlike_sites: list[int]
     labels: dict[str, Any]
 
@@ -43,15 +42,13 @@ class Sectors:
         self.rank = rank
         self.weights = {} if weights is None else dict(weights)
         """The weight of each site. A site that is lost keeps its entry, so that no sector moves."""
-        self.follows_labels = True
-        """Whether labels may change the division; a run of version 0.6 keeps the one that it knows."""
         self.labels = LabelCounts(calls=0, rows=0, counts={})
         self.unlike_sites: list[int] = []
         """The sites whose labels differ from this one's. The others divide the whole noise without them."""
         self.is_used = False
         """Whether this rank has drawn from a sector, or knows that a site has."""
         self.is_halved = is_halved
-        """Whether the run has the sectors of version 0.5, with which discriminators are not shared."""
+        """Whether the sectors are halves, on which the weights depend; discriminators are then not shared."""
         self.is_guessed = False
         """Whether the networks may have been trained with the other sectors, and no warning has said so."""
         self.shapes = NoiseShapes()
@@ -113,7 +110,6 @@ class Sectors:
             "weights": dict(self.weights),
             "is_used": self.is_used,
             "is_halved": self.is_halved,
-            "follows_labels": self.follows_labels,
             "unlike_sites": list(self.unlike_sites),
             "labels": asdict(self.labels),
         }
@@ -127,7 +123,6 @@ class Sectors:
         """Loads how the run draws its noise, but not its sites."""
         self.is_used = state["is_used"]
         self.is_halved = state["is_halved"]
-        self.follows_labels = state["follows_labels"]
         self.unlike_sites = list(state["unlike_sites"])
         self.labels = LabelCounts(**state["labels"])
         self.is_guessed = False

@@ -19,6 +19,7 @@ from dance.data.sites.layout import Layout
 from dance.errors import DanceError
 from dance.gan.common.trained import ClassLearner, TrainedGenerator
 from dance.gan.styled.generator import Generator
+from dance.gan.styled.migration import convert_description
 
 BEST = "best"  # the subfolder with the generator of the best scores
 DESCRIPTION = "fit.json"
@@ -75,11 +76,11 @@ class RunInfo:
     pad: bool
     sites: list[SiteInfo]
     folders: list[str]  # of the sites, if all are on the hub's machine
-    average_steps: int = 50  # the longest memory of the moving average; the default is that of version 0.11
-    classes: list[str] | None = None  # in the order of their numbers; version 0.11 sorted them as text
+    average_steps: int = 500  # the longest memory of the moving average
+    classes: list[str] | None = None  # in the order of their numbers; None sorts them as text
     teaches_classes: bool = False  # by a `Teacher`, and by batches in which all classes are equally frequent
-    keeps_variety: bool = False  # by fixed noise, and by a `DistanceFloor`
-    matches_masks: bool = False  # by a `Legend`; otherwise each site numbers its classes as 0.12 did
+    keeps_variety: bool = True  # by fixed noise, and by a `DistanceFloor`
+    matches_masks: bool = True  # by a `Legend`; otherwise each site numbers its own classes
     layout: Layout | None = None  # of the folders
     parent: Parent | None = None
     recipient: str | None = None  # the site that has received this copy of the run
@@ -120,12 +121,12 @@ class RunInfo:
 
     @staticmethod
     def parse(text: str) -> RunInfo:
-        values = json.loads(text)
+        values = convert_description(json.loads(text))
         if values.pop("version") != _VERSION:
             raise DanceError("a later version of dance has made this run; upgrade dance")
         sites = [SiteInfo(**site) for site in values["sites"]]
-        layout = Layout(**values["layout"]) if values.get("layout") else None
-        parent = Parent(**values["parent"]) if values.get("parent") else None
+        layout = Layout(**values["layout"]) if values["layout"] else None
+        parent = Parent(**values["parent"]) if values["parent"] else None
         return RunInfo(**values | {"sites": sites, "layout": layout, "parent": parent})
 
 

@@ -12,13 +12,15 @@ from fractions import Fraction
 from itertools import chain
 from typing import TypeAlias, TypedDict
 
+from dance.synchronous.migration import convert_division
+
 Queue: TypeAlias = list[range]
 
 
 class DivisionState(TypedDict):
     epoch: int
-    index: int  # states that were saved without it are read as 0
-    ending_stage: int | None  # likewise as None
+    index: int
+    ending_stage: int | None
     size: int
     num_columns: int
     queues: dict[int, list[tuple[int, int]]]
@@ -139,9 +141,10 @@ class Division:
         )
 
     def load_state_dict(self, state: DivisionState) -> None:
+        state = convert_division(state)
         self.epoch = state["epoch"]
-        self.index = state.get("index", 0)
-        self.ending_stage = state.get("ending_stage")
+        self.index = state["index"]
+        self.ending_stage = state["ending_stage"]
         self.size = state["size"]
         self.num_columns = state["num_columns"]
         self._queues = {node: [range(*ends) for ends in queue] for node, queue in state["queues"].items()}

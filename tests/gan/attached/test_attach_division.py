@@ -16,7 +16,7 @@ from dance.gan import attach
 from dance.gan.attached.base.rules import Choice, resolve_method
 from dance.gan.attached.methods.auto import Auto
 from dance.gan.attached.protocol.noise_division import Division
-from dance.gan.attached.saving.old_states import convert_gan_state
+from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
 from dance.gan.noise.sectors import Sectors
 

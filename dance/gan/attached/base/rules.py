@@ -9,7 +9,7 @@ also follows the modes of BatchNorm, and rank 0 sends it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Literal, TypeAlias
 
 from dance.codecs import Eden
@@ -65,8 +65,6 @@ class History:
     """What the batches and checkpoints of a run have shown so far."""
 
     sectors: SectorKind | None = None  # None while the noise is plain
-    follows_labels: bool = False
-    is_old: bool = False  # a run of version 0.5 continues as it began
     has_offsets: bool = False  # discriminators that have been trained with offsets keep them
 
 
@@ -147,13 +145,15 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None, *, has_offset
     if sectors is None:
         return choice.resolve(choice, History(has_offsets=has_offsets))
     kind: SectorKind = "halves" if sectors.is_halved else "directions"
-    history = History(
-        sectors=kind if sectors.is_used else None,
-        follows_labels=sectors.follows_labels,
-        is_old=sectors.is_halved,
-        has_offsets=has_offsets,
-    )
-    return choice.resolve(choice, history)
+    if sectors.is_halved and choice.layout == "data-parallel":
+        choice = _keep_plain_steps(choice)
+    return choice.resolve(choice, History(sectors=kind if sectors.is_used else None, has_offsets=has_offsets))
+
+
+def _keep_plain_steps(choice: Choice) -> Choice:
+    """Networks with halved sectors were trained without these rules, and their weights depend on that."""
+    batch_norm = "local" if choice.batch_norm == "auto" else choice.batch_norm
+    return replace(choice, without=choice.without | {"drift", "scaled_rates"}, batch_norm=batch_norm)
 
 
 def resolve_unshared(choice: Choice, history: History) -> Method:
@@ -163,7 +163,7 @@ def resolve_unshared(choice: Choice, history: History) -> Method:
         name=choice.name,
         layout=choice.layout,
         sectors=history.sectors,
-        label_groups=has_directions and history.follows_labels and "label_groups" not in choice.without,
+        label_groups=has_directions and "label_groups" not in choice.without,
         sharing="none",
         every=choice.every or AVERAGE_EVERY,
         summary="the discriminators are not shared",

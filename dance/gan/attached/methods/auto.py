@@ -53,8 +53,8 @@ class Auto(MethodSpec):
             return self.resolve(joined, history)
         sharing = _choose_sharing(choice, history)
         every = choice.every or (1 if sharing == "gossip" else AVERAGE_EVERY)
-        corrects_steps = sharing == "local-sgd" and choice.every is None and not history.is_old
-        batch_norm = _choose_batch_norm(choice, history, sharing)
+        corrects_steps = sharing == "local-sgd" and choice.every is None
+        batch_norm = _choose_batch_norm(choice, sharing)
         may_spare = batch_norm == "all-sites" and _may_spare_discriminators(choice)
         spares_discriminators = may_spare and not history.has_offsets
         if spares_discriminators and not choice.has_generator_norms:
@@ -120,14 +120,14 @@ def _choose_sharing(choice: Choice, history: History) -> SharingKind:
     return "mean" if choice.has_extra_steps or choice.batch_norm == "all-sites" else "gossip"
 
 
-def _choose_batch_norm(choice: Choice, history: History, sharing: SharingKind) -> BatchNormRule:
+def _choose_batch_norm(choice: Choice, sharing: SharingKind) -> BatchNormRule:
     if not choice.has_batch_norm:
         return "none"
     if sharing in ("gossip", "none"):
         return "local"
     if choice.batch_norm != "auto":
         return choice.batch_norm
-    return "local" if history.is_old or (choice.has_only_head_norms and _may_blend(choice)) else "all-sites"
+    return "local" if choice.has_only_head_norms and _may_blend(choice) else "all-sites"
 
 
 def _may_spare_discriminators(choice: Choice) -> bool:

@@ -24,7 +24,7 @@ from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.modes import Hyperparameters
 from dance.gan.attached.base.rng import RandomState
 from dance.gan.attached.base.role import LOG, Position
-from dance.gan.attached.saving.old_states import convert_checkpoint
+from dance.gan.attached.saving.migration import convert_checkpoint
 from dance.gan.attached.saving.script_settings import ScriptSettings
 from dance.gan.noise.sectors import SectorState
 

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from dance.data import ImageData
 from dance.errors import NonFiniteError
+from dance.gan.builtin.metrics.migration import convert_evaluator
 from dance.gan.builtin.metrics.network import BATCH, cached_network, features_of, is_colour, reproducible
 from dance.gan.common.torch_defaults import plain_torch
 
@@ -141,10 +142,7 @@ class Evaluator:
         self.num_real = len(data.test_images)
 
     def __setstate__(self, state: dict[str, object]) -> None:
-        attributes = vars(self)
-        attributes.update(state)
-        if "_real" in attributes:  # the name in some released pickles
-            attributes["_real_features"] = attributes.pop("_real")
+        vars(self).update(convert_evaluator(state))
 
     def evaluate(self, sample: Callable[[int], Tensor]) -> Evaluation:
         """Scores `num_images` samples. Equal samples give equal results.

@@ -3,5 +3,6 @@
 folder, report, rows            the evaluation of a run, its files, and the lines of metrics.jsonl
 checkpoint, trained, collapse   checkpoints, the saved generator, and the best one
 progress, following, commands   the line of an evaluation, live evaluations, and recommended commands
+migration                       the checkpoints of earlier releases
 judging                         `evaluate`, which scores by DINOv2
 """

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,18 +20,16 @@ from dance.gan.builtin.algorithms.experts.hub import Mixture
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.models import Models
-from dance.gan.builtin.models.build import count_parameters
-from dance.gan.builtin.models.build import generator as built_generator
 from dance.gan.builtin.models.custom import is_known, registered
 from dance.gan.builtin.models.from_noise import Choice
-from dance.gan.builtin.nodes.node_data import NodeData, RunData, declared_range, is_private, run_data
+from dance.gan.builtin.nodes.node_data import NodeData, RunData, declared_range, is_private
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.migration import infer_shape
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator, export
 
 # Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
 RELATIVE = "relative_choice"
-_LARGEST_SIDE = 1024  # of images whose size an old checkpoint does not tell
 
 
 def describe_images(config: RunConfig, data: RunData) -> dict[str, Any]:
@@ -96,14 +93,14 @@ def load_trained(
         raise ValueError(f"--site: {folder} is a run of `dance train`, which has no styles; drop it")
     state = checkpoint.load(round_folder, 0)
     config = checkpoint.config_of(round_folder, state)
-    image_meta = state.meta.get("images") or {}  # from `describe_images`; version 0.1 saved none
+    image_meta = state.meta.get("images") or {}  # from `describe_images`
     custom_generator = None if models is None else models.generator
     with registered(custom_generator, "generator") as custom_name:
         config = dataclasses.replace(config, generator=custom_name or config.generator)
         _check_network_is_known(config, folder)
         shape = image_shape or image_meta.get("shape")
         if not shape:
-            shape = _infer_old_shape(config, state.tensors["w"].numel(), folder)
+            shape = infer_shape(config, state.tensors["w"].numel(), folder)
         generator = build_evaluated(dataclasses.replace(config, device="cpu"), shape)
         generator.load_state_dict(state.tensors)
         module = generator.module(raw=raw)
@@ -160,32 +157,6 @@ def _find_newest_round(folder: Path) -> Path:
     else:
         remedy = "give the --out folder of a run of `dance train`, or of the hub of `dance fit`"
     raise DanceError(f"{folder} holds no generator: {remedy}")
-
-
-def _infer_old_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:
-    """Returns the image shape of a 0.1 run: its data's, or the only square with `numel` parameters."""
-
-    def fits(shape: tuple[int, ...]) -> bool:
-        with suppress(ValueError):  # too small for the model
-            return count_parameters(built_generator, config, shape) == numel
-        return False
-
-    with suppress(DanceError, ValueError, OSError):
-        data = run_data(dataclasses.replace(config, simulate=True))
-        shape = tuple(data.parts[0].shape[1:])
-        if fits(shape):
-            return shape
-    sides = range(1, _LARGEST_SIDE) if config.image_size is None else [config.image_size]
-    squares = []
-    for side in sides:
-        squares += [(1, side, side), (3, side, side)]
-    matches = [square for square in squares if fits(square)]
-    if len(matches) != 1:
-        raise DanceError(
-            f"{folder} does not say which size its images have, and its data ({config.data}) is not there; "
-            "put the data back, or call dance.gan.load_generator with image_shape=(channels, height, width)"
-        )
-    return matches[0]
 
 
 def export_run(folder: Path, models: Models | None = None) -> None:

@@ -6,4 +6,5 @@
     untrained, summary_table                    parameters without an optimizer, and BatchNorm's summary
     background_round, round_threads             the rounds of ``extra_steps``, which run in threads
     drift, conditions                           what keeps the sites together, and whether they have labels
+    migration                                   the snapshots of earlier releases
 """

@@ -35,6 +35,7 @@ from dance.gan.attached.base.rules import may_use_offsets
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.methods.local_sgd import round_threads
 from dance.gan.attached.methods.local_sgd.drift import DriftCorrection
+from dance.gan.attached.methods.local_sgd.migration import divide_snapshot
 from dance.gan.attached.methods.local_sgd.round_tensors import RoundTensors
 from dance.gan.attached.methods.local_sgd.untrained import UntrainedParameters
 from dance.local_sgd import LocalSGD
@@ -281,7 +282,9 @@ class Averager:
         """Loads the states of `shared_state` and `local_sgd`, after that of the networks."""
         self.shared_state.load(shared_state)
         self.shared_state.untrained.read_networks()
-        local_sgd_state = self.shared_state.parts.divide_snapshot(local_sgd_state, self.local_sgd.state_dict)
+        local_sgd_state = divide_snapshot(
+            local_sgd_state, self.shared_state.parts.numels, self.local_sgd.state_dict
+        )
         if self.shared_state.vector.is_cpu:  # a build without the CUDA kernels refuses residuals on a GPU
             local_sgd_state = trees.map_tensors(Tensor.cpu, local_sgd_state)
         self.local_sgd.load_state_dict(local_sgd_state)

@@ -7,16 +7,13 @@ parameter, and so is each run of small ones. A part *moves* once any site has ch
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
 
-from dance.base.snapshot import unwrap_snapshot
-
 _MIN_NUMEL = 2048  # of a tensor that is a part by itself
-_WHOLE = "weights"  # the name of the only part, as in all states before version 0.7
+WHOLE = "weights"  # the name of an only part
 
 
 class WeightParts:
@@ -26,9 +23,10 @@ class WeightParts:
         self._sizes = _join_small(tensor_sizes)
         self._parts = {}
         for index, view in enumerate(torch.split(weights, self._sizes)):
-            name = _WHOLE if len(self._sizes) == 1 else f"{_WHOLE}_{index:05}"
+            name = WHOLE if len(self._sizes) == 1 else f"{WHOLE}_{index:05}"
             self._parts[name] = nn.Parameter(view)
             module.register_parameter(name, self._parts[name])
+        self.numels = {name: part.numel() for name, part in self._parts.items()}
         self.is_moving = torch.full((len(self._sizes),), float(len(self._sizes) == 1), device="cpu")
         module.register_buffer("is_moving", self.is_moving)
 
@@ -45,32 +43,6 @@ class WeightParts:
         if not is_known.all():
             is_known |= torch.stack([piece.any() for piece in torch.split(change, self._sizes)]).cpu()
         self.is_moving.copy_(is_known)
-
-    def divide_snapshot(
-        self, snapshot: Mapping[str, Any], save: Callable[[], Mapping[str, Any]]
-    ) -> Mapping[str, Any]:
-        """Converts a snapshot of `LocalSGD` with the weights as a whole; ``save`` makes one of the parts."""
-        state = unwrap_snapshot(snapshot)
-        if _WHOLE in self._parts or _WHOLE not in state["start"]:
-            return snapshot
-        own = unwrap_snapshot(save())
-        state["start"] = self._divide(state["start"])
-        state["trained"] = list(self._parts) if state.get("trained") else []
-        state["weights"] = {"digests": {}, "sample": own["weights"]["sample"]}
-        state["outer_optimizer"] = own["outer_optimizer"]  # it has no momentum to keep
-        state.pop("origin", None)
-        if state["feedback"] is not None:
-            feedback = unwrap_snapshot(state["feedback"])
-            feedback["residuals"] = self._divide(feedback["residuals"])
-            feedback["steps"] = dict.fromkeys(self._parts, feedback.get("steps", {}).get(_WHOLE, 0))
-            feedback["owed"] = tuple(feedback["residuals"])
-            state["feedback"] = feedback
-        return state
-
-    def _divide(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        if _WHOLE not in tensors:
-            return {}
-        return dict(zip(self._parts, torch.split(tensors[_WHOLE], self._sizes), strict=True))
 
 
 def _join_small(tensor_sizes: Sequence[int]) -> list[int]:

@@ -46,7 +46,7 @@ class Synchronous(MethodSpec):
             sharing="gradients",
             every=1,
             summary="each optimizer steps on the mean gradient of all sites",
-            batch_norm=_choose_batch_norm(choice, history),
+            batch_norm=_choose_batch_norm(choice),
         )
 
     def prepare(self, setup: RankSetup, *, has_trained: bool) -> None:
@@ -69,9 +69,7 @@ class Synchronous(MethodSpec):
         return self._site
 
 
-def _choose_batch_norm(choice: Choice, history: History) -> BatchNormRule:
+def _choose_batch_norm(choice: Choice) -> BatchNormRule:
     if not choice.has_batch_norm:
         return "none"
-    if choice.batch_norm != "auto":
-        return choice.batch_norm
-    return "local" if history.is_old else "all-sites"
+    return "all-sites" if choice.batch_norm == "auto" else choice.batch_norm

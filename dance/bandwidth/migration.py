@@ -14,7 +14,9 @@ class ChangeDetector:
 
 
 def convert_attributes(old: dict[str, Any]) -> dict[str, Any]:
-    """Returns the attributes of such a meter as today's pickles have them."""
+    """Returns the attributes of a pickled meter as today's pickles have them."""
+    if "_core" in old:
+        return old
     detector = vars(old["_detector"])
     reference = old["_reference"]
     snapshot = {

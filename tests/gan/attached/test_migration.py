@@ -2,7 +2,7 @@
 
 import pytest
 
-from dance.gan.attached.saving.old_states import convert_checkpoint, convert_gan_state
+from dance.gan.attached.saving.migration import convert_checkpoint, convert_gan_state
 from dance.gan.noise.sectors import Sectors
 
 JOINING = {"joins_calls": True, "has_joined_calls": False}
@@ -35,7 +35,6 @@ def test_a_run_keeps_the_sectors_of_its_release(later_keys):
     sectors = Sectors()
     sectors.load_state_dict(state["sectors"])
     assert sectors.is_halved == (not later_keys)
-    assert not sectors.follows_labels
     assert convert_gan_state(state) == state
 
 

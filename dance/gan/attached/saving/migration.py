@@ -1,7 +1,7 @@
 """Converts the states of earlier releases on loading, so that the roles know only the present form.
 
-What depends on the present run is converted where it is loaded: by `WeightParts` and `Worker` under local
-SGD, and by `load_wrapper` for the wrapper of an optimizer.
+What depends on the present run is converted where it is loaded: by `divide_snapshot` and `Worker` under
+local SGD, and by `load_wrapper` for the wrapper of an optimizer.
 """
 
 from __future__ import annotations
@@ -59,10 +59,9 @@ def convert_gan_state(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _convert_sectors(state: Mapping[str, Any]) -> dict[str, Any]:
-    """A run keeps its division of the noise: into halves under 0.5, and without labels under 0.6."""
+    """A run of 0.5 keeps its halves. Labels are counted from now on if the run has not done so."""
     return {
         "is_halved": True,
-        "follows_labels": False,
         "unlike_sites": [],
         "labels": {"calls": 0, "rows": 0, "counts": {}},
         **state,
@@ -90,3 +89,7 @@ def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
 def _pin_joining(role: dict[str, Any]) -> None:
     """A pipeline of version 0.9 had no rules that part the sites' batches, and continues without them."""
     role["joining"]["is_pinned"] = True
+
+
+def ignore_call(*_: object) -> None:
+    """Stands in for the hook that warned of an untrained discriminator, which 0.13 has pickled with it."""

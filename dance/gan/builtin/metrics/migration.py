@@ -1,0 +1,11 @@
+"""Converts the pickles of earlier releases on loading."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def convert_evaluator(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Takes the attributes of an `Evaluator`, of which one had another name."""
+    return {"_real_features" if name == "_real" else name: value for name, value in attributes.items()}
