@@ -83,6 +83,7 @@ MOVED_CLASSES = (
     # Networks
     ("gan.algorithms.experts.hub", "gan.builtin.algorithms.experts.hub", "Mixture"),
     ("gan.algorithms.experts.mixture", "gan.builtin.algorithms.experts.hub", "Mixture"),
+    ("gan.algorithms.gaussians", "gan.builtin.algorithms.gaussians", "Smoothed"),
     ("gan.algorithms.moments.generator", "gan.builtin.algorithms.moments.generator", "MixtureOfNormals"),
     ("gan.builtin.models.pretrained", "gan.common.pretrained", "FrozenResNet _Convolution=Convolution"),
     ("gan.builtin.output.trained", "gan.common.trained", "TrainedGenerator"),

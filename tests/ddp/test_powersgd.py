@@ -15,7 +15,8 @@ import torch
 import torch.distributed as dist
 from processes import run_ranks
 
-from dance.ddp.powersgd import LowRank, Matrix, make_orthonormal
+from dance.ddp.orthonormal import make_orthonormal
+from dance.ddp.powersgd import LowRank, Matrix
 from dance.ddp.powersgd_settings import PowerSGD
 
 pytestmark = pytest.mark.processes

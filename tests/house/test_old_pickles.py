@@ -4,9 +4,12 @@ import importlib
 import pickle
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+import torch
 from processes import HANGS_S
+from released import archives
 
 from dance.base.moved import iterate_moves
 
@@ -31,6 +34,17 @@ def test_a_former_name_leads_to_the_class(former_name, name):
 def test_a_process_that_has_not_imported_dance_finds_a_class():
     code = "import pickle, sys; assert pickle.load(sys.stdin.buffer).__name__ == 'AcganConfig'"
     run_python(code, refer_to("dance.gan.config.settings.AcganConfig"))
+
+
+def test_pickled_generators_draw_what_they_drew(tmp_path):
+    """Versions 0.2, 0.8 and 0.10 have pickled the results of `load_generator`, and saved their outputs."""
+    archives.unpack(Path(__file__).parents[1] / "released" / "pickled_generators.tar.xz", tmp_path)
+    paths = sorted(tmp_path.glob("*.pickle"))
+    assert len(paths) == 14
+    for path in paths:
+        inputs, expected = torch.load(path.with_suffix(".pt"))
+        generator = pickle.loads(path.read_bytes())
+        torch.testing.assert_close(generator(*inputs), expected, msg=path.name)
 
 
 def test_a_former_module_offers_nothing_else():

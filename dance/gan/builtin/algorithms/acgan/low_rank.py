@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from dance.codecs.packet import derive_seed
-from dance.ddp.powersgd import make_orthonormal
+from dance.ddp.orthonormal import make_orthonormal
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.gan.builtin.algorithms.acgan.average import FeedbackAverage
 from dance.gan.builtin.models import FlatModule

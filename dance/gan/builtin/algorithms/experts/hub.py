@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -239,6 +240,10 @@ class Mixture(nn.Module):
         self.latent = latent
         self.noise_size = latent + 1
         self.register_buffer("fading", None, persistent=False)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        state["_buffers"].setdefault("fading", None)  # Early pickles of version 0.2 lack it.
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
 
     def keep_means(self) -> None:
         """Makes truncated noise give images near each expert's mean; an mlp's would fade to a common grey.
