@@ -38,11 +38,6 @@ def add_error_context(prefix: str, suffix: str = "") -> Iterator[None]:
         raise ValueError(f"{prefix}{error}{suffix}") from None
 
 
-def read_line_blocks(path: str | Path) -> Iterator[list[str]]:
-    """Yields the lines of a file."""
-    yield read_text(path, MAX_TABLE_NBYTES).split("\n")
-
-
 def read_text(path: str | Path, max_nbytes: int = _MAX_DOCUMENT_NBYTES) -> str:
     """Returns the text of a file in Unicode or a code page of Windows, with LF between its lines.
 

@@ -133,8 +133,8 @@ def read_table(path: str | Path, delimiters: str = DELIMITERS) -> Table:
 
 def parse_table(path: str | Path, text: str, delimiters: str = DELIMITERS) -> Table:
     """Like `read_table`, for a text that is read already. ``path`` is only named in errors."""
-    # Joined files have several byte-order marks, and DOS ends a file with Ctrl-Z.
-    text = text.replace("\ufeff", "").removesuffix("\x1a")
+    # Joined files have several byte-order marks, databases pad with NUL, and DOS ends a file with Ctrl-Z.
+    text = text.replace("\ufeff", "").replace("\0", "").removesuffix("\x1a")
     if declared := _DECLARED_DELIMITER.match(text):
         return Table(path, text, declared[1], first_line=2)
     readings = sorted(Table(path, text, delimiters).list_readings(), key=_count_even_rows, reverse=True)

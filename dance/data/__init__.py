@@ -1,8 +1,8 @@
 """Image datasets: known by name, or read from folders, array files and torch Datasets.
 
-    surveys, sites   `index_folder`: a site's table or folder, for `dance fit`; `scans` has DICOM and NIfTI
+    surveys          the one entrance to folders: it has `guesses` turn a folder into the rows of a table
+    sites, scans     `index_folder`: the images that such rows name, for `dance fit`; DICOM and NIfTI
     load, sets       `load` and `fetch`: whole data sets in memory
-    guesses          what a folder means if no table says so
     common           what all of these share
 
 Terms:
@@ -11,7 +11,6 @@ Terms:
 - A *value range* is the pair of values that stand for black and white.
 - A *page* is one image of a file. A TIFF may have several; any other file has one, even an animation.
 - The *origin* of images is the file, array or dataset that error messages name.
-- A *parsing* of a table is its rows under one guess of its format, such as one delimiter.
 """
 
 from dance.data.common.images import ImageData

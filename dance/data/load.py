@@ -1,4 +1,4 @@
-"""`load` and `load_folder`, which import the readers of all formats when they are first called.
+"""`load`, which imports the readers of all formats when it is first called.
 
 The package cannot offer `load` lazily, because this module has the same name.
 """
@@ -34,25 +34,3 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
     from dance.data.sets.in_memory import load_as_before
 
     return load_as_before(str(name_or_path), fit or Fit(), None)
-
-
-def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
-    """Reads every image below a folder.
-
-    Args:
-        path: The folder.
-        fit: Size, channels and range to convert to.
-
-    Returns:
-        The images and labels.
-
-    Raises:
-        DanceError: Files cannot be used; the message names them and the remedy.
-
-    Example:
-        >>> from dance.data.load import load_folder
-        >>> data = load_folder(Path("photos"))
-    """
-    from dance.data.sets.in_memory import load_image_folder
-
-    return load_image_folder(path, fit or Fit())

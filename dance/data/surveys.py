@@ -1,28 +1,83 @@
-"""`index_folder`, which reads a site's folder or its table."""
+"""The one entrance to folders of images: the guesses turn a folder into rows, and all programs read rows."""
 
 from __future__ import annotations
 
+import os
+from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from dance.data.common.pages import allow_large_images
+from dance.data.guesses.folder_layout import find_test_folder
 from dance.data.guesses.folder_survey import FolderSurvey
+from dance.data.guesses.site_layout import guess_set_table
+from dance.data.scans.formats import ignore_flaws
 from dance.data.sites.folder_index import FolderIndex
-from dance.data.sites.layout import Layout, is_table
+from dance.data.sites.layout import FOLDER_OPTIONS, Layout, is_table
+from dance.data.sites.site_files import SiteFiles
+from dance.data.sites.site_table import read_site_table
+from dance.data.sites.table_index import index_table
+from dance.data.sites.table_rows import SiteTable
 from dance.errors import needed_by
 
-if TYPE_CHECKING:
-    from dance.data.sites.table_survey import TableSurvey
+__all__ = ["Survey", "find_test_folder", "guess_set_table", "index_folder"]
 
 
-def open_survey(
-    path: str | Path, value_range: tuple[float, float] | None, layout: Layout, *, wants_masks: bool = False
-) -> FolderSurvey | TableSurvey:
-    """With ``wants_masks``, a folder without other masks is searched for SEG, RTSTRUCT and COCO."""
-    if is_table(path):
-        from dance.data.sites.table_survey import TableSurvey
+class Survey:
+    """A site's folder or table, whose files are checked once. It makes indexes with and without labels.
 
-        return TableSurvey(str(path), value_range, layout)
-    return FolderSurvey(path, value_range, layout, wants_masks=wants_masks)
+    With ``wants_masks``, a folder without other masks is searched for SEG, RTSTRUCT and COCO.
+
+    Attributes:
+        root: The folder, or that of the table.
+        table: The rows of the last index.
+    """
+
+    def __init__(
+        self,
+        path: str | Path,
+        value_range: tuple[float, float] | None,
+        layout: Layout,
+        *,
+        wants_masks: bool = False,
+    ) -> None:
+        layout.check()
+        origin = os.fspath(Path(path).expanduser().absolute())
+        self.files = SiteFiles(origin, value_range, layout)
+        self._guesses = None
+        if is_table(path):
+            _refuse_folder_options(path, layout)
+            self.root = os.path.dirname(os.path.abspath(origin))
+            self.table = read_site_table(os.path.abspath(origin))
+        else:
+            self.root = origin
+            self.table = SiteTable([])
+            with allow_large_images(), ignore_flaws():
+                self._guesses = FolderSurvey(self.files, wants_masks=wants_masks)
+
+    def make_index(
+        self, has_labels: bool, known_classes: Collection[str] = (), *, screens: bool = True
+    ) -> FolderIndex:
+        """Without ``screens`` it sets no image aside, which suits images that nothing is trained on.
+
+        ``known_classes`` are those of a stored run, which nobody can keep from other sites any more.
+        """
+        with allow_large_images(), ignore_flaws():
+            if self._guesses is not None:
+                self.table = self._guesses.guess_table(has_labels, known_classes, screens=screens)
+            index = index_table(self.table, self.files, has_labels=has_labels, screens=screens)
+        return replace(index, is_table=self._guesses is None)
+
+    def describe_unread_masks(self) -> list[str]:
+        return self._guesses.describe_unread_masks() if self._guesses else ["name them in the column `masks`"]
+
+
+def _refuse_folder_options(path: str | Path, layout: Layout) -> None:
+    for name in FOLDER_OPTIONS:
+        if getattr(layout, name) is not None:
+            raise ValueError(
+                f"--{name.replace('_', '-')}: {path} is a table, which says that; edit it instead"
+            )
 
 
 @needed_by("dance.data.index_folder")
@@ -53,4 +108,4 @@ def index_folder(
 
         index = dance.data.index_folder("photos")
     """
-    return open_survey(path, value_range, layout or Layout()).make_index(labels)
+    return Survey(path, value_range, layout or Layout()).make_index(labels)

@@ -10,7 +10,7 @@ import torch
 from PIL import Image
 
 from dance import data
-from dance.data.guesses.folder_layout import node_folder
+from dance.data.common.folder_tree import node_folder
 from dance.data.sets.sources import DEVIATION
 from dance.errors import DanceError
 

@@ -11,8 +11,8 @@ from PIL import Image
 from scan_files import index_folder
 
 from dance.data import Fit, FolderDataset, Layout, load
-from dance.data.guesses.folder_survey import FolderSurvey
 from dance.data.sites.held_out import hold_out
+from dance.data.surveys import Survey
 from dance.errors import DanceError
 
 
@@ -42,7 +42,7 @@ def test_a_mixed_folder_with_damaged_files_gives_the_pixels_of_a_clean_one(tmp_p
     torch.testing.assert_close(torch.stack(images), expected.images)
     assert list(labels) == expected.labels.tolist()
     assert [Path(text.partition(":")[0]).name for text in index.left_out] == ["cut.png", "empty.jpg"]
-    survey = FolderSurvey(tmp_path, value_range, Layout())
+    survey = Survey(tmp_path, value_range, Layout())
     assert not survey.make_index(has_labels=False).class_names
     assert survey.make_index(has_labels=True) == index
 

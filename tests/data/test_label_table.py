@@ -12,6 +12,7 @@ import pytest
 from PIL import Image
 
 from dance import data
+from dance.base.tables import format_table
 from dance.errors import DanceError
 
 LABELS = ["cat", "dog", "cat", "ant", "dog", "cat"]
@@ -43,6 +44,7 @@ def check(found: data.ImageData, labels: list[str] = LABELS) -> None:
     [
         table(),
         table(""),
+        table().replace("cat", "cat\0", 1),
         table("image_id,breed", "{stem},{label}"),
         table("id;class", "{name};{label}", "\r\n"),
         table("id\tclass", "{name}\t{label}"),
@@ -138,6 +140,27 @@ def test_what_is_unclear_is_said(tmp_path: Path) -> None:
         data.load(tmp_path)
     (tmp_path / "meta.csv").write_bytes(table().replace("ant", "fourmi ailée").encode("latin-1"))
     assert "fourmi ailée" in data.load(tmp_path).class_names
+
+
+@pytest.mark.parametrize("line", [2, 4])
+def test_an_unclosed_quote_is_an_error_with_its_line(tmp_path: Path, line: int) -> None:
+    pictures(tmp_path)
+    (tmp_path / "labels.csv").write_text(table().replace(f"{NAMES[line - 2]},", f'{NAMES[line - 2]},"'))
+    with pytest.raises(DanceError, match=f"labels.csv, line {line}: a quote is not closed"):
+        data.load(tmp_path)
+    with pytest.raises(DanceError, match=f"line {line}: a quote is not closed"):
+        data.index_folder(tmp_path, labels=True, layout=data.Layout(label_column="label"))
+
+
+def test_a_table_that_dance_has_written_gives_its_labels(tmp_path: Path) -> None:
+    names, labels = ["-1.png", "=2.png", "3.png"], ["007", "+", "'a'b"]
+    pictures(tmp_path, names)
+    content = format_table(["file", "class"], zip(names, labels, strict=True), names=["class"])
+    (tmp_path / "labels.csv").write_bytes(content)
+    index = data.index_folder(tmp_path, labels=True)
+    assert {Path(page.path).name: label for page, label in index.train} == dict(
+        zip(names, labels, strict=True)
+    )
 
 
 COUNT = 30

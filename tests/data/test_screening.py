@@ -85,6 +85,16 @@ def test_the_folders_of_many_classes_are_no_patients_on_both_sides():
     assert len(index_folder("site").test) == 12
 
 
+def test_the_rows_of_a_folder_name_the_patients_of_both_sides():
+    patients = {"train": ["P10", "P11", "P12"], "test": ["P20", "P21", "P22"]}
+    for split, names in patients.items():
+        for name in names:
+            write_picture(f"site/{split}/{name}/0.png", make_texture(int(name[1:])))
+    table = fit("site", dry_run=True) / "private/site.csv"
+    rows = csv.DictReader(table.read_text("utf-8-sig").splitlines())
+    assert [(row["split"], row["patient"]) for row in rows] == [(x, y) for x in patients for y in patients[x]]
+
+
 def test_real_images_get_the_labels_of_a_run_or_none():
     for name in ("train/5", "train/10", "train/20", "test/40", "other/Cyst"):
         write_picture(f"{'' if 'other' in name else 'site/'}{name}/0.png", make_texture(0))

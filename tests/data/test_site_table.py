@@ -12,7 +12,9 @@ from dance.data import Fit, Layout, index_folder
 from dance.data.sites.folder_dataset import MaskReader
 from dance.data.sites.held_out import hold_out
 from dance.data.sites.mask_classes import MaskClass
-from dance.data.sites.site_table import Row, format_table, parse_table
+from dance.data.sites.site_table import format_site_table, read_site_table
+from dance.data.sites.structures import Outline
+from dance.data.sites.table_rows import Row
 from dance.errors import DanceError
 
 
@@ -56,6 +58,8 @@ def test_a_list_of_paths_is_trained_on_whatever_its_files_are_called(text, encod
         ("a.png,,1", "row 2: it has no slice 1"),
         ("a.png,,12-Mar", "row 2: the slices cannot be '12-Mar'"),
         ("a.png,,0 to 99999999999", "row 2: the slices cannot"),
+        ("a.png,,0 to 999999999\n" * 200, "row 2: it has no slice 1"),
+        ('a.png\n"test/P1/mask.png\nx.png', "line 3: a quote is not closed"),
         ("a.png,,,1", "row 2: only NIfTI files have channels"),
         ("a.png,,,,x.png", "row 2: the mask .*x.png is no file"),
         ("a.png,,,,site.csv", "row 2: .*not a mask of its image"),
@@ -88,12 +92,25 @@ def test_a_table_refuses_the_flags_that_it_replaces_and_a_missing_class():
     "name", ["007", "1E5", "3-4", "MARCH1", "=A1", "-2", "TRUE", "1,5", "'tis", "1" * 16]
 )
 def test_names_that_a_spreadsheet_would_change_are_marked_as_text(name):
-    Path("site.csv").write_bytes(format_table([Row(path="a.png", class_name=name, patient=name)]))
+    Path("site.csv").write_bytes(format_site_table([Row(path="a.png", class_name=name, patient=name)]))
     with open("site.csv", encoding="utf-8-sig") as file:
         [cells] = csv.DictReader(file)
     assert cells["class"] == cells["patient"] == f"'{name}"
-    [row], _ = parse_table("site.csv")
+    [row] = read_site_table("site.csv").rows
     assert row.patient == name
+
+
+@pytest.mark.parametrize("name", ["a|b", "a=b", "=a", "caf\udce9", "a\rb", "a\\x7cb", "a\\", '"a"', "a, b;c"])
+def test_any_name_of_a_file_or_an_organ_is_read_back(name, tmp_path):
+    path, organ = f"{tmp_path}/{name} ", name.replace("\r", " ")
+    masks = (Outline(path, organ), Outline(f"{path}.png"))
+    row = Row(path=path, class_name=organ, patient=name, masks=masks, mask_values={1: organ}, number=2)
+    Path("site.csv").write_bytes(format_site_table([row]))
+    assert read_site_table("site.csv").rows == [row]
+
+
+def test_a_column_of_paths_may_have_commas():
+    assert list_files(read("path\nb, c.png\na.png").train) == ["b, c.png", "a.png"]
 
 
 def test_rows_choose_slices_channels_classes_and_splits():

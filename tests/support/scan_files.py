@@ -11,10 +11,9 @@ from pydicom.dataset import Dataset
 
 import dance.data
 from dance.data import Fit, FolderDataset, Layout
-from dance.data.guesses.folder_survey import FolderSurvey
 from dance.data.sites.held_out import hold_out
-from dance.data.sites.site_table import format_table
-from dance.data.sites.table_rows import list_rows
+from dance.data.sites.site_table import complete_rows, format_site_table
+from dance.data.surveys import Survey
 
 _CLASSES = {"CT": uid.CTImageStorage, "MR": uid.MRImageStorage}
 
@@ -55,11 +54,11 @@ def make_texture(seed, white=255, shape=(32, 32)):
 def index_folder(path, *, labels=False, value_range=None, layout=None):
     """As that of `dance.data`. It also asserts that the folder's unedited table gives the same."""
     layout = layout or Layout()
-    survey = FolderSurvey(path, value_range, layout)
+    survey = Survey(path, value_range, layout)
     index = survey.make_index(labels)
     with tempfile.TemporaryDirectory() as folder:
         table = Path(folder, "site.csv")
-        table.write_bytes(format_table(list_rows(index, survey.explain_others(index))))
+        table.write_bytes(format_site_table(complete_rows(survey.table.rows, index)))
         options = Layout(structures=layout.structures if index.outlines else None)
         again = dance.data.index_folder(table, labels=labels, value_range=value_range, layout=options)
     assert _describe(again) == _describe(index)

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 
 from dance.data.common.images import format_count, shorten_name
 from dance.data.common.pages import is_heic
@@ -142,6 +143,16 @@ def select_files(folder: Folder, paths: Collection[str]) -> Folder:
 def scan_folder(path: str) -> Folder:
     """Lists a folder and those below it. Raises DanceError for one that cannot be read, or is too large."""
     return _Scanner().scan(path, ancestors=())
+
+
+def node_folder(path: Path, number: int, alone: bool) -> Path:
+    """Returns PATH/node-NUMBER; or PATH, if it has no such folders and the D-Node is alone on its machine."""
+    folder = path / f"node-{number}"
+    if folder.is_dir():
+        return folder
+    if alone and path.is_dir() and not any(path.glob("node-*")):
+        return path
+    raise DanceError(f"partition folders: D-Node {number} has no folder {folder}; put its images there")
 
 
 def describe_left_out(counts: Counter[str]) -> tuple[str, ...]:

@@ -85,6 +85,13 @@ def unify_case(labels: Collection[str]) -> list[str]:
     ]
 
 
+def sort_labels(labels: Collection[str]) -> tuple[str, ...]:
+    """Sorts integers by value, and others as text."""
+    if all(label.removeprefix("-").isdecimal() for label in labels):
+        return tuple(sorted(labels, key=lambda label: (int(label), label)))
+    return tuple(sorted(labels))
+
+
 def _find_indices(labels: NDArray[Any], classes: NDArray[Any]) -> NDArray[np.int64]:
     """Returns the position of each label in `classes`, which need not be sorted."""
     order = np.argsort(classes, kind="stable")
@@ -145,7 +152,7 @@ def _convert_objects_to_text(labels: NDArray[Any]) -> NDArray[Any]:
 def _order_classes(labels: NDArray[Any], names: Sequence[str]) -> NDArray[Any]:
     """Returns the label of each class, given the sorted distinct labels that occur.
 
-    If `names` covers these, it decides the classes and their order. Strings of integers are sorted by value.
+    If `names` covers these, it decides the classes and their order.
     """
     if labels.dtype.kind != "U":
         if labels[0] >= 0 and labels[-1] < len(names):
@@ -154,6 +161,4 @@ def _order_classes(labels: NDArray[Any], names: Sequence[str]) -> NDArray[Any]:
     names_are_unique = len(set(names)) == len(names)
     if names_are_unique and set(labels.tolist()) <= set(names):
         return np.array(names)
-    if all(label.removeprefix("-").isdecimal() for label in labels):
-        return np.array(sorted(labels.tolist(), key=lambda label: (int(label), label)))
-    return labels
+    return np.array(sort_labels(labels.tolist()))

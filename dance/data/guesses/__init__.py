@@ -1,9 +1,9 @@
-"""Infers what a folder means from its names. A site's table overrules this, so it gets no new rules.
+"""Turns a folder into the rows of a table, by its names. Users can edit those, so this gets no new rules.
 
-folder_survey                             applies the others, and makes the index
+folder_survey                             applies the others, and writes the rows of a site
 folder_layout, site_layout, patients      splits, classes and patients, from subfolders
 mask_files, outline_files, side_files     masks, files of structures, and previews
+scan_files                                the scans that are images, and their patients
 label_table, named_columns                classes and patients, from tables within the folder
-tables, table_files                       the rows of those tables, and the images that they name
-label_columns, split_lists                their columns of classes and of splits
+table_files, tables, label_columns        those tables, the images that their rows name, and their labels
 """

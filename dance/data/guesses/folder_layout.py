@@ -1,7 +1,7 @@
 """Finds the splits and classes of an image folder, and leaves out masks and duplicate folders.
 
 PATH/train and PATH/test, or their usual synonyms, are the two splits. Sub-folders are classes; a flat folder
-has no labels. Under `--partition folders` each D-Node has a folder: PATH/node-1, PATH/node-2 and so on.
+has no labels.
 
 A *wrapper* is a folder that only holds one other folder, as unpacking an archive often leaves it.
 """
@@ -12,7 +12,7 @@ import filecmp
 import os
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -45,30 +45,30 @@ _NUM_COMPARED_FILES = 8
 _MIN_TEST_IMAGES = 10
 
 
-@dataclass(frozen=True, kw_only=True)
-class ImageFiles:
+@dataclass(frozen=True)
+class Arrangement:
     """The image files of a dataset.
 
     Attributes:
-        splits: The paths of the train split and, if there is one, those of the test split.
-        labels: Per split, the class of each file as an index into `class_names`; None without labels.
+        train, test: The class of each file, which is empty without labels.
         left_out: Descriptions of the skipped files.
+        class_names: The classes in the order in which `dance train` numbers them.
     """
 
-    splits: Sequence[Sequence[str]]
-    labels: Sequence[Sequence[int] | None]
-    class_names: tuple[str, ...]
-    left_out: tuple[str, ...]
+    train: Mapping[str, str]
+    test: Mapping[str, str]
+    left_out: Sequence[str]
+    class_names: tuple[str, ...] = ()
 
 
-def list_image_files(root: Folder) -> ImageFiles:
+def list_image_files(root: Folder) -> Arrangement:
     """Returns the images of a scanned folder. Raises DanceError naming the folder at fault."""
     leave_out_masks(root)
     splits, unused_counts = _find_splits(root)
     return _label_files(splits, describe_left_out(root.count_left_out() + unused_counts))
 
 
-def list_site_files(root: Folder, *, has_labels: bool) -> ImageFiles:
+def list_site_files(root: Folder, *, has_labels: bool) -> Arrangement:
     """Like `list_image_files`, but `test` needs no `train`, and unlabelled images may lie anywhere."""
     leave_out_masks(root)
     _leave_out_poor_test_folders(root, has_labels)
@@ -81,8 +81,8 @@ def list_site_files(root: Folder, *, has_labels: bool) -> ImageFiles:
     splits = [splits[0], *(split for split in splits[1:] if split.num_images)]
     if has_labels or not splits[0].num_images:
         return _label_files(splits, left_out)
-    paths = [list(split.iterate_images()) for split in splits]
-    return ImageFiles(splits=paths, labels=[None] * len(splits), class_names=(), left_out=left_out)
+    train, *test = (dict.fromkeys(split.iterate_images(), "") for split in splits)
+    return Arrangement(train, test[0] if test else {}, left_out)
 
 
 def _leave_out_poor_test_folders(root: Folder, has_labels: bool) -> None:
@@ -109,26 +109,17 @@ def _detach_test_folder(folder: Folder) -> list[Folder]:
     return [_unwrap_split(train), _unwrap_split(test)]
 
 
-def _label_files(splits: Sequence[Folder], left_out: tuple[str, ...]) -> ImageFiles:
-    class_names: set[str] = set()
+def _label_files(splits: Sequence[Folder], left_out: tuple[str, ...]) -> Arrangement:
     for split in splits:
         _check_split(split)
-        class_names.update(_list_classes(split))
-    label_by_class = {name: label for label, name in enumerate(sorted(class_names))}
-    return ImageFiles(
-        splits=[list(split.iterate_images()) for split in splits],
-        labels=[_list_labels(split, label_by_class) for split in splits],
-        class_names=tuple(label_by_class),
-        left_out=left_out,
-    )
+    train, *test = map(_name_classes, splits)
+    class_names = {name for split in splits for name in _list_classes(split)}
+    return Arrangement(train, test[0] if test else {}, left_out, tuple(sorted(class_names)))
 
 
-def _list_labels(split: Folder, label_by_class: dict[str, int]) -> list[int] | None:
-    """Returns the label of each image of a split, in the order of their paths; None without classes."""
-    labels = []
-    for name in _list_classes(split):
-        labels += [label_by_class[name]] * split.folders[name].num_images
-    return labels if labels else None
+def _name_classes(split: Folder) -> dict[str, str]:
+    classes = {path: name for name in _list_classes(split) for path in split.folders[name].iterate_images()}
+    return classes or dict.fromkeys(split.iterate_images(), "")
 
 
 def find_test_folder(path: Path) -> Path | None:
@@ -136,31 +127,6 @@ def find_test_folder(path: Path) -> Path | None:
     subfolders = [Folder(str(entry)) for entry in sorted(path.iterdir()) if entry.is_dir()]
     folder = _find_by_name(subfolders, TEST_NAMES)
     return None if folder is None else Path(folder.path)
-
-
-def node_folder(path: Path, number: int, alone: bool) -> Path:
-    """Finds a D-Node's images.
-
-    Args:
-        path: The folder of the dataset.
-        number: The D-Node, from 1.
-        alone: Whether it is the machine's only D-Node.
-
-    Returns:
-        PATH/node-NUMBER, or PATH if the node is alone and PATH has no such folders.
-
-    Raises:
-        DanceError: There is no folder for this node.
-
-    Example:
-        >>> folder = dance.data.guesses.folder_layout.node_folder(Path("photos"), 1, alone=True)
-    """
-    folder = path / f"node-{number}"
-    if folder.is_dir():
-        return folder
-    if alone and path.is_dir() and not any(path.glob("node-*")):
-        return path
-    raise DanceError(f"partition folders: D-Node {number} has no folder {folder}; put its images there")
 
 
 def _find_splits(root: Folder) -> tuple[list[Folder], Counter[str]]:

@@ -1,4 +1,4 @@
-"""Tells what a folder's files are, by their names and pixels. A table overrules all of these guesses."""
+"""Tells what a folder's files are, by their names and pixels, and writes that as the rows of a table."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ import os
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from dance.data.common.case_files import find_channels
 from dance.data.common.folder_tree import Folder, describe_left_out, iterate_scans, scan_folder, select_files
-from dance.data.common.pages import allow_large_images
 from dance.data.guesses.folder_layout import leave_out_masks
 from dance.data.guesses.mask_files import MaskFinder
 from dance.data.guesses.outline_files import (
@@ -18,127 +16,130 @@ from dance.data.guesses.outline_files import (
     name_organs,
     pair_coco,
     pair_dicom_structures,
+    read_declared_names,
 )
+from dance.data.guesses.patients import name_patients_by_folders
+from dance.data.guesses.scan_files import choose_scans, find_patients
 from dance.data.guesses.side_files import count_stacked_pages, find_icons, find_overlays, find_previews
-from dance.data.guesses.site_layout import SiteFiles, arrange_files
-from dance.data.scans.formats import ignore_flaws, is_volume
-from dance.data.scans.slices import Scan
-from dance.data.scans.survey import find_patients, list_slices, survey_scans
-from dance.data.sites.folder_index import FolderIndex, IndexedImage, build_index
-from dance.data.sites.layout import NO_MASKS, Layout, match_files
-from dance.data.sites.mask_survey import MaskSurvey
+from dance.data.guesses.site_layout import arrange_site
+from dance.data.scans.formats import is_volume
+from dance.data.scans.slices import CT
+from dance.data.sites.layout import NO_MASKS, match_files
+from dance.data.sites.mask_classes import IGNORE
+from dance.data.sites.mask_survey import MaskFiles
 from dance.data.sites.notes import TABLE, Notes
-from dance.data.sites.picture_survey import PictureSurvey
-from dance.data.sites.screening import separate_patients, set_aside
+from dance.data.sites.site_files import SiteFiles
 from dance.data.sites.structures import Outline
+from dance.data.sites.table_rows import ASIDE, SKIP, TEST, Row, SiteTable, find_runs, separate_patients
 from dance.errors import DanceError
 
 _MANY_PICTURES = 10  # fewer among scans are screenshots
 _TAKE_IN = f"to take one in, change its split in {TABLE}"
 _BURNED_IN = f"with burned-in text by its tag BurnedInAnnotation, which a generator can learn; {_TAKE_IN}"
 _PHASE_MAP = f"with a phase map; {_TAKE_IN}"
+_UNEXPLAINED = "it is taken for a mask, or lies outside of the classes"
 
 
 class FolderSurvey:
-    """Tells a folder's images from its masks and other files. It makes indexes with and without labels."""
+    """Tells a folder's images from its masks and other files. It makes tables with and without labels."""
 
-    def __init__(
-        self,
-        path: str | Path,
-        value_range: tuple[float, float] | None,
-        layout: Layout,
-        *,
-        wants_masks: bool = False,
-    ) -> None:
-        layout.check()
-        root = Path(path).expanduser().absolute()
-        if not root.is_dir():
-            problem = "is a file" if root.exists() else "does not exist"
+    def __init__(self, files: SiteFiles, *, wants_masks: bool) -> None:
+        root = files.notes.root
+        if not os.path.isdir(root):
+            problem = "is a file" if os.path.exists(root) else "does not exist"
             raise DanceError(f"{root} {problem}; give a folder of images, or a table that ends in .csv")
-        self.root = os.fspath(root)
-        self._wants_masks = wants_masks or layout.structures is not None
-        self._layout = layout
-        self._value_range = value_range
-        self._notes = Notes(os.fspath(root))
-        self.pictures = PictureSurvey(value_range, self._notes)
-        self._checked_pictures: set[str] = set()
-        self._scans: dict[str, Scan] = {}
-        with allow_large_images(), ignore_flaws():
-            self._list_files(scan_folder(os.fspath(root)))
+        self._files = files
+        self._layout = files.layout
+        self._notes = files.notes
+        self._wants_masks = wants_masks or files.layout.structures is not None
+        self._list_files(scan_folder(root))
 
-    @property
-    def damaged(self) -> Sequence[str]:
-        return self._notes.damaged
-
-    def make_index(
-        self, has_labels: bool, known_classes: Collection[str] = (), *, screens: bool = True
-    ) -> FolderIndex:
-        """Without ``screens`` it sets no image aside, which suits images that nothing is trained on."""
+    def guess_table(self, has_labels: bool, known_classes: Collection[str], *, screens: bool) -> SiteTable:
+        """Returns a row for each image, and one with the reason for each picture or scan that is not used."""
         notes = Notes(self._notes.root)  # of this arrangement alone
-        patients = find_patients(self._scans, notes)
-        files = arrange_files(self._tree, self._layout, has_labels, patients, notes, known_classes)
-        with allow_large_images(), ignore_flaws():
-            self._finder.check_doubtful(files.train, self._candidates)
-            train, test = self._list_images(files.train), self._list_images(files.test)
-            if not train:
-                raise DanceError(f"{notes.root}: no image can be read; {self._notes.damaged[0]}")
-        index = self._build_index(train, test)
-        files = _join_contrasts(files, index.masks, notes)
-        index = replace(index, patients=files.patients)
+        tags = find_patients(self._files.scans, notes)
+        files, patients = arrange_site(self._tree, self._layout, has_labels, tags, notes, known_classes)
+        self._finder.check_doubtful(files.train, self._candidates)
+        rows = self._list_rows(files.train, "")
+        if not rows:
+            raise DanceError(f"{notes.root}: no image can be read; {self._notes.damaged[0]}")
+        rows += self._list_rows(files.test, TEST)
+        masks = self._check_masks([row.path for row in rows])
+        patients = _join_contrasts(patients, masks, notes)
+        rows = [
+            replace(row, patient=patients.get(row.path, ""), masks=masks.get(row.path, ())) for row in rows
+        ]
         if screens:
-            index = self._screen(index, notes)
+            rows = separate_patients(self._screen(rows))
+        if not patients:
+            rows = name_patients_by_folders(rows, screens=screens)
+        rows[0] = replace(rows[0], mask_values=self._find_mask_values(rows))
         if self._layout.channel and not self._has_channels:
             notes.warnings.append(
                 f"--channel has no effect, since no file has several; choose among files with --skip-files, "
                 f"or in {TABLE}"
             )
-        _check_folders_have_masks(dict.fromkeys(x.page.path for x in index.train), index.masks, notes)
-        self._last_notes = notes
-        return replace(
-            index,
-            left_out=(*files.left_out, *notes.list_left_out(), *self._notes.list_left_out()),
-            warnings=tuple(dict.fromkeys([*self._notes.warnings, *notes.warnings])),
-        )
+        _check_folders_have_masks(rows, notes)
+        left_out = [*files.left_out, *notes.list_left_out(), *self._notes.list_left_out()]
+        return SiteTable([*rows, *self._explain_others(rows, notes)], left_out, notes.warnings)
 
-    def _build_index(self, train: Sequence[IndexedImage], test: Sequence[IndexedImage]) -> FolderIndex:
-        paths = {image.page.path for image in (*train, *test)}
-        scans = {path: scan for path, scan in self._scans.items() if path in paths}
-        with allow_large_images(), ignore_flaws():
-            masks = self.masks.read(paths, are_scans=bool(scans))
-            return build_index(scans, self.pictures, self._value_range, masks)(
-                train=train, test=test, left_out=()
+    def _list_rows(self, classes: Mapping[str, str], split: str) -> list[Row]:
+        """Returns the rows of the files that can be read."""
+        if not self._files.scans:
+            self._files.pictures.read(classes)
+        rows = []
+        for path, name in classes.items():
+            numbers = list(self._files.list_usual_numbers(path))
+            row = Row(
+                path=path, slices=() if numbers == [0] else find_runs(numbers), split=split, class_name=name
             )
+            if is_volume(path):
+                scan = self._files.scans[path]
+                row = replace(row, channel=scan.channel, modality=CT if scan.modality == CT else "OTHER")
+            if numbers:
+                rows.append(row)
+        return rows
 
-    def _screen(self, index: FolderIndex, notes: Notes) -> FolderIndex:
-        """Sets images aside, and builds the index again from the others."""
-        scans = self._scans.values()
+    def _check_masks(self, images: Sequence[str]) -> MaskFiles:
+        """Returns the masks that fit their images; none if their background is ambiguous."""
+        survey = self._files.masks
+        masks = {image: self._masks[image] for image in images if image in self._masks}
+        failures = survey.check(masks)
+        masks = {image: files for image, files in masks.items() if image not in failures}
+        if survey.have_values(masks):
+            survey.infer(masks)
+        return {} if survey.doubt else masks
+
+    def _find_mask_values(self, rows: Sequence[Row]) -> dict[int, str]:
+        """Returns the labels of a dataset.json, if they suit the masks."""
+        masks = {row.path: row.masks for row in rows if row.masks and row.split != ASIDE}
+        if not self._files.masks.have_values(masks):
+            return {}
+        background, meanings = self._files.masks.infer(masks)
+        declared = read_declared_names(next(iter(masks.values()))[0].path)
+        if background or not any(meanings.classes.get(code) for code in declared):
+            return {}
+        return dict.fromkeys(meanings.ignored, IGNORE) | declared
+
+    def _screen(self, rows: Sequence[Row]) -> list[Row]:
+        """Sets the scans aside that a generator should not learn."""
+        scans = self._files.scans.values()
         has_magnitudes = any(not scan.is_phase for scan in scans)
         reasons = {scan.path: _PHASE_MAP for scan in scans if scan.is_phase and has_magnitudes}
         reasons |= {scan.path: _BURNED_IN for scan in scans if scan.declares_text}
-        images = (*index.train, *index.test)
-        index = set_aside(index, {x: reasons[x.page.path] for x in images if x.page.path in reasons})
-        if not index.train:
+        if all(row.path in reasons for row in rows if row.is_trained_on):
             raise DanceError(
-                f"{notes.root}: the training images declare burned-in text, from which a generator can learn "
-                "names; erase it and set BurnedInAnnotation to NO, or list the harmless files in a table "
-                "with the column `path`, and give that in place of the folder"
+                f"{self._notes.root}: the training images declare burned-in text, from which a generator can "
+                "learn names; erase it and set BurnedInAnnotation to NO, or list the harmless files in a "
+                "table with the column `path`, and give that in place of the folder"
             )
-        index = separate_patients(index)
-        if not index.set_aside:
-            return index
-        notes.skip_all({image.page.path: reason for image, reason in index.set_aside.items()})
-        rest = self._build_index(index.train, index.test)
-        return replace(rest, patients=index.patients, set_aside=index.set_aside)
+        return [replace(x, split=ASIDE, note=reasons[x.path]) if x.path in reasons else x for x in rows]
 
-    def explain_others(self, index: FolderIndex) -> dict[str, str]:
-        """Returns the reason for each picture or scan that the last index has not used."""
-        used = {image.page.path for image in (*index.train, *index.test, *index.set_aside)}
-        used.update(index.masks.values(), (file.path for files in index.outlines.values() for file in files))
-        return {
-            path: self._last_notes.explain(path, "") or self._notes.explain(path)
-            for path in self._all_paths
-            if path not in used
-        }
+    def _explain_others(self, rows: Sequence[Row], notes: Notes) -> list[Row]:
+        used = {row.path for row in rows}.union(file.path for row in rows for file in row.masks)
+        reasons = self._notes.explanations | notes.explanations
+        others = [path for path in self._all_paths if path not in used]
+        return [Row(path=path, split=SKIP, note=reasons.get(path, _UNEXPLAINED)) for path in others]
 
     def describe_unread_masks(self) -> list[str]:
         texts = [*self._notes.list_left_out(), *(x for x in self._notes.warnings if "mask" in x)]
@@ -169,29 +170,31 @@ class FolderSurvey:
         has_channel_files = bool(find_channels(images))
         images = self._choose_channel(images)
         if not scans.isdisjoint(images):
-            self._scans = survey_scans(images, self._notes, self._layout)
-            images = list(self._scans)
-        self._has_channels = has_channel_files or any(scan.channel for scan in self._scans.values())
+            images = choose_scans(images, self._files.scan_survey, self._layout, self._notes)
+        self._has_channels = has_channel_files or any(scan.channel for scan in self._files.scans.values())
         self._tree = select_files(tree, {*images, *companions.difference(masks)})
         if not images:
             self._refuse_empty_folder()
         self._candidates = others
-        self.masks = self._open_masks(tree, images, masks, scans.intersection(paths).difference(images))
+        self._masks = self._pair_masks(tree, images, masks, scans.intersection(paths).difference(images))
 
-    def _open_masks(
+    def _pair_masks(
         self, tree: Folder, images: Sequence[str], masks: Sequence[str], other_scans: Collection[str]
-    ) -> MaskSurvey:
+    ) -> MaskFiles:
         choice = self._layout.structures
         masks_by_image = self._finder.match(images, masks)
-        outlines: Mapping[str, tuple[Outline, ...]] = {}
+        outlines: MaskFiles = {}
         if choice is not None and any(len(files) > 1 for files in masks_by_image.values()):
             outlines = name_organs(masks_by_image, choice)
         elif self._wants_masks and not masks_by_image and self._layout.mask_files != NO_MASKS:
-            outlines = pair_dicom_structures(images, other_scans) if self._scans else pair_coco(images, tree)
+            outlines = (
+                pair_dicom_structures(images, other_scans) if self._files.scans else pair_coco(images, tree)
+            )
         if not outlines:
-            return MaskSurvey(self._finder.pair(images, masks, masks_by_image), self._layout, self._notes)
+            pairs = self._finder.pair(images, masks, masks_by_image)
+            return {image: (Outline(mask),) for image, mask in pairs.items()}
         self._notes.take_back({file.path for files in outlines.values() for file in files})
-        return MaskSurvey({}, self._layout, self._notes, outlines)
+        return outlines
 
     def _leave_out(self, paths: Sequence[str], skipped: Sequence[str], reason: str) -> list[str]:
         for path in skipped:
@@ -233,21 +236,6 @@ class FolderSurvey:
             text += "; if these are volumes, convert them to NIfTI, which keeps their units"
         raise DanceError(text)
 
-    def _list_images(self, classes: Mapping[str, str]) -> list[IndexedImage]:
-        if self._scans:
-            return [
-                IndexedImage(page, name)
-                for path, name in classes.items()
-                for page in list_slices(self._scans[path])
-            ]
-        self.pictures.read([path for path in classes if path not in self._checked_pictures])
-        self._checked_pictures.update(classes)
-        return [
-            IndexedImage(page, name)
-            for path, name in classes.items()
-            for page in self.pictures.pages.get(path, ())
-        ]
-
 
 def _find_companions(tree: Folder, paths: Sequence[str]) -> set[str]:
     """Returns the files that only accompany images by their names, as `thumbnails` beside `images` does."""
@@ -256,26 +244,27 @@ def _find_companions(tree: Folder, paths: Sequence[str]) -> set[str]:
     return set(paths).difference(images.iterate_images())
 
 
-def _join_contrasts(files: SiteFiles, masks: Mapping[str, str], notes: Notes) -> SiteFiles:
+def _join_contrasts(patients: Mapping[str, str], files: MaskFiles, notes: Notes) -> Mapping[str, str]:
     """Volumes that share a mask show one patient."""
+    masks = {image: outlines[0].path for image, outlines in files.items()}
     counts = Counter(masks.values())
     contrasts = [path for path, mask in masks.items() if counts[mask] > 1 and is_volume(path)]
     if not contrasts:
-        return files
+        return patients
     notes.warnings.append(
         f"{notes.name_files(contrasts)}: several volumes share a mask, so contrasts are mixed; to train on "
         f"one, leave the others out with --skip-files, or in {TABLE}"
     )
     folders = {os.path.dirname(mask) for mask in counts}
-    if files.patients or len(folders) == len(counts):  # or their folders tell
-        return files
-    return replace(files, patients={path: notes.shorten(masks[path]) for path in contrasts})
+    if patients or len(folders) == len(counts):  # or their folders tell
+        return patients
+    return {path: notes.shorten(masks[path]) for path in contrasts}
 
 
-def _check_folders_have_masks(paths: Collection[str], masks: Collection[str], notes: Notes) -> None:
+def _check_folders_have_masks(rows: Sequence[Row], notes: Notes) -> None:
     """Such a folder often holds overlays of the masks."""
-    folders = {os.path.dirname(path) for path in masks}
-    others = [path for path in paths if os.path.dirname(path) not in folders]
-    if masks and others:
+    folders = {os.path.dirname(row.path) for row in rows if row.masks}
+    others = [row.path for row in rows if row.is_trained_on and os.path.dirname(row.path) not in folders]
+    if folders and others:
         text = "their folders have no masks, but are trained on; --skip-files leaves files out"
         notes.warnings.append(f"{notes.name_files(others)}: {text}")

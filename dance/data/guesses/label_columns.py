@@ -1,130 +1,84 @@
-"""Reads the label of each image from one table: from a column of labels, or from one-hot columns.
+"""Finds the labels in a table: a column named like them, its only column, or one-hot columns.
 
-An `UnclearTableError` means that the table is skipped with a note, whereas a `DanceError` may end the
-loading.
+A column's *doubt* is how strongly it seems to list splits or folds, which are no classes.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
+from enum import IntEnum
 
-from dance.base.read_text import MAX_TABLE_NBYTES, read_text
 from dance.data.common.images import shorten_name
 from dance.data.common.key_names import keep_letters
 from dance.data.common.label_text import clean_label
-from dance.data.guesses.split_lists import SplitRule, are_split_names, is_split_file, lists_splits
-from dance.data.guesses.table_files import LABEL_HEADINGS, Row
-from dance.data.guesses.tables import ROW_NUMBER_HEADINGS, Table, UnclearTableError
-from dance.errors import DanceError
+from dance.data.guesses.table_files import LABEL_HEADINGS
+from dance.data.guesses.tables import ROW_NUMBER_HEADINGS, Table, UnclearTableError, get_cell
 
-_NON_LABEL_HEADINGS = (*ROW_NUMBER_HEADINGS, "usage", "caption", "text")
-_LISTS_SPLITS = "it lists splits, not classes; if they are classes, name their column label"
-# From this many rows on, a column of mostly unique values is not taken for labels.
-MIN_ROWS_TO_JUDGE = 20
-# Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
-_MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
-_INTEGER_AS_FLOAT = re.compile(r"^(-?\d+)[.,]0+$")  # 3.0 or 3,0
 SEVERAL_LABELS = "is several labels"
 FRACTION = re.compile(r"-?\d*[.,]\d+")
 _LIST = re.compile(r"\||^[\[(].*,.*[\])]$")  # a|b, [a, b] or (a, b)
-_UNDECODED_BYTE = re.compile("[\udc80-\udcff]")  # as errors="surrogateescape" leaves it
-_ZEROS = ("0", "0.0", "0,0", "false")
-_ONES = ("1", "1.0", "1,0", "true")
+_ZERO, _ONE = (re.compile(pattern, re.IGNORECASE) for pattern in ("0([.,]0)?|false", "1([.,]0)?|true"))
+_OTHER_HEADINGS = (*ROW_NUMBER_HEADINGS, "usage", "caption", "text")
+_MIN_ROWS_TO_JUDGE = 20  # From this many rows on, a column of mostly unique values has no labels.
+
+_LISTS_SPLITS = "it lists splits, not classes; if they are classes, name their column label"
+_SPLIT = "(train(ing)?|test(ing)?|val(id(ation|ate)?)?|dev|eval(uation)?|holdout|heldout)"
+_DIVISION = "(split|partition|k?fold|subset)s?"
+_SPLIT_NAME = re.compile(f"(public|private|rest)?{_SPLIT}+(set|data)?|{_DIVISION}")
+_OTHER_PARTS = ("extra", "unlabeled", "unlabelled", "unused", "none", "ignore", "query", "gallery")
+_SPLIT_HEADING = re.compile(
+    f"(data|dataset|cv|official|strat|{_SPLIT}*)({_DIVISION}|set)(id|idx|index|name|no|num|number)?"
+    f"|(is|in|for){_SPLIT}(image|img|set)?"
+)
+# A file that names one split, such as train_split.txt or fold1.txt, has the labels of that split.
+_SPLIT_FILE = re.compile(
+    rf"(?!.*(label|class)|(train|val|test|trainval)_split|.*{_DIVISION}[-_ ]?\d)"
+    r".*(split|partition|fold(?!er)|sets\b|train.*test|is.?(train|test|val))"
+)
+_VAGUE_HEADINGS = ("", "value", "code", "flag", "group", "part", "phase", "mode", "id", "k", "n", "cv")
+_CODE = re.compile(r"-?\d|10|true|false|yes|no", re.IGNORECASE)
+
+
+class Doubt(IntEnum):
+    NONE = 0
+    WEAK = 1  # Its heading or its file is named like splits.
+    STRONG = 2  # Its values agree.
+    CERTAIN = 3  # It is headed split, fold or the like.
 
 
 def read_labels(
-    path: str, table: Table, rule: SplitRule, notes: list[str], *, needs_heading: bool
+    name: str, table: Table, tolerance: Doubt, notes: list[str], *, needs_heading: bool
 ) -> dict[str, str]:
-    """Returns the label of each image that has one. `path` is the table's file.
+    """Returns the label of each image that has one, and appends a doubtful choice of columns to ``notes``.
 
-    Unless `needs_heading`, the only column besides the paths counts as labels even if it is not named so.
-    A choice between columns is appended to `notes`.
+    Raises UnclearTableError if the table has no classes, and ValueError if it gives an image two.
     """
     column = _find_column_by_heading(table)
     if column is None and not needs_heading:
-        column = _find_only_column(path, table, rule, notes)
+        column = _find_only_column(name, table, tolerance, notes)
     if column is None:
-        return _read_one_hot_labels(table, rule)
-    label_by_file = {}
-    for file, rows in table.rows_by_path.items():
-        labels = list_distinct_labels(rows, column)
-        if len(labels) > 1:
-            raise DanceError(
-                f"{path}: {os.path.basename(file)} has two labels, {labels[0]!r} and {labels[1]!r}; keep one "
-                "line for each image"
-            )
-        if labels:
-            label_by_file[file] = labels[0]
-    distinct_labels = dict.fromkeys(label_by_file.values())
-    check_classes(path, distinct_labels)
-    return label_by_file
+        return _read_one_hot_labels(table, tolerance)
+    labels = {}
+    for file in table.rows:
+        values = table.list_values(file, column)
+        if values[1:]:
+            both = f"{values[0]!r} and {values[1]!r}"
+            raise ValueError(f"{os.path.basename(file)} has two labels, {both}; keep one line for each image")
+        if values:
+            labels[file] = values[0]
+    check_classes(dict.fromkeys(labels.values()))
+    return labels
 
 
-def is_missing(cell: str) -> bool:
-    return _MISSING.fullmatch(cell) is not None
-
-
-def has_label_heading(table: Table) -> bool:
-    """Returns whether a column is named like labels, such as "class", "ClassId" or "true_label"."""
-    return any(heading.endswith(LABEL_HEADINGS) for heading in _normalize_header(table))
-
-
-def _normalize_header(table: Table) -> list[str]:
-    return [keep_letters(heading).removesuffix("id") for heading in table.header]
-
-
-def list_distinct_labels(rows: Sequence[Row], column: int) -> list[str]:
-    """Returns the labels in the rows of one image, without missing values, and with 3.0 written as 3."""
-    cells = [clean_label(row[column]) for row in rows if len(row) > column]
-    labels = [_INTEGER_AS_FLOAT.sub(r"\1", cell) for cell in cells]
-    return [label for label in dict.fromkeys(labels) if not is_missing(label)]
-
-
-def check_classes(path: str, labels: Collection[str]) -> None:
-    """Raises an error if a label is wrongly encoded, a measurement, or a combination of several labels."""
+def check_classes(labels: Collection[str]) -> None:
     for label in labels:
-        if _UNDECODED_BYTE.search(label):
-            read_text(path, MAX_TABLE_NBYTES)  # Strict decoding raises an error with the line and the remedy.
         if FRACTION.fullmatch(label):
             raise UnclearTableError(f"the label {label} is a measurement, not a class")
         parts = [part.strip() for part in re.split("[,;+]", label)]
-        joins_other_labels = len(parts) > 1 and all(part in labels for part in parts)
-        if _LIST.search(label) or joins_other_labels:
+        if _LIST.search(label) or (parts[1:] and all(part in labels for part in parts)):
             raise UnclearTableError(f"{label[:40]!r} {SEVERAL_LABELS}; keep one for each image")
-
-
-def _find_column_by_heading(table: Table) -> int | None:
-    """Returns the column with the most reliable of `LABEL_HEADINGS`, or else one whose heading ends so."""
-    heading_by_column = dict(enumerate(_normalize_header(table)))
-    heading_by_column.pop(table.path_column, None)
-    suffix_patterns = [f".*{heading}" for heading in LABEL_HEADINGS]
-    for pattern in (*LABEL_HEADINGS, *suffix_patterns):
-        columns = [column for column, heading in heading_by_column.items() if re.fullmatch(pattern, heading)]
-        if columns:
-            check_row_lengths(table)
-            _check_equivalent(table, columns)
-            return columns[0]
-    return None
-
-
-def check_row_lengths(table: Table) -> None:
-    for row in table.first_rows:
-        extra_cells = row[len(table.header) :]
-        if any(extra_cells):
-            raise UnclearTableError("rows have more cells than the header; quote cells with delimiters")
-
-
-def _check_equivalent(table: Table, columns: Sequence[int]) -> None:
-    """Raises UnclearTableError unless the columns give the same classes, as `class` and `class_id` do."""
-    combinations = set()
-    for row in table.first_rows:
-        if len(row) > max(columns):
-            combinations.add(tuple(row[column] for column in columns))
-    if not is_one_to_one(combinations):
-        headings = " and ".join(table.header[column].strip() for column in columns)
-        raise UnclearTableError(f"{headings} differ; name only the right one label")
 
 
 def is_one_to_one(combinations: Collection[tuple[str, ...]]) -> bool:
@@ -132,74 +86,90 @@ def is_one_to_one(combinations: Collection[tuple[str, ...]]) -> bool:
     return all(len(set(values)) == len(combinations) for values in zip(*combinations, strict=True))
 
 
-def _find_only_column(path: str, table: Table, rule: SplitRule, notes: list[str]) -> int | None:
+def list_label_columns(table: Table) -> list[int]:
+    """Returns the columns with the most reliable of `LABEL_HEADINGS`, or else with one such as true_label."""
+    headings = {column: keep_letters(x).removesuffix("id") for column, x in enumerate(table.header)}
+    headings.pop(table.key_column, None)
+    for pattern in (*LABEL_HEADINGS, *(f".*{heading}" for heading in LABEL_HEADINGS)):
+        if columns := [column for column, heading in headings.items() if re.fullmatch(pattern, heading)]:
+            return columns
+    return []
+
+
+def _find_column_by_heading(table: Table) -> int | None:
+    """Several columns must give the same classes, as `class` and `class_id` do."""
+    columns = list_label_columns(table)
+    if not columns:
+        return None
+    table.check_row_lengths()
+    if not is_one_to_one({x for x in zip(*map(table.list_cells, columns), strict=True) if all(x)}):
+        headings = " and ".join(table.header[column] for column in columns)
+        raise UnclearTableError(f"{headings} differ; name only the right one label")
+    return columns[0]
+
+
+def _find_only_column(name: str, table: Table, tolerance: Doubt, notes: list[str]) -> int | None:
     """Returns the one column that may hold labels, if all others are empty or known to hold none."""
-    rows = table.first_rows
-    columns: set[int] = set()
-    for row in rows:
-        columns.update(column for column, cell in enumerate(row) if cell.strip())
-    columns.discard(table.path_column)
-    for column, heading in enumerate(table.header):
-        if keep_letters(heading) in _NON_LABEL_HEADINGS:
-            columns.discard(column)
-    split_columns = {column for column in columns if _is_split_column(table, column, rule)}
-    if columns and columns == split_columns:
+    columns = {column for rows in table.rows.values() for column, cell in enumerate(rows[0]) if cell}
+    columns -= {column for column, x in enumerate(table.header) if keep_letters(x) in _OTHER_HEADINGS}
+    columns.discard(table.key_column)
+    doubts = {column: _doubt_column(table, column, name if len(columns) == 1 else "") for column in columns}
+    candidates = [column for column in columns if doubts[column] <= tolerance]
+    if columns and not candidates:
         raise UnclearTableError(_LISTS_SPLITS)
-    columns -= split_columns
-    if len(columns) != 1:
+    if len(candidates) != 1:
         return None
-    column = columns.pop()
-    heading = _get_heading(table, column)
-    if not split_columns and is_split_file(path, heading, list_distinct_labels(rows, column), rule):
-        raise UnclearTableError(_LISTS_SPLITS)
-    cells = [row[column] for row in rows if len(row) > column]
-    if len(cells) >= MIN_ROWS_TO_JUDGE and len(set(cells)) > len(cells) / 2:  # mostly unique
+    cells = table.list_cells(candidates[0])
+    if len(cells) >= _MIN_ROWS_TO_JUDGE and len(set(cells)) > len(cells) / 2:
         return None
-    doubtful_columns = [
-        other for other in split_columns if not _is_split_column(table, other, SplitRule.NONE)
-    ]
-    if doubtful_columns:
-        split_name = _name_column(table, min(doubtful_columns))
-        notes.append(
-            f"{split_name} of {os.path.basename(path)} (it is taken for splits, and "
-            f"{_name_column(table, column)} for the classes; to be sure, name the right one label)"
+    if others := [column for column in columns if tolerance < doubts[column] < Doubt.CERTAIN]:
+        splits, classes = (
+            shorten_name(get_cell(table.header, x)) or x + 1 for x in (min(others), *candidates)
         )
-    return column
+        notes.append(
+            f"column {splits} of {name} (it is taken for splits, and column {classes} for the classes; to be "
+            "sure, name the right one label)"
+        )
+    return candidates[0]
 
 
-def _get_heading(table: Table, column: int) -> str:
-    return table.header[column].strip() if column < len(table.header) else ""
+def _doubt_column(table: Table, column: int, file_name: str) -> Doubt:
+    heading = keep_letters(get_cell(table.header, column))
+    if heading in ("split", "partition", "fold", "set", "subset"):
+        return Doubt.CERTAIN
+    values = {value for key in table.rows for value in table.list_values(key, column)}
+    if _are_split_names(values):
+        return Doubt.STRONG
+    are_codes = all(map(_CODE.fullmatch, values))
+    all_headings = [text for other, text in enumerate(table.header) if other != table.key_column]
+    if _SPLIT_HEADING.fullmatch(heading) or (heading and _are_split_names(all_headings)):
+        may_be_source = re.match("(data)?(sub)?set", heading)  # as `dataset_id` is
+        return Doubt.STRONG if are_codes and not may_be_source else Doubt.WEAK
+    if are_codes and _SPLIT_FILE.match(file_name.lower()):
+        return Doubt.STRONG if heading in _VAGUE_HEADINGS else Doubt.WEAK
+    return Doubt.NONE
 
 
-def _name_column(table: Table, column: int) -> str:
-    return f"column {shorten_name(_get_heading(table, column)) or column + 1}"
+def _are_split_names(values: Collection[str]) -> bool:
+    """A train among vehicles is a class."""
+    names = set(map(keep_letters, values)).difference(_OTHER_PARTS)
+    return bool(names) and all(map(_SPLIT_NAME.fullmatch, names))
 
 
-def _is_split_column(table: Table, column: int, rule: SplitRule) -> bool:
-    headings = []
-    if column < len(table.header):
-        headings = [name for index, name in enumerate(table.header) if index != table.path_column]
-    values = list_distinct_labels(table.first_rows, column)
-    return lists_splits(_get_heading(table, column), headings, values, rule)
-
-
-def _read_one_hot_labels(table: Table, rule: SplitRule) -> dict[str, str]:
+def _read_one_hot_labels(table: Table, tolerance: Doubt) -> dict[str, str]:
     """Returns the heading of the one column of zeros and ones in which each image has a one."""
-    columns = [column for column in range(len(table.header)) if _is_binary_column(table, column)]
-    label_by_file = {}
-    for file, row in zip(table.rows_by_path, table.first_rows, strict=True):
-        hot_columns = [column for column in columns if row[column].strip().lower() in _ONES]
-        if len(hot_columns) == 1:
-            label_by_file[file] = clean_label(table.header[hot_columns[0]])
-    if len(columns) < 2 or len(label_by_file) < len(table.rows_by_path):
-        raise UnclearTableError("no label column found; name one label")
-    if rule is not SplitRule.NONE and are_split_names(set(label_by_file.values())):
+    columns = [
+        column
+        for column in range(len(table.header))
+        if column != table.key_column
+        and all(_ZERO.fullmatch(x) or _ONE.fullmatch(x) for x in table.list_cells(column))
+    ]
+    labels = {}
+    for file, (row, *_) in table.rows.items():
+        headings = [table.header[column] for column in columns if _ONE.fullmatch(row[column])]
+        if len(columns) < 2 or len(headings) != 1:
+            raise UnclearTableError("no label column found; name one label")
+        labels[file] = clean_label(headings[0])
+    if tolerance < Doubt.STRONG and _are_split_names(set(labels.values())):
         raise UnclearTableError(_LISTS_SPLITS)
-    return label_by_file
-
-
-def _is_binary_column(table: Table, column: int) -> bool:
-    if column == table.path_column:
-        return False
-    bits = _ZEROS + _ONES
-    return all(len(row) > column and row[column].strip().lower() in bits for row in table.first_rows)
+    return labels

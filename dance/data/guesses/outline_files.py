@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
+from pathlib import Path
 
+from dance.base.read_text import read_text
 from dance.data.common.case_files import remove_extension
 from dance.data.common.class_names import clean_class_name, match_spellings
 from dance.data.common.folder_tree import Folder
 from dance.data.common.reading import reading
 from dance.data.scans.formats import is_volume
-from dance.data.sites.structures import ALL, Outline, find_format
+from dance.data.sites.mask_classes import BACKGROUND
+from dance.data.sites.structures import ALL, Outline, find_format, has_structures
 
 _PROBED_NBYTES = 1 << 16  # of each end of a JSON file
 _COCO_KEYS = (b'"categories"', b'"file_name"', b'"category_id"')
@@ -53,7 +57,7 @@ def name_organs(masks_by_image: Mapping[str, Sequence[str]], choice: str) -> _Ou
 
 def pair_dicom_structures(images: Sequence[str], others: Collection[str]) -> _Outlines:
     """``others`` are the scans that are no images."""
-    paths = [path for path in sorted(others) if not is_volume(path) and _has_dicom_structures(path)]
+    paths = [path for path in sorted(others) if not is_volume(path) and has_structures(path)]
     if not paths:
         return {}
     reader = import_module("dance.data.scans.dicom_structures")
@@ -89,15 +93,21 @@ def pair_coco(images: Sequence[str], tree: Folder) -> _Outlines:
     return outlines
 
 
+def read_declared_names(mask_path: str) -> dict[int, str]:
+    """Returns the labels in the dataset.json of nnU-Net or of the Decathlon. Regions have no single code."""
+    with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        labels = json.loads(read_text(Path(mask_path).parent.parent / "dataset.json"))["labels"]
+        has_codes_first = all(key.isdecimal() and isinstance(name, str) for key, name in labels.items())
+        pairs = labels.items() if has_codes_first else [(code, name) for name, code in labels.items()]
+        return {int(code): clean_class_name(name) for code, name in pairs if not isinstance(code, list)} | {
+            0: BACKGROUND
+        }
+    return {}
+
+
 def describe_unread_formats(tree: Folder) -> list[str]:
     counts = tree.count_left_out()
     return [f"{counts[end]:,} {end} may be {text}" for end, text in _OTHER_FORMATS.items() if counts[end]]
-
-
-def _has_dicom_structures(path: str) -> bool:
-    with suppress(Exception):  # the survey has named a damaged file
-        return find_format(path) is not None
-    return False
 
 
 def _list_json_files(tree: Folder) -> Iterator[str]:

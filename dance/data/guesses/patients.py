@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from dance.data.guesses.folder_layout import TEST_NAMES, TRAIN_NAMES
+from dance.data.guesses.named_columns import read_column
+from dance.data.scans.formats import is_volume
 from dance.data.sites.notes import TABLE, Notes
+from dance.data.sites.table_rows import ASIDE, TEST, Row, separate_patients
 from dance.errors import DanceError
-
-if TYPE_CHECKING:
-    from dance.data.guesses.named_columns import Tables
 
 _MIN_PATIENTS = 3
 _MAX_PATIENT_IMAGES = 500
@@ -59,14 +61,56 @@ def may_be_patients(folder_names: Collection[str], num_images: int) -> bool:
     return len(folder_names) > _MAX_CLASSES or (num_numbered >= _MIN_PATIENTS and are_small)
 
 
-def is_record_name(name: str) -> bool:
+def name_patients_by_folders(rows: Sequence[Row], *, screens: bool) -> list[Row]:
+    """Takes subfolders for patients. With ``screens`` it sets the test images of trained patients aside."""
+    if screens and any(row.split == TEST for row in rows):
+        patients = _find_patient_folders([row for row in rows if row.split != ASIDE])
+        rows = [replace(row, patient=patients.get(row.path, "")) for row in rows]
+        if not _are_rather_classes(rows):
+            rows = separate_patients(rows)
+    train = _find_patient_folders([row for row in rows if row.is_trained_on])
+    test = _find_patient_folders([row for row in rows if row.split == TEST])
+    taken_names = set(train.values())
+    patients = train | {
+        path: f"{TEST}/{name}" if name in taken_names else name for path, name in test.items()
+    }
+    return [row if row.split == ASIDE else replace(row, patient=patients.get(row.path, "")) for row in rows]
+
+
+def _find_patient_folders(rows: Sequence[Row]) -> dict[str, str]:
+    """Returns each file's folder at the first depth whose folders may be patients; or nothing."""
+    if not rows:
+        return {}
+    root = os.path.commonpath([os.path.dirname(row.path) for row in rows])
+    folders = {
+        row.path: [
+            name for name in os.path.relpath(row.path, root).split(os.sep)[:-1] if name != row.class_name
+        ]
+        for row in rows
+    }
+    has_volumes = any(map(is_volume, folders))
+    num_images = len(rows) if has_volumes else sum(sum(map(len, row.slices)) or 1 for row in rows)
+    for depth in range(max(map(len, folders.values()))):
+        patients = {path: names[depth] for path, names in folders.items() if len(names) > depth}
+        if may_be_patients(set(patients.values()), num_images):
+            return patients
+    return {}
+
+
+def _are_rather_classes(rows: Sequence[Row]) -> bool:
+    """Without labels, the folders of many classes count as patients, but then all are on both sides."""
+    trained = {row.patient or row.path for row in rows if row.is_trained_on}
+    tested = {row.patient or row.path for row in rows if row.split == TEST}
+    return trained == tested and not all(map(_is_record_name, trained))
+
+
+def _is_record_name(name: str) -> bool:
     return bool(_RECORD_NAME.fullmatch(name) or _SERIAL_NAME.fullmatch(name))
 
 
 def check_classes_are_no_patients(
     classes: Mapping[str, str],
     patients: Mapping[str, str],
-    tables: Tables,
     left_out: Sequence[str],
     notes: Notes,
 ) -> None:
@@ -91,7 +135,7 @@ def check_classes_are_no_patients(
         (has_inner_classes and do_names_tell)
         or num_records >= max(_MIN_PATIENTS, len(names) / 20)
         or _have_one_patient_each(classes, patients)
-        or _have_one_patient_each(classes, tables.find_column(_PATIENT_HEADING))
+        or _have_one_patient_each(classes, _find_listed_patients(list(classes), patients, notes))
     ):
         remedies = ["name the table's column of classes with --label-column"]
         if inner_names and level:
@@ -109,6 +153,12 @@ def check_classes_are_no_patients(
             f"other sites learn the names of {len(names):,} classes, such as {names[0]!r}; if these are "
             f"patients, stop, and pass --label-column or --label-level {level + 1}"
         )
+
+
+def _find_listed_patients(paths: Sequence[str], patients: Mapping[str, str], notes: Notes) -> dict[str, str]:
+    with suppress(DanceError):  # Such a column may well be absent or faulty.
+        return read_column(notes.root, paths, patients, _PATIENT_HEADING, "")
+    return {}
 
 
 def _find_level(classes: Mapping[str, str], notes: Notes) -> int | None:

@@ -1,17 +1,16 @@
-"""Gives each image of a site its split, its class and its patient. It loads readers of tables on demand."""
+"""Gives each image of a site its split, its class and its patient."""
 
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from dance.data.common.case_files import TEST_FOLDERS, split_words
 from dance.data.common.class_names import (
     clean_class_name,
-    find_twin_spellings,
     match_spellings,
     unify_spellings,
 )
@@ -19,65 +18,61 @@ from dance.data.common.folder_tree import Folder, describe_left_out, select_file
 from dance.data.guesses.folder_layout import (
     TEST_NAMES,
     TRAIN_NAMES,
-    ImageFiles,
+    Arrangement,
     leave_out_masks,
+    list_image_files,
     list_site_files,
 )
+from dance.data.guesses.label_columns import FRACTION, SEVERAL_LABELS, check_classes
+from dance.data.guesses.label_table import apply_label_tables, counts_tables
+from dance.data.guesses.named_columns import read_column
 from dance.data.guesses.patients import check_classes_are_no_patients, match_patients
 from dance.data.sites.layout import Layout
 from dance.data.sites.notes import TABLE, Notes
+from dance.data.sites.table_rows import TEST, TRAIN, Row, SiteTable
 from dance.errors import DanceError
 
 # Beside one of these, a folder is a group of the data, and no split.
 _OPPOSITES = {"valid": ("invalid", "Invalid")}
 _CONTROLS = ("control", "Control", "CONTROL")  # likewise for `test`, unless `train` lies there too
-_TABLE_COUNT = re.compile(r"\d \.(csv|tsv|txt|jsonl?)")
 
 
-@dataclass(frozen=True)
-class SiteFiles:
-    """``train`` and ``test`` give the class of each file, which is empty without labels."""
-
-    train: Mapping[str, str]
-    test: Mapping[str, str]
-    patients: Mapping[str, str]
-    left_out: Sequence[str]
+def guess_set_table(tree: Folder, had_labels: bool | None) -> SiteTable:
+    """Returns the rows of a folder that is loaded whole. A resumed run knows whether it had labels."""
+    files = apply_label_tables(tree.path, list_image_files(tree), had_labels)
+    rows = [Row(path=path, split=TRAIN, class_name=name) for path, name in files.train.items()]
+    rows += [Row(path=path, split=TEST, class_name=name) for path, name in files.test.items()]
+    return SiteTable(rows, files.left_out, class_names=files.class_names)
 
 
-def arrange_files(
+def arrange_site(
     tree: Folder,
     layout: Layout,
     has_labels: bool,
     known_patients: Mapping[str, str],
     notes: Notes,
-    known_classes: Collection[str] = (),
-) -> SiteFiles:
-    """Raises DanceError if the classes are missing or ambiguous, or an option finds nothing.
-
-    ``known_classes`` are those of a stored run, which nobody can keep from other sites any more.
-    """
+    known_classes: Collection[str],
+) -> tuple[Arrangement, Mapping[str, str]]:
+    """Also returns the patients. Raises DanceError for missing or ambiguous classes, or an idle option."""
     tree = select_files(tree, set(tree.iterate_images()))  # a copy, since folders are removed from it
     leave_out_masks(tree)
     paths = list(tree.iterate_images())
     patients = known_patients
     if layout.patient_pattern is not None:
         patients = match_patients(paths, layout.patient_pattern, notes)
-    if has_labels or layout.patient_column is not None:
-        from dance.data.guesses.named_columns import Tables
-
-        tables = Tables(tree.path, paths, patients)
+    read = partial(read_column, tree.path, paths, patients)
     if layout.patient_column is not None:
-        patients = unify_spellings(tables.read_column("--patient-column", layout.patient_column))
+        patients = unify_spellings(read(layout.patient_column, "--patient-column"))
         _check_all_have_patients(paths, patients, notes)
     if has_labels and layout.label_level is not None:
         files = _label_by_level(tree, layout.label_level, notes)
     elif has_labels and layout.label_column is not None:
-        classes = tables.read_column("--label-column", layout.label_column)
+        classes = read(layout.label_column, "--label-column")
         files = _label_by_column(_split_files(tree, False), classes, notes)
     elif has_labels:
         files = _label_by_default(tree, notes)
         if not set(map(clean_class_name, files.train.values())) <= set(known_classes):
-            check_classes_are_no_patients(files.train, patients, tables, files.left_out, notes)
+            check_classes_are_no_patients(files.train, patients, files.left_out, notes)
         _check_table_is_used(files, notes)
     else:
         files = _split_files(tree, False)
@@ -85,35 +80,27 @@ def arrange_files(
     _warn_of_inner_tests(tree, files, notes)
     train = {path: clean_class_name(name) for path, name in files.train.items()}
     test = {path: clean_class_name(name) for path, name in files.test.items()}
-    if twins := find_twin_spellings(sorted(set(train.values()))):
-        notes.warnings.append(
-            f"{twins[0]!r} and {twins[1]!r} are two classes; if they are one, spell it one way"
-        )
     spellings = match_spellings(test.values(), set(train.values()))
     test = {path: spellings.get(name, name) for path, name in test.items()}
-    return SiteFiles(train, test, patients, files.left_out)
+    return Arrangement(train, test, files.left_out), patients
 
 
-def _split_files(tree: Folder, has_labels: bool) -> SiteFiles:
+def _split_files(tree: Folder, has_labels: bool) -> Arrangement:
     files = list_site_files(tree, has_labels=has_labels)
     if has_labels:
-        from dance.data.guesses.label_table import apply_label_tables
-
-        files = apply_label_tables(Path(tree.path), files, None)
-    train = _name_classes(files, 0)
-    test = _name_classes(files, 1) if len(files.splits) > 1 else {}
+        files = apply_label_tables(tree.path, files, None)
     inner_tests = {
         path: name
-        for path, name in train.items()
+        for path, name in files.train.items()
         if _is_for_tests(tree, path, name) and not _is_test_group(tree, path)
     }
-    if len(inner_tests) < len(train):
-        train = {path: name for path, name in train.items() if path not in inner_tests}
-        test |= inner_tests
-    return SiteFiles(train, test, {}, files.left_out)
+    if len(inner_tests) == len(files.train):
+        return files
+    train = {path: name for path, name in files.train.items() if path not in inner_tests}
+    return replace(files, train=train, test={**files.test, **inner_tests})
 
 
-def _split_by_names(files: SiteFiles, notes: Notes) -> SiteFiles:
+def _split_by_names(files: Arrangement, notes: Notes) -> Arrangement:
     """Without a test folder, testA_1.png is a test image if all others are named like train_1.png."""
     train = {}
     test = {}
@@ -127,13 +114,6 @@ def _split_by_names(files: SiteFiles, notes: Notes) -> SiteFiles:
             return files
     keeps_classes = set(test.values()) <= set(train.values())
     return replace(files, train=train, test=test) if keeps_classes and not files.test else files
-
-
-def _name_classes(files: ImageFiles, split: int) -> dict[str, str]:
-    labels = files.labels[split]
-    if labels is None:
-        return dict.fromkeys(files.splits[split], "")
-    return {path: files.class_names[label] for path, label in zip(files.splits[split], labels, strict=True)}
 
 
 def _list_folders(tree: Folder, path: str) -> list[str]:
@@ -163,7 +143,7 @@ def _is_test_group(tree: Folder, path: str) -> bool:
     return False
 
 
-def _warn_of_inner_tests(tree: Folder, files: SiteFiles, notes: Notes) -> None:
+def _warn_of_inner_tests(tree: Folder, files: Arrangement, notes: Notes) -> None:
     """Without a folder `train`, one such as DRUG/test may also be a group of an experiment."""
     groups = [
         path
@@ -188,10 +168,10 @@ def _is_inner_test(folders: Sequence[str]) -> bool:
     return any(name.lower() in TEST_NAMES for name in folders[1:])
 
 
-def _label_by_default(tree: Folder, notes: Notes) -> SiteFiles:
+def _label_by_default(tree: Folder, notes: Notes) -> Arrangement:
     files = _split_files(tree, True)
     if not any(files.train.values()):
-        causes = "".join(f"; left out: {text}" for text in files.left_out if not _TABLE_COUNT.fullmatch(text))
+        causes = "".join(f"; left out: {text}" for text in files.left_out if not counts_tables(text))
         raise DanceError(
             f"{tree.path}: the images have no classes{causes}; put each into a subfolder of its class, add a "
             "table with the columns `file` and `label` or name its --label-column, or train without --labels"
@@ -209,10 +189,8 @@ def _label_by_default(tree: Folder, notes: Notes) -> SiteFiles:
     return files
 
 
-def _check_table_is_used(files: SiteFiles, notes: Notes) -> None:
+def _check_table_is_used(files: Arrangement, notes: Notes) -> None:
     """Without its table, a folder's classes may be mere parts of an archive."""
-    from dance.data.guesses.label_columns import SEVERAL_LABELS
-
     for text in files.left_out:
         if SEVERAL_LABELS in text:
             notes.warnings.append(
@@ -221,7 +199,7 @@ def _check_table_is_used(files: SiteFiles, notes: Notes) -> None:
             )
 
 
-def _label_by_level(tree: Folder, level: int, notes: Notes) -> SiteFiles:
+def _label_by_level(tree: Folder, level: int, notes: Notes) -> Arrangement:
     train = {}
     test = {}
     for path in tree.iterate_images():
@@ -237,15 +215,13 @@ def _label_by_level(tree: Folder, level: int, notes: Notes) -> SiteFiles:
         raise DanceError(
             f"{tree.path}: --label-level {level}: no training image lies so deep; one is {example}"
         )
-    return SiteFiles(train, test, {}, describe_left_out(tree.count_left_out()))
+    return Arrangement(train, test, describe_left_out(tree.count_left_out()))
 
 
-def _label_by_column(files: SiteFiles, classes: Mapping[str, str], notes: Notes) -> SiteFiles:
-    from dance.data.guesses.label_columns import FRACTION, check_classes
-
+def _label_by_column(files: Arrangement, classes: Mapping[str, str], notes: Notes) -> Arrangement:
     classes = unify_spellings(classes)
     try:  # a named column may well have grades such as 0.5
-        check_classes(notes.root, {name for name in classes.values() if not FRACTION.fullmatch(name)})
+        check_classes({name for name in classes.values() if not FRACTION.fullmatch(name)})
     except ValueError as error:
         raise DanceError(f"{notes.root}: --label-column: {error}") from error
     for path in (*files.train, *files.test):
@@ -258,7 +234,7 @@ def _label_by_column(files: SiteFiles, classes: Mapping[str, str], notes: Notes)
         raise DanceError(
             f"{notes.root}: --label-column: the table has only images of the test folder; add the others"
         )
-    return SiteFiles(train, test, {}, [text for text in files.left_out if not _TABLE_COUNT.fullmatch(text)])
+    return Arrangement(train, test, [text for text in files.left_out if not counts_tables(text)])
 
 
 def _check_all_have_patients(paths: Collection[str], patients: Mapping[str, str], notes: Notes) -> None:

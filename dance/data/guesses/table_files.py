@@ -1,163 +1,126 @@
-"""Reads a table from delimited text or JSON as rows of strings.
+"""Finds the files in a folder that may be tables, and reads them as rows of text.
 
-The delimiter of a text file, or the part of a JSON file that is the table, is not known in advance. So a file
-has several parsings, and the caller chooses the one that names its images.
+A *reading* is a file's rows under one delimiter, or one part of a JSON file.
 """
 
 from __future__ import annotations
 
-import csv
 import json
 import os
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import chain, zip_longest
+from collections.abc import Collection, Iterator, Sequence
+from itertools import chain, islice, zip_longest
 from pathlib import Path
 from typing import Any
 
-from dance.base.read_text import read_line_blocks
+from dance.base import tables
+from dance.base.read_text import read_text
+from dance.data.common.folder_tree import LEDGER
 from dance.data.common.key_names import keep_letters
 
-Row = list[str]
+Cells = list[str]
+Reading = tables.Table | list[tables.Row]
 
 # The usual names of a column of labels, the most reliable first.
 LABEL_HEADINGS = ("label", "labels", "class", "category", "target", "diagnosis", "dx", "breed", "species")
-UNSUPPORTED_SUFFIXES = (".parquet", ".feather", ".rds", ".rdata", ".csv.gz", ".tsv.gz", ".csv.zip")
-# The header of JSON pairs, such as {"a.png": "cat"}, which name no columns.
-PAIR_HEADER = ["file", "value"]
-# This many rows decide the delimiter and the columns of a table.
-NUM_SAMPLE_ROWS = 2000
-_DELIMITERS = ",;\t| "
-_MAX_JSON_BYTES = 100 * 10**6
+PAIR_HEADER = ["file", "value"]  # of JSON such as {"a.png": "cat"}, which names no columns
+_UNREAD_SUFFIXES = (".parquet", ".feather", ".rds", ".rdata", ".csv.gz", ".tsv.gz", ".csv.zip")
+TABLE_SUFFIXES = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods", *_UNREAD_SUFFIXES)
+MAX_TABLES = 20  # More describe one image each.
+_TABLE_FOLDERS = ("labels", "annotations", "metadata", "csv")
+_NUM_SAMPLE_ROWS = 2000
+_MAX_JSON_NBYTES = 100 * 10**6
 
 
-@dataclass(frozen=True)
-class _DelimitedRows:
-    """The rows of a text under one delimiter. They are parsed lazily, and can be iterated repeatedly."""
+def find_table_paths(root: str, images: Collection[str]) -> list[str]:
+    """Searches the root, its folders such as `labels`, and those from there down to the images."""
+    folders = {Path(root), *(Path(root, name) for name in _TABLE_FOLDERS)}
+    for folder in map(Path, set(map(os.path.dirname, images))):
+        folders.update(above for above in (folder, *folder.parents) if above.is_relative_to(root))
+    paths = [
+        str(path) for x in folders if x.is_dir() for path in x.iterdir() if _may_be_table(path.name.lower())
+    ]
+    # Many files of one type are one per image, or shards. The tables of other types remain.
+    for suffixes in (".txt", ".json", _UNREAD_SUFFIXES):
+        other_paths = [path for path in paths if not path.lower().endswith(suffixes)]
+        if len(paths) - len(other_paths) > MAX_TABLES:
+            paths = other_paths
+    return sorted(paths) if len(paths) <= MAX_TABLES else []
 
-    lines: Sequence[str]
-    delimiter: str
 
-    def __iter__(self) -> Iterator[Row]:
-        return csv.reader(self.lines, delimiter=self.delimiter, skipinitialspace=True)
+def _may_be_table(name: str) -> bool:
+    is_other = name.startswith((".", "~$")) or name.endswith(LEDGER) or "submission" in name
+    return name.endswith(TABLE_SUFFIXES) and not is_other
 
 
-def read_parsings(path: str) -> Sequence[Iterable[Row]]:
-    """Returns the rows of a file under each possible parsing. Raises ValueError if it is unreadable."""
-    if path.lower().endswith(UNSUPPORTED_SUFFIXES):
+def list_readings(path: str) -> Sequence[Reading]:
+    """Raises ValueError, which begins with the path, if the file cannot be read."""
+    if path.lower().endswith(_UNREAD_SUFFIXES):
         raise ValueError(f"{path}: tables of this format are not read; save it as plain CSV")
-    if path.lower().endswith((".json", ".jsonl")):
-        try:
-            return _list_json_parsings(_load_json(path))
-        except (OSError, ValueError, RecursionError) as error:
-            raise ValueError(f"{path}: cannot be read as JSON ({error}); save the labels as CSV") from None
-    lines = [f"{line}\n" for line in chain.from_iterable(read_line_blocks(path))]
-    return [_DelimitedRows(lines, delimiter) for delimiter in _DELIMITERS]
+    if not path.lower().endswith((".json", ".jsonl")):
+        return tables.read_table(path).list_readings()
+    text = read_text(path, _MAX_JSON_NBYTES)
+    try:
+        return [
+            [tables.Row(line, list(map(_format_cell, row))) for line, row in enumerate(rows)]
+            for rows in _tabulate_parts(_parse_json(text))
+        ]
+    except (ValueError, TypeError, RecursionError) as error:
+        raise ValueError(f"{path}: cannot be read as JSON ({error}); save the labels as CSV") from None
+
+
+def sample_rows(reading: Reading) -> list[tables.Row]:
+    """Returns the first rows, which decide the columns. It forgives quotes, as a wrong delimiter needs."""
+    try:
+        return list(islice(reading, _NUM_SAMPLE_ROWS))
+    except tables.TableError:
+        assert isinstance(reading, tables.Table)
+        return reading.peek()
 
 
 def is_label_heading(name: str) -> bool:
     return keep_letters(name) in LABEL_HEADINGS
 
 
-def _load_json(path: str) -> object:
-    """Returns the content of a JSON file; for JSON Lines, the list of the values in its lines."""
-    if os.path.getsize(path) > _MAX_JSON_BYTES:
-        raise ValueError(f"over {_MAX_JSON_BYTES // 10**6} MB")
-    body = Path(path).read_bytes()
-    text = body.decode(json.detect_encoding(body))
+def _parse_json(text: str) -> object:
     try:
         return json.loads(text)
     except json.JSONDecodeError:
         return [json.loads(line) for line in text.split("\n") if line.strip()]
 
 
-def _list_json_parsings(document: object) -> list[list[Row]]:
-    """Returns the whole document as a table, and then its members: those named like labels, or else all."""
-    parsings = [_convert_json_table(document)]
-    if isinstance(document, dict) and len(document) < NUM_SAMPLE_ROWS:
-        keys = [key for key in document if is_label_heading(key)]
-        if not keys:
-            keys = list(document)
-        parsings += [_convert_json_table(document[key], key) for key in keys]
-    return parsings
+def _tabulate_parts(document: object) -> Iterator[Sequence[Sequence[object]]]:
+    """Yields the whole document as a table, and then its members: those named like labels, or else all."""
+    yield _tabulate(document, PAIR_HEADER)
+    if isinstance(document, dict) and len(document) < _NUM_SAMPLE_ROWS:
+        for key in list(filter(is_label_heading, document)) or document:
+            yield _tabulate(document[key], ["file", key] if is_label_heading(key) else PAIR_HEADER)
 
 
-def _convert_json_table(value: object, key: str = "") -> list[Row]:
-    """Returns the header and rows of a JSON value. `key` is its name in the enclosing object, if any."""
-    pair_header = ["file", key] if is_label_heading(key) else PAIR_HEADER
-    if isinstance(value, dict):
-        rows = _convert_object(value, pair_header)
-    elif isinstance(value, list):
-        rows = _convert_list(value, pair_header)
-    else:
-        rows = []
-    return [list(map(_format_cell, row)) for row in rows]
-
-
-def _convert_object(table: dict[str, Any], pair_header: Row) -> list[list[Any]]:
-    """Returns the rows of an object in one of the orientations of pandas' `to_json`, or of {file: label}."""
-    if isinstance(table.get("data"), list) and ("columns" in table or "index" in table):
-        return _convert_split_orientation(table)
-    if any(is_label_heading(key) for key in table):
-        return _convert_columns(table)
-    if all(isinstance(record, dict) for record in table.values()):  # {row name: {column: cell}}
-        return _convert_records([{"": row_name, **record} for row_name, record in table.items()])
-    return [pair_header, *map(list, table.items())]
-
-
-def _convert_list(items: list[Any], pair_header: Row) -> list[list[Any]]:
-    """Returns the rows of a list of records, of [file, label] pairs, or of rows."""
-    if all(isinstance(item, dict) for item in items):
-        return _convert_records(items)
-    if all(isinstance(item, list) and len(item) == 2 for item in items):
-        return [pair_header, *items]
-    return [item for item in items if isinstance(item, list)]
-
-
-def _convert_split_orientation(table: dict[str, Any]) -> list[list[Any]]:
-    """Returns the rows of {"columns": ..., "index": ..., "data": ...}, with the index as first column."""
-    if "columns" in table:
-        header = table["columns"]
-        rows = table["data"]
-    else:  # a Series, which has one cell per row
-        header = [table.get("name") or "value"]
-        rows = [[cell] for cell in table["data"]]
-    row_names = [None]  # The header has no row name.
-    if isinstance(table.get("index"), list):
-        row_names += table["index"]
-    named_rows = zip_longest(row_names, [header, *rows])
-    return [[row_name, *row] for row_name, row in named_rows if isinstance(row, list)]
-
-
-def _convert_columns(table: dict[str, Any]) -> list[list[Any]]:
-    """Returns the rows of {column: [cells]} or {column: {row name: cell}}, with the row names first."""
-    dict_columns = [column for column in table.values() if isinstance(column, dict)]
-    row_names = list(dict_columns[0]) if dict_columns else []
-    header = [""]
-    columns = [row_names]
-    for heading, column in table.items():
-        if isinstance(column, dict):
-            header.append(heading)
-            columns.append([column.get(row_name) for row_name in row_names])
-        elif isinstance(column, list):
-            header.append(heading)
-            columns.append(column)
-    rows = [list(row) for row in zip_longest(*columns)]
-    return [header, *rows]
-
-
-def _convert_records(records: list[dict[str, Any]]) -> list[list[Any]]:
-    """Returns the rows of [{column: cell}, ...]. The keys of the first records are the header."""
-    keys = chain.from_iterable(records[:NUM_SAMPLE_ROWS])
-    header = list(dict.fromkeys(keys))
-    rows = [list(map(record.get, header)) for record in records]
-    return [header, *rows]
+def _tabulate(value: Any, pair_header: Cells) -> Sequence[Sequence[object]]:
+    """Takes records, pairs, rows, and objects of columns, of records or of labels. Row names are first."""
+    if isinstance(value, list) and all(isinstance(item, dict) for item in value):
+        header = list(dict.fromkeys(chain.from_iterable(value[:_NUM_SAMPLE_ROWS])))
+        return [header, *(list(map(record.get, header)) for record in value)]
+    if isinstance(value, list):
+        rows = [item for item in value if isinstance(item, list)]
+        return [pair_header, *rows] if all(len(row) == 2 for row in rows) else rows
+    if not isinstance(value, dict):
+        return []
+    if isinstance(value.get("data"), list) and value.keys() & {"columns", "index"}:  # pandas' "split"
+        header = ["", *value.get("columns", [value.get("name") or "value"])]
+        rows = [row if isinstance(row, list) else [row] for row in value["data"]]
+        return [header, *([name, *row] for name, row in zip_longest(value.get("index", ()), rows))]
+    if any(map(is_label_heading, value)):
+        names = next((list(column) for column in value.values() if isinstance(column, dict)), [])
+        columns = {key: list(map(x.get, names)) if isinstance(x, dict) else x for key, x in value.items()}
+        columns = {"": names} | {key: column for key, column in columns.items() if isinstance(column, list)}
+        return [list(columns), *zip_longest(*columns.values())]
+    if all(isinstance(record, dict) for record in value.values()):
+        return _tabulate([{"": name, **record} for name, record in value.items()], pair_header)
+    return [pair_header, *value.items()]
 
 
 def _format_cell(value: object) -> str:
-    """Returns a JSON value as text. A list is joined by "|", and null and objects are empty."""
     if isinstance(value, list):
         return "|".join(map(_format_cell, value))
-    if value is None or isinstance(value, dict):
-        return ""
-    return str(value)
+    return "" if value is None or isinstance(value, dict) else str(value).replace("\0", "").strip()

@@ -1,31 +1,32 @@
-"""Matches the rows of a table to image files or folders: finds its header, and the column that names them.
+"""Matches the rows of a table to images, folders or patients: finds its header and its key column.
 
-That column is the *path column*. Its cells are *aliases* of paths, such as cats/007.png, 007.png, 007 or 7.
+The cells of the *key column* are *aliases* of paths, such as cats/007.png, 007.png, 007 or 7.
 """
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
-from itertools import chain, islice
-from typing import NamedTuple
+from itertools import islice
 from unicodedata import normalize
 
+from dance.base.read_text import add_error_context
+from dance.base.tables import Row, unescape
+from dance.data.common.case_files import remove_extension
 from dance.data.common.key_names import keep_letters
-from dance.data.guesses.table_files import LABEL_HEADINGS, NUM_SAMPLE_ROWS, Row, is_label_heading
+from dance.data.common.label_text import clean_label, is_missing
+from dance.data.guesses.table_files import LABEL_HEADINGS, Cells, Reading, is_label_heading, sample_rows
 
 # The headings of row numbers: none in spreadsheets, "Unnamed: 0" in pandas, "X" in R.
 ROW_NUMBER_HEADINGS = ("", "index", "unnamed", "x", "row", "nr", "no")
+MAX_TITLE_ROWS = 20
 _PATH_HEADING = re.compile(r".*(file|filename|path|image|img|imageid|imgid)|name|id")
 _IMAGE_NAME = re.compile(r".*\.(jpe?g|png|tiff?|bmp|gif|webp|dcm)", re.IGNORECASE)
-_EXTENSION = re.compile(r"(\.nii)?\.[a-z][a-z0-9]{1,4}$")
-_PADDED_INTEGER = re.compile(r"0*(\d+)(?:[.,]0+)?")  # 007, 7.0 or 7,0
-_NUMBER = re.compile(r"[\d.,]+")
-# Under the wrong delimiter, a whole line such as "cat,train/1.png" ends like a path.
-_CELLS_BEFORE_PATH = re.compile("[,;\t|].*/")
-_MAX_HEADER_ROWS = 20  # This many rows are searched for the header.
+_PADDED_INTEGER = re.compile(r"^0*(\d+)(?:[.,]0+)?$")  # 007, 7.0 or 7,0
+_INTEGER_AS_FLOAT = re.compile(r"^(-?\d+)[.,]0+$")
 _MAX_PATH_PARTS = 4  # This many of the last parts of a path are compared.
 
 
@@ -33,190 +34,141 @@ class UnclearTableError(ValueError):
     """A table could be read in several ways; the message has the cause and the remedy."""
 
 
-class PathIndex:
-    """Looks up a path by any of its aliases. An alias that several paths share finds nothing.
+@dataclass(frozen=True)
+class Table:
+    """The rows of a table, by what each names. ``header`` is empty if there is none."""
 
-    Args:
-        primary_index: An index that is asked before this one.
-    """
+    key_column: int
+    header: Cells
+    rows: Mapping[str, list[Cells]]
+    num_unmatched_rows: int
 
-    def __init__(self, paths: Iterable[str], primary_index: PathIndex | None = None) -> None:
-        self._primary_index = primary_index
-        self._path_by_alias: dict[str, str | None] = {}
-        for path in paths:
-            for alias in _list_aliases(path):
-                if alias not in self._path_by_alias:
-                    self._path_by_alias[alias] = path
-                elif self._path_by_alias[alias] != path:
-                    self._path_by_alias[alias] = None
+    @property
+    def has_names(self) -> bool:
+        """Whether the keys are more than bare numbers, which row numbers and ages match by chance."""
+        return not all(re.fullmatch(r"[\d.,]+", cell) for cell in self.list_cells(self.key_column))
 
-    def find(self, cell: str) -> str | None:
-        """Returns the path that shares the longest unambiguous alias with a cell, or None."""
-        if self._primary_index is not None:
-            path = self._primary_index.find(cell)
-            if path is not None:
-                return path
-        for alias in _list_aliases(cell):
-            path = self._path_by_alias.get(alias)
-            if path is not None:
-                return path
-        return None
+    def list_cells(self, column: int) -> list[str]:
+        """Returns a cell of the first row of each key."""
+        return [get_cell(rows[0], column) for rows in self.rows.values()]
+
+    def list_values(self, key: str, column: int) -> list[str]:
+        """Returns the distinct values of a key, without missing ones, and with 3.0 written as 3."""
+        cells = [_INTEGER_AS_FLOAT.sub(r"\1", clean_label(get_cell(row, column))) for row in self.rows[key]]
+        return [cell for cell in dict.fromkeys(cells) if not is_missing(cell)]
+
+    def spread(self, files_by_key: Mapping[str, Iterable[str]]) -> Table:
+        """Gives the rows of a folder or a patient to each of its files."""
+        return replace(
+            self, rows={file: self.rows[key] for key in sorted(self.rows) for file in files_by_key[key]}
+        )
+
+    def check_row_lengths(self) -> None:
+        if any(any(rows[0][len(self.header) :]) for rows in self.rows.values()):
+            raise UnclearTableError("rows have more cells than the header; quote cells with delimiters")
+
+
+def get_cell(cells: Cells, column: int) -> str:
+    """A table of dance has '007 for 007. A cell such as 'cat' is of another writer."""
+    cell = cells[column] if column < len(cells) else ""
+    return cell if cell.startswith("'") and cell.endswith("'") else unescape(cell)
+
+
+def index_aliases(paths: Iterable[str]) -> dict[str, str]:
+    """Returns the path of each alias that only one has."""
+    paths_by_alias: dict[str, str] = {}
+    for path in paths:
+        for alias in _list_aliases(path):
+            paths_by_alias[alias] = "" if alias in paths_by_alias else path
+    return {alias: path for alias, path in paths_by_alias.items() if path}
+
+
+def find_path(cell: str, aliases: Mapping[str, str]) -> str | None:
+    return next((aliases[alias] for alias in _list_aliases(cell) if alias in aliases), None)
 
 
 @lru_cache(maxsize=1 << 14)  # The cells of wide tables repeat.
 def _list_aliases(path: str) -> list[str]:
     """Returns the ends of a path with and without extension, longest first, then its number without zeros."""
-    path = normalize("NFC", path.strip().replace("\\", "/").lower())
-    parts = path.split("/")[-_MAX_PATH_PARTS:]
-    aliases = []
-    for start in range(len(parts)):
-        tail = "/".join(parts[start:])
-        aliases += [tail, _EXTENSION.sub("", tail)]
-    stem = aliases[-1]
-    match = _PADDED_INTEGER.fullmatch(stem)
-    if match:
-        aliases.append(match[1])
-    return [alias for alias in dict.fromkeys(aliases) if alias]
+    parts = normalize("NFC", path.strip().replace("\\", "/").lower()).split("/")[-_MAX_PATH_PARTS:]
+    ends = ["/".join(parts[start:]) for start in range(len(parts))]
+    aliases = [alias for end in ends for alias in (end, remove_extension(end))]
+    return list(filter(None, dict.fromkeys([*aliases, _PADDED_INTEGER.sub(r"\1", aliases[-1])])))
 
 
-@dataclass(frozen=True, kw_only=True)
-class Table:
-    """The rows of a table, grouped by the path that each names. `header` is empty if there is none."""
-
-    path_column: int
-    header: Row
-    rows_by_path: dict[str, list[Row]]
-    num_unmatched_rows: int
-
-    @property
-    def first_rows(self) -> list[Row]:
-        """The first row of each path."""
-        return [rows[0] for rows in self.rows_by_path.values()]
-
-    @property
-    def path_heading(self) -> str | None:
-        """The lower-case letters of the path column's heading; None if the header does not reach it."""
-        if self.path_column >= len(self.header):
-            return None
-        return keep_letters(self.header[self.path_column])
+def select_files_for_table(table_path: str, files: Collection[str]) -> list[str]:
+    """If names repeat, returns the files of the folders that a table's path names, as train.csv does."""
+    if len(set(map(os.path.basename, files))) == len(files):
+        return []
+    root = os.path.join(os.path.dirname(os.path.commonprefix(list(files))), "")  # noqa: RUF071 - keeps ./
+    name = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", os.path.relpath(table_path, root or ".")).lower()
+    words = {*name.split(os.sep), *re.split(r"[\W_]+", name)}
+    return [file for file in files if file.removeprefix(root).partition(os.sep)[0].lower() in words]
 
 
-class _Evidence(NamedTuple):
-    """The signs that a column is the path column. Tuples compare in this order, strongest sign first."""
+def match_table(readings: Sequence[Reading], aliases: Mapping[str, str]) -> Table | None:
+    """Returns the table under the reading and the column that best name the paths; None if none does.
 
-    has_names: bool  # not only numbers
-    is_not_row_numbers: bool
-    has_right_delimiter: bool
-    has_path_heading: bool
-
-
-class _Candidate(NamedTuple):
-    """A possible path column: `sample` has the first rows of `parsing`, grouped by that column."""
-
-    parsing: Iterable[Row]
-    sample: Table
-    evidence: _Evidence
-    num_paths: int
-
-
-def match_table(parsings: Sequence[Iterable[Row]], index: PathIndex) -> Table | None:
-    """Returns the table under the parsing and column that best name the paths of `index`; None if none does.
-
-    Names rank above bare numbers, which row numbers and measurements match by chance. Raises
-    UnclearTableError if equally ranked columns name different paths.
+    Raises UnclearTableError if equally good columns name different paths, and TableError for a wrong quote.
     """
-    candidates = _list_candidates(parsings, index)
-    if not candidates:
-        return None
-    max_paths = max(candidate.num_paths for candidate in candidates)
-    candidates = [candidate for candidate in candidates if candidate.num_paths >= max_paths / 2]
-    winner = max(candidates, key=lambda candidate: (candidate.evidence, candidate.num_paths))
-    _check_unambiguous(winner, candidates)
-    return _group_rows(winner.parsing, winner.sample.path_column, index)
-
-
-def _list_candidates(parsings: Sequence[Iterable[Row]], index: PathIndex) -> list[_Candidate]:
-    """Returns every column of every parsing that names a path and is not headed like labels."""
     candidates = []
-    for parsing in parsings:
-        rows = list(islice(parsing, NUM_SAMPLE_ROWS))
-        num_columns = max(map(len, rows), default=0)
-        for column in range(num_columns):
-            sample = _group_rows(rows, column, index)
-            if sample.rows_by_path and sample.path_heading not in LABEL_HEADINGS:
-                candidates.append(
-                    _Candidate(parsing, sample, _assess_column(sample), len(sample.rows_by_path))
-                )
-    return candidates
-
-
-def _assess_column(table: Table) -> _Evidence:
-    """Returns the signs that the table's rows were grouped by the right column."""
-    cells = [row[table.path_column].strip() for row in table.first_rows]
-    heading = table.path_heading
-    has_names = not all(_NUMBER.fullmatch(cell) for cell in cells)
-    return _Evidence(
-        has_names=has_names,
-        is_not_row_numbers=has_names or heading not in ROW_NUMBER_HEADINGS,
-        has_right_delimiter=not any(_CELLS_BEFORE_PATH.search(cell) for cell in cells),
-        has_path_heading=heading is not None and _PATH_HEADING.fullmatch(heading) is not None,
-    )
-
-
-def _check_unambiguous(winner: _Candidate, candidates: Sequence[_Candidate]) -> None:
-    """Raises UnclearTableError if an equally good column disagrees, or row numbers may match by chance."""
-    for rival in candidates:
-        is_tied = rival.parsing is winner.parsing and rival.evidence == winner.evidence
-        if is_tied and rival.sample.rows_by_path != winner.sample.rows_by_path:
-            numbers = f"{winner.sample.path_column + 1} and {rival.sample.path_column + 1}"
+    for reading in readings:
+        rows = sample_rows(reading)
+        for column in range(max((len(row.cells) for row in rows), default=0)):
+            sample = _group_rows(rows, column, aliases)
+            if sample.rows and keep_letters(get_cell(sample.header, column)) not in LABEL_HEADINGS:
+                candidates.append((sample, reading))
+    if not candidates:
+        with add_error_context(""):  # A wrong quote may hide the images, but the table may also be another.
+            list(islice(readings[0], MAX_TITLE_ROWS))
+        return None
+    least = max(len(sample.rows) for sample, _ in candidates) / 2
+    candidates = [(sample, reading) for sample, reading in candidates if len(sample.rows) >= least]
+    best, best_reading = max(candidates, key=lambda pair: (_rank_keys(pair[0]), len(pair[0].rows)))
+    for rival, reading in candidates:
+        if reading is best_reading and _rank_keys(rival) == _rank_keys(best) and rival.rows != best.rows:
+            numbers = f"{best.key_column + 1} and {rival.key_column + 1}"
             raise UnclearTableError(f"columns {numbers} name different images; call only the right one file")
-    if winner.evidence.is_not_row_numbers:
-        return
-    cells = chain.from_iterable(winner.sample.first_rows)
-    names_other_images = any(_IMAGE_NAME.fullmatch(cell.strip()) for cell in cells)
-    if winner.sample.num_unmatched_rows or names_other_images:
+    names_images = any(_IMAGE_NAME.fullmatch(cell) for rows in best.rows.values() for cell in rows[0])
+    if _are_row_numbers(best) and (best.num_unmatched_rows or names_images):
         raise UnclearTableError("only its row numbers match the images; add a column file with their names")
+    return _group_rows(best_reading, best.key_column, aliases)
 
 
-def _group_rows(rows: Iterable[Row], column: int, index: PathIndex) -> Table:
-    """Groups the rows by the path that `column` names. The header is among the rows above the first match."""
-    rows_by_path: dict[str, list[Row]] = {}
-    leading_rows = []
+def _are_row_numbers(table: Table) -> bool:
+    headings = table.header[table.key_column :][:1]
+    return not table.has_names and any(keep_letters(heading) in ROW_NUMBER_HEADINGS for heading in headings)
+
+
+def _rank_keys(table: Table) -> tuple[bool, bool, bool]:
+    heading = keep_letters(get_cell(table.header, table.key_column))
+    return table.has_names, not _are_row_numbers(table), bool(_PATH_HEADING.fullmatch(heading))
+
+
+def _group_rows(rows: Iterable[Row], column: int, aliases: Mapping[str, str]) -> Table:
+    """The header is that row above the first match which has a heading of labels, or else the most cells."""
+    rows_by_path: dict[str, list[Cells]] = {}
+    titles = []
     num_unmatched_rows = 0
-    min_cells = max(column + 1, 2)  # A row needs a path and a label.
-    for row in rows:
-        cell = row[column].strip() if len(row) >= min_cells else ""
-        path = index.find(cell)
-        if path is not None:
-            rows_by_path.setdefault(path, []).append(row)
-        elif rows_by_path or cell.isdecimal() or _IMAGE_NAME.fullmatch(cell):  # a data row without an image
-            if any(row):
-                num_unmatched_rows += 1
+    for _, cells in rows:
+        key = get_cell(cells, column) if cells[1:] else ""  # A row needs a path and a label.
+        if path := find_path(key, aliases):
+            rows_by_path.setdefault(path, []).append(cells)
+        elif rows_by_path or key.isdecimal() or _IMAGE_NAME.fullmatch(key):
+            num_unmatched_rows += 1
         else:
-            leading_rows.append(row)
-
-    header = []
-    if rows_by_path and leading_rows:
-        header = max(leading_rows[:_MAX_HEADER_ROWS], key=_score_header)
-        first_rows = [path_rows[0] for path_rows in rows_by_path.values()]
-        if _lacks_first_heading(header, first_rows, column):
-            header = ["", *header]
-    return Table(
-        path_column=column, header=header, rows_by_path=rows_by_path, num_unmatched_rows=num_unmatched_rows
+            titles.append(cells)
+    header = max(
+        titles[:MAX_TITLE_ROWS], key=lambda x: (any(map(is_label_heading, x)), sum(map(bool, x))), default=[]
     )
+    if header and _lacks_first_heading(header, [rows[0] for rows in rows_by_path.values()], column):
+        header = ["", *header]
+    return Table(column, header, rows_by_path, num_unmatched_rows)
 
 
-def _score_header(row: Row) -> tuple[bool, int]:
-    """Returns a sort key: a header has a heading of labels, and more cells than the titles above it."""
-    nonempty_cells = [cell for cell in row if cell]
-    return any(map(is_label_heading, row)), len(nonempty_cells)
-
-
-def _lacks_first_heading(header: Row, rows: Sequence[Row], path_column: int) -> bool:
-    """Detects R's `write.table`, which has no heading for its row names. These are numbers or the files."""
-    if not header or any(len(row) != len(header) + 1 for row in rows):
+def _lacks_first_heading(header: Cells, rows: Sequence[Cells], key_column: int) -> bool:
+    """R's `write.table` has no heading for the names of its rows, which are numbers or the files."""
+    if any(len(row) != len(header) + 1 for row in rows) or not any(row[-1] for row in rows):
         return False
-    if not any(row[-1] for row in rows):  # The extra cell only comes from a delimiter at the end of the line.
-        return False
-    row_names_are_files = path_column == 0 and not _PATH_HEADING.fullmatch(keep_letters(header[0]))
-    return row_names_are_files or all(row[0].isdecimal() for row in rows)
+    are_files = key_column == 0 and not _PATH_HEADING.fullmatch(keep_letters(header[0]))
+    return are_files or all(row[0].isdecimal() for row in rows)

@@ -5,6 +5,6 @@ A *scan* is such a file, and a *slice* is one of its images. Radiologists call a
     slices         what both formats give
     dicom, nifti   the two readers; `formats` chooses one, and imports its library
     grids          moves a mask to the grid of its image; `dicom_structures` reads SEG and RTSTRUCT
-    survey         decides which scans of a folder are read, and with which windows
+    survey         checks the scans of a site, and finds their windows
     spill          keeps converted slices on the disk, so that a volume is decoded once
 """

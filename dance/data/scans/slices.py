@@ -66,6 +66,10 @@ class Scan:
     is_phase: bool = False
     doubt: str = ""  # why it is left out of a folder, as for `SkippedScanError`; a table may take it in
 
+    def make_slice(self, number: int) -> Slice:
+        is_ct = self.modality == CT
+        return Slice(self.path, number, self.channel, is_ct, None if is_ct else self.window)
+
 
 @dataclass(frozen=True)
 class View:

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from pathlib import Path
-
-import numpy as np
 
 from dance.base.progress import track_progress
 from dance.data.common.folder_tree import Folder, scan_folder
@@ -16,13 +15,12 @@ from dance.data.common.label_text import clean_folder_names
 from dance.data.common.pages import Page, PageFailure, allow_large_images, list_pages, read_page
 from dance.data.common.picture import Fit
 from dance.data.common.reading import map_in_threads
-from dance.data.guesses.folder_layout import list_image_files
-from dance.data.guesses.label_table import apply_label_tables
 from dance.data.sets import cifar, idx
 from dance.data.sets.array_files import has_pixel_table, open_arrays
 from dance.data.sets.arrays import from_arrays
 from dance.data.sets.pixels import ImageCollector, StoredArray
 from dance.data.sets.sources import BUILT_IN, SOURCES, find_folder, list_dataset_names
+from dance.data.surveys import guess_set_table
 from dance.errors import DanceError
 
 FORMATS = (
@@ -109,35 +107,27 @@ def _load_directory(path: Path, fit: Fit, had_labels: bool | None) -> ImageData:
     return _load_images(tree, fit, had_labels)
 
 
-def load_image_folder(path: Path, fit: Fit) -> ImageData:
-    """Reads every image below a folder, whatever other files it has."""
-    data = _load_images(scan_folder(str(path)), fit, None)
-    return replace(data, source=Path(path).absolute())
-
-
 def _load_images(tree: Folder, fit: Fit, had_labels: bool | None) -> ImageData:
     """Reads every image of a scanned folder, with labels from its sub-folders or from tables."""
     path = Path(tree.path)
-    files = apply_label_tables(path, list_image_files(tree), had_labels)
+    table = guess_set_table(tree, had_labels)
+    numbers = {name: number for number, name in enumerate(table.class_names)}
     pages: list[Page] = []
     split_sizes = []
     labels = []
     with allow_large_images():
-        for split, file_labels in zip(files.splits, files.labels, strict=True):
-            page_counts = []
-            for file in split:
-                file_pages = list_pages(file)
-                pages.extend(file_pages)
-                page_counts.append(len(file_pages))
-            split_sizes.append(sum(page_counts))
-            labels.append(None if file_labels is None else np.repeat(file_labels, page_counts))
+        for _, rows in groupby(table.rows, lambda row: row.split):
+            classes = {page: row.class_name for row in rows for page in list_pages(row.path)}
+            pages += classes
+            split_sizes.append(len(classes))
+            labels.append([numbers[name] for name in classes.values()] if any(classes.values()) else None)
         collector = ImageCollector(tree.path, fit, split_sizes)
         num_animations = _read_pages(pages, fit, collector)
-    left_out = list(files.left_out)
+    left_out = list(table.left_out)
     if num_animations:
         left_out.append(f"the later frames of {format_count(num_animations, 'animation')}")
     return collector.build_dataset(
-        path.resolve().name, labels, class_names=clean_folder_names(files.class_names), left_out=left_out
+        path.resolve().name, labels, class_names=clean_folder_names(table.class_names), left_out=left_out
     )
 
 

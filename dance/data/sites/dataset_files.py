@@ -15,8 +15,9 @@ from dance.base.progress import track_progress
 from dance.data.common.picture import Fit, FittedImage, as_array, fit_image, import_pillow
 from dance.data.common.value_range import BYTES, PixelStats, infer_range, normalize
 from dance.data.sets.dataset import find_class_names, looks_like_image, split_image_and_label, unwrap_label
-from dance.data.sites.site_table import Row, format_table
+from dance.data.sites.site_table import format_site_table
 from dance.data.sites.structures import Outline
+from dance.data.sites.table_rows import Row
 
 _MASK_KEYS = ("mask", "masks", "segmentation", "annotation")
 _RANGES_OF_BYTES = (BYTES, (0.0, 1.0), (-1.0, 1.0))
@@ -81,7 +82,7 @@ def write_dataset(name: str, source: Any, folder: Path, value_range: tuple[float
         rows.append(
             Row(path=file, class_name="" if label is None else str(label), patient=item.patient, masks=masks)
         )
-    write_file(folder / "table.csv", format_table(rows))
+    write_file(folder / "table.csv", format_site_table(rows))
     return needs_range
 
 

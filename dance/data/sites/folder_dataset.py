@@ -18,6 +18,7 @@ from dance.data.scans.formats import find_reader, ignore_flaws
 from dance.data.scans.slices import Slice, fit_plane
 from dance.data.scans.spill import Spill
 from dance.data.scans.survey import describe_damage
+from dance.data.sites import migration
 from dance.data.sites.folder_index import FolderIndex, IndexedImage
 from dance.data.sites.mask_pixels import fit_mask, read_masks
 from dance.data.sites.picture_survey import read_picture
@@ -58,10 +59,7 @@ class FolderDataset:
         self._channels = fit.channels or -1
         self._labels = _number_classes({image.class_name for image in images}, class_names)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        if "_fit" in state:  # a pickle of version 0.11
-            FolderDataset.__init__(self, state["_images"], state["_fit"])
-        vars(self).update(state)
+    __setstate__ = migration.load_dataset
 
     def __len__(self) -> int:
         return len(self._images)

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import NamedTuple
 
 from dance.data.common.class_names import sort_classes
 from dance.data.common.pages import Page
-from dance.data.scans.slices import CT, CT_WINDOW, Scan, Slice
+from dance.data.scans.slices import Slice
+from dance.data.sites import migration
 from dance.data.sites.mask_classes import MaskClass, list_classes
-from dance.data.sites.mask_survey import Masks
-from dance.data.sites.picture_survey import PictureSurvey
 from dance.data.sites.structures import Outline
 
 HOUNSFIELD = "HU"
@@ -34,7 +32,7 @@ class FolderIndex:
         left_out: Descriptions of the files that were skipped.
         warnings: Descriptions of what was read, but may not be meant so.
         unit: "HU" for DICOM and NIfTI files of CT, and otherwise empty.
-        patients: The patient of each file, where tags or the `Layout` tell.
+        patients: The patient of each file, where tags, subfolders or the `Layout` tell.
         masks: The path of the mask of each file that has one.
         mask_classes: The class of each value in the masks, but for a background of 0.
         mask_names: The name of each value that has one.
@@ -45,7 +43,7 @@ class FolderIndex:
         trained_paths: The files on which a resumed run has trained, and which it must not hold out.
         set_aside: The readable images that are in neither split, with the reasons: those that declare
             burned-in text, for example, and the test images of patients who are trained on.
-        is_table: Whether a table has said all this, so that no names of folders are interpreted.
+        is_table: Whether the user has given a table, and not a folder.
     """
 
     train: Sequence[IndexedImage]
@@ -67,9 +65,7 @@ class FolderIndex:
     set_aside: Mapping[IndexedImage, str] = field(default_factory=dict)
     is_table: bool = False
 
-    def __setstate__(self, state: dict[str, object]) -> None:
-        names = ("patients", "masks", "mask_classes", "mask_names", "outlines", "earlier_mask_classes")
-        vars(self).update({name: {} for name in (*names, "set_aside")} | state)  # for older pickles
+    __setstate__ = migration.load_index
 
     @property
     def class_names(self) -> list[str]:
@@ -79,23 +75,3 @@ class FolderIndex:
     def list_mask_classes(self) -> list[MaskClass]:
         """Returns the ``number``, the ``name`` and the original ``value`` of each class of the masks."""
         return list_classes(self.mask_classes, self.mask_names, has_values=not self.outlines)
-
-
-def build_index(
-    scans: Mapping[str, Scan], pictures: PictureSurvey, value_range: tuple[float, float] | None, masks: Masks
-) -> Callable[..., FolderIndex]:
-    """Returns the constructor, with all that follows from the pixels."""
-    is_ct = any(scan.modality == CT for scan in scans.values())
-    value_range = (value_range or CT_WINDOW) if is_ct else pictures.find_range()
-    return partial(
-        FolderIndex,
-        channels=3 if any(scan.has_colour for scan in scans.values()) else pictures.channels,
-        value_range=None if scans and not is_ct else value_range,
-        unit=HOUNSFIELD if is_ct else "",
-        masks=masks.masks,
-        mask_classes=masks.meanings.classes,
-        mask_names=masks.meanings.names,
-        ignored_codes=masks.meanings.ignored,
-        outlines=masks.outlines,
-        earlier_mask_classes=masks.earlier_classes,
-    )

@@ -1,4 +1,4 @@
-"""Holds images of a folder out of training, by patient where tags, options or its subfolders tell.
+"""Holds images of a site out of training, by patient where its table tells.
 
 The choice follows from the patients or the paths below the folder, so it stays when a run resumes, or the
 folder moves.
@@ -13,7 +13,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from dance.data.common.reading import thin_out
-from dance.data.guesses.patients import may_be_patients
 from dance.data.scans.formats import is_volume
 from dance.data.sites.folder_index import FolderIndex, IndexedImage
 
@@ -82,26 +81,12 @@ def group_by_patient(
     images: Sequence[IndexedImage], index: FolderIndex
 ) -> tuple[dict[str, list[IndexedImage]], str]:
     """Returns the images by patient, by volume or by file, and which of these."""
-    classes = {image.page.path: image.class_name for image in images}
-    root = os.path.commonpath([os.path.dirname(path) for path in classes])
-    names = {path: os.path.relpath(path, root) for path in classes}
-    has_volumes = any(map(is_volume, classes))
-    unit = "volume" if has_volumes else "file"
-    if index.patients:
-        names = {path: index.patients.get(path, name) for path, name in names.items()}
-        unit = "patient"
-    elif not index.is_table:
-        folders = {
-            path: [folder for folder in name.split(os.sep)[:-1] if folder != classes[path]]
-            for path, name in names.items()
-        }
-        for depth in range(max(map(len, folders.values()))):
-            candidates = {path: parts[depth] for path, parts in folders.items() if len(parts) > depth}
-            if may_be_patients(set(candidates.values()), len(classes) if has_volumes else len(images)):
-                names |= candidates
-                unit = f"patient, in folders such as {min(candidates.values())}"
-                break
+    paths = {image.page.path for image in images}
+    root = os.path.commonpath([os.path.dirname(path) for path in paths])
+    names = {path: index.patients.get(path) or os.path.relpath(path, root) for path in paths}
     groups = defaultdict(list)
     for image in images:
         groups[names[image.page.path]].append(image)
-    return groups, unit
+    if not paths.isdisjoint(index.patients):
+        return groups, "patient"
+    return groups, "volume" if any(map(is_volume, paths)) else "file"

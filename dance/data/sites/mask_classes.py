@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
-from pathlib import Path
 from typing import NamedTuple
-
-from dance.base.read_text import read_text
-from dance.data.common.class_names import clean_class_name
 
 BACKGROUND = "background"
 IGNORE = "ignore"
@@ -124,15 +118,3 @@ def assign_meanings(codes: Collection[int], words: Mapping[int, str]) -> Meaning
 
 def _is_name(word: str) -> bool:
     return word.casefold() not in ("", BACKGROUND, IGNORE) and not _NUMBERED_NAME.fullmatch(word)
-
-
-def read_declared_names(mask_path: str) -> dict[int, str]:
-    """Returns the labels in the dataset.json of nnU-Net or of the Decathlon. Regions have no single code."""
-    with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-        labels = json.loads(read_text(Path(mask_path).parent.parent / "dataset.json"))["labels"]
-        has_codes_first = all(key.isdecimal() and isinstance(name, str) for key, name in labels.items())
-        pairs = labels.items() if has_codes_first else [(code, name) for name, code in labels.items()]
-        return {int(code): clean_class_name(name) for code, name in pairs if not isinstance(code, list)} | {
-            0: BACKGROUND
-        }
-    return {}

@@ -14,15 +14,24 @@ from dance.data.sites.mask_classes import (
     assign_meanings,
     infer_meanings,
     number_codes,
-    read_declared_names,
 )
 from dance.data.sites.mask_pixels import cut_border, has_palette, list_codes, read_masks
 from dance.data.sites.notes import TABLE, Notes
-from dance.data.sites.structures import Outline, choose_structures, list_structures, paint_structures
+from dance.data.sites.structures import (
+    Outline,
+    choose_structures,
+    has_structures,
+    list_structures,
+    name_like_file,
+    paint_structures,
+)
 from dance.errors import DanceError, UnavailableError
 
 _MIN_BORDER_SHARE = 0.75  # of a code that surrounds the others
 _MANY_CODES = 16
+
+
+MaskFiles = Mapping[str, tuple[Outline, ...]]  # by image
 
 
 @dataclass(frozen=True)
@@ -30,91 +39,140 @@ class Masks:
     """The fields of a `FolderIndex` that concern masks."""
 
     masks: Mapping[str, str] = field(default_factory=dict)
-    outlines: Mapping[str, tuple[Outline, ...]] = field(default_factory=dict)
+    outlines: MaskFiles = field(default_factory=dict)
     meanings: Meanings = field(default_factory=Meanings)
     earlier_classes: Mapping[int, int] = field(default_factory=dict)
 
 
+@dataclass
+class _Content:
+    """What the mask of one image holds."""
+
+    structures: Mapping[int, str]  # with which it was painted
+    codes: frozenset[int] = frozenset()
+    border_counts: Counter[int] = field(default_factory=Counter)
+    failure: str = ""
+
+
 class MaskSurvey:
-    """``masks`` has the path of each image's mask, or else ``outlines`` its files of named structures.
+    """An image has one mask of values, or files of named structures. ``scans`` are no pictures."""
 
-    ``words`` are the meanings of codes that a table gives.
-    """
-
-    def __init__(
-        self,
-        masks: Mapping[str, str],
-        layout: Layout,
-        notes: Notes,
-        outlines: Mapping[str, tuple[Outline, ...]] | None = None,
-        words: Mapping[int, str] | None = None,
-    ) -> None:
+    def __init__(self, layout: Layout, notes: Notes, scans: Collection[str]) -> None:
         self.doubt = ""  # says why no mask is taken, if their background is ambiguous
-        self.failures: dict[str, str] = {}  # by image, why its mask is not taken
-        self._outlines = outlines or {}
-        self._masks = dict(masks) or {image: files[0].path for image, files in self._outlines.items()}
-        self._words = words
         self._layout = layout
         self._notes = notes
-        self._codes: dict[str, frozenset[int]] = {}  # of the masks that fit, by image
-        self._border_counts: Counter[int] = Counter()
-        self._structures = self._choose_structures() if self._outlines else {}
+        self._scans = scans
+        self._contents: dict[str, _Content] = {}  # by image
+        self._own_names: dict[str, Collection[str] | None] = {}  # by file; None for one that has only values
 
-    def read(self, images: Collection[str], *, are_scans: bool) -> Masks:
-        """Returns the masks that can be read and fit their images, and what their codes mean."""
-        new_images = [image for image in self._masks if image in images and image not in self._codes]
+    def check(self, masks: MaskFiles) -> dict[str, str]:
+        """Decodes the masks, unless it has done so. Returns the fault of each that does not fit its image."""
+        outlines = self._name_outlines(masks)
+        structures = self._choose_structures(outlines)
+        new_images = [
+            x for x in masks if x not in self._contents or self._contents[x].structures != structures
+        ]
         for image in track_progress(new_images, len(new_images), "checking masks"):
-            self._read_mask(image, are_scans)
-        masks = {image: mask for image, mask in self._masks.items() if image in images}
+            path = masks[image][0].path
+            self._contents[image] = _Content(structures)
+            try:
+                self._decode(image, path, outlines)
+            except UnavailableError:
+                raise
+            except Exception as error:  # the readers may raise any exception for a damaged file
+                self._contents[image].failure = f"{path}: not a mask of its image ({error})"
+                self._notes.reject(path, self._contents[image].failure)
+        return {image: self._contents[image].failure for image in masks if self._contents[image].failure}
+
+    def read(self, masks: MaskFiles, words: Mapping[int, str]) -> Masks:
+        """Returns what the codes of checked masks mean. ``words`` are the meanings that the table gives."""
         if not masks:
             return Masks()
-        codes_by_file = [self._codes[image] for image in masks]
-        if self._outlines:
-            codes = frozenset().union(*codes_by_file) - {0}
-            meanings = Meanings({code: code for code in sorted(codes)}, self._structures)
+        paths = {image: files[0].path for image, files in masks.items()}
+        codes_by_file = [self._contents[image].codes for image in masks]
+        codes = frozenset().union(*codes_by_file)
+        outlines = self._name_outlines(masks)
+        if outlines:
+            meanings = Meanings(
+                {code: code for code in sorted(codes - {0})}, self._choose_structures(outlines)
+            )
             earlier_classes = meanings.classes
         else:
-            background = self._find_background(codes_by_file)
-            meanings = self._find_meanings(codes_by_file, background, next(iter(masks.values())))
+            background, inferred = self.infer(masks, has_words=bool(words))
+            meanings = self._apply_words(codes, inferred, dict(words))
             earlier_classes = number_codes(codes_by_file, background)
         if self._layout.binary_masks:
-            names = meanings.names if self._outlines else {}  # they tell what to paint
+            names = meanings.names if outlines else {}  # they tell what to paint
             meanings = replace(meanings, classes=_join_classes(meanings.classes), names=names)
             earlier_classes = _join_classes(earlier_classes)
-        outlines = {image: files for image, files in self._outlines.items() if image in masks}
-        return Masks() if self.doubt else Masks(masks, outlines, meanings, earlier_classes)
+        return Masks() if self.doubt else Masks(paths, outlines, meanings, earlier_classes)
 
-    def _choose_structures(self) -> dict[int, str]:
-        names = {name for file in set().union(*self._outlines.values()) for name in list_structures(file)}
+    def have_values(self, masks: MaskFiles) -> bool:
+        return bool(masks) and not self._name_outlines(masks)
+
+    def infer(self, masks: MaskFiles, *, has_words: bool = False) -> tuple[int, Meanings]:
+        """Returns the background and the classes that the pixels of checked masks of values suggest."""
+        border_counts: Counter[int] = Counter()
+        for image in masks:
+            border_counts.update(self._contents[image].border_counts)
+        codes_by_file = [self._contents[image].codes for image in masks]
+        background = self._find_background(codes_by_file, border_counts, has_words)
+        example = next(iter(masks.values()))[0].path
+        return background, infer_meanings(codes_by_file, background, has_palette(example))
+
+    def _name_outlines(self, masks: MaskFiles) -> dict[str, tuple[Outline, ...]]:
+        """Returns the files of the images whose structures have names."""
+        return {
+            image: tuple(map(self._name_outline, files))
+            for image, files in masks.items()
+            if files[1:] or files[0].name or self._list_own_names(files[0].path) is not None
+        }
+
+    def _name_outline(self, file: Outline) -> Outline:
+        if self._list_own_names(file.path) is not None:
+            return Outline(file.path)
+        return file if file.name else name_like_file(file.path)
+
+    def _list_own_names(self, path: str) -> Collection[str] | None:
+        if path not in self._own_names:
+            self._own_names[path] = list_structures(Outline(path)) if has_structures(path) else None
+        return self._own_names[path]
+
+    def _choose_structures(self, outlines: MaskFiles) -> dict[int, str]:
+        if not outlines:
+            return {}
+        files = set().union(*outlines.values())
+        names = {name for file in files for name in self._list_own_names(file.path) or [file.name] if name}
         return dict(enumerate(choose_structures(names, self._layout.structures, self._notes), 1))
 
-    def _read_mask(self, image: str, is_scan: bool) -> None:
-        own_codes: set[int] = set()
-        if self._outlines:
-            planes = paint_structures(self._outlines[image], image, self._structures, is_scan=is_scan)
+    def _decode(self, image: str, path: str, outlines: MaskFiles) -> None:
+        content = self._contents[image]
+        if image in outlines:
+            planes = paint_structures(
+                outlines[image], image, content.structures, is_scan=image in self._scans
+            )
+        elif outlines:
+            raise ValueError(
+                "it has values, and other masks have names; in a table write NAME=PATH in all rows"
+            )
         else:
-            planes = read_masks(self._masks[image], image, is_scan=is_scan)
-        try:
-            for _, codes in planes:
-                own_codes.update(list_codes(codes))
-                self._border_counts.update(cut_border(codes).tolist())
-            self._codes[image] = frozenset(own_codes)
-        except UnavailableError:
-            raise
-        except Exception as error:  # the readers may raise any exception for a damaged file
-            self.failures[image] = f"{self._masks.pop(image)}: not a mask of its image ({error})"
-            self._notes.damaged.append(self.failures[image])
+            planes = read_masks(path, image, is_scan=image in self._scans)
+        for _, codes in planes:
+            content.codes = content.codes.union(list_codes(codes))
+            content.border_counts.update(cut_border(codes).tolist())
 
-    def _find_background(self, codes_by_file: list[frozenset[int]]) -> int:
-        [(border, count)] = self._border_counts.most_common(1)
-        surrounds = count > _MIN_BORDER_SHARE * self._border_counts.total()
+    def _find_background(
+        self, codes_by_file: list[frozenset[int]], border_counts: Counter[int], has_words: bool
+    ) -> int:
+        [(border, count)] = border_counts.most_common(1)
+        surrounds = count > _MIN_BORDER_SHARE * border_counts.total()
         background = 0 if surrounds and border == 0 else self._layout.mask_background
         if background and not any(background in codes for codes in codes_by_file):
             raise DanceError(
                 f"{self._notes.root}: --mask-background {background}: no mask has this value; the commonest "
                 f"at their borders is {border}"
             )
-        is_open = background is None and not self._words
+        is_open = background is None and not has_words
         if is_open and surrounds and number_codes(codes_by_file).get(border):
             self.doubt = (
                 f"the masks have {border} at their borders, so none is taken; pass --mask-background "
@@ -123,14 +181,7 @@ class MaskSurvey:
             self._notes.warnings.append(self.doubt)
         return background or 0
 
-    def _find_meanings(self, codes_by_file: list[frozenset[int]], background: int, example: str) -> Meanings:
-        codes = frozenset().union(*codes_by_file)
-        meanings = infer_meanings(codes_by_file, background, has_palette(example))
-        words = dict(self._words or {})
-        if self._words is None and not background:
-            declared = read_declared_names(example)
-            if any(meanings.classes.get(code) for code in declared):
-                words = dict.fromkeys(meanings.ignored, "ignore") | declared
+    def _apply_words(self, codes: frozenset[int], meanings: Meanings, words: dict[int, str]) -> Meanings:
         if self._layout.structures is not None:
             names = {word for word in words.values() if word.casefold() not in (BACKGROUND, "ignore")}
             chosen = choose_structures(names, self._layout.structures, self._notes)

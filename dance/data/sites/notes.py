@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 
 from dance.data.common.images import format_count
 
@@ -18,16 +18,17 @@ class Notes:
         self.warnings: list[str] = []
         self.damaged: list[str] = []  # each names the file, the problem and the remedy
         self._paths_by_reason: defaultdict[str, list[str]] = defaultdict(list)
-        self._reasons: dict[str, str] = {}  # by file
+        self.explanations: dict[str, str] = {}  # by file, why it was left out
 
     def skip(self, path: str, reason: str) -> None:
         """``reason`` continues "3 files", as "with a localizer" does. A remedy follows a semicolon."""
         self._paths_by_reason[reason].append(path)
-        self._reasons[path] = reason
+        self.explanations[path] = f"a file {reason}"
 
-    def skip_all(self, reasons: Mapping[str, str]) -> None:
-        for path, reason in reasons.items():
-            self.skip(path, reason)
+    def reject(self, path: str, text: str) -> None:
+        """Leaves a damaged file out."""
+        self.damaged.append(text)
+        self.explanations[path] = text
 
     def take_back(self, paths: Collection[str]) -> None:
         """These files have found a use."""
@@ -35,14 +36,6 @@ class Notes:
             skipped[:] = [path for path in skipped if path not in paths]
             if not skipped:
                 del self._paths_by_reason[reason]
-
-    def explain(
-        self, path: str, default: str = "it is taken for a mask, or lies outside of the classes"
-    ) -> str:
-        """Returns why a file was left out."""
-        if path in self._reasons:
-            return f"a file {self._reasons[path]}"
-        return next((text for text in self.damaged if text.startswith(f"{path}: ")), default)
 
     def shorten(self, path: str) -> str:
         """Returns a path below the folder."""

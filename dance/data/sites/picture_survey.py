@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -73,6 +73,7 @@ class PictureSurvey:
     def __init__(self, value_range: tuple[float, float] | None, notes: Notes) -> None:
         self.channels = 1
         self.pages: dict[str, list[Page]] = {}  # the readable ones, by file
+        self._tried: set[str] = set()
         self._notes = notes
         self._fit = Fit(size=_CHECK_SIDE, value_range=value_range)
         self._has_deep_images = False
@@ -80,12 +81,16 @@ class PictureSurvey:
         self._deep_stats = PixelStats()
         self._upper_bytes = np.zeros(256, np.int64)  # a histogram of the deep images
 
-    def read(self, paths: Sequence[str]) -> None:
-        pages = [page for path in paths for page in list_pages(path)]
+    def read(self, paths: Collection[str]) -> None:
+        """Decodes those of the files that it has not tried yet."""
+        pages = [page for path in paths if path not in self._tried for page in list_pages(path)]
+        if not pages:
+            return
+        self._tried.update(paths)
         results = map_in_threads(partial(read_picture, fit=self._fit), pages)
         for page, result in track_progress(zip(pages, results, strict=True), len(pages), "checking images"):
             if isinstance(result, PageFailure):
-                self._notes.damaged.append(result.message)
+                self._notes.reject(page.path, result.message)
             else:
                 self._add(result.image)
                 self.pages.setdefault(page.path, []).append(page)

@@ -15,13 +15,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dance.base.read_text import add_error_context
+from dance.data.common.case_files import remove_extension
 from dance.data.common.class_names import clean_class_name, match_spellings
 from dance.data.common.folder_tree import is_dicom
 from dance.data.common.reading import import_optional, reading
 from dance.data.sites.mask_classes import BACKGROUND, IGNORED
 from dance.data.sites.mask_pixels import Codes, read_masks
 from dance.data.sites.notes import Notes
-from dance.errors import DanceError
+from dance.errors import DanceError, UnavailableError
 
 ALL = "*"
 _MAX_LISTED_NAMES = 40
@@ -50,6 +51,20 @@ def find_format(path: str) -> Format | None:
         module = import_module("dance.data.scans.dicom_structures")
         return cast(Format, module) if module.has_structures(path) else None
     return None
+
+
+def has_structures(path: str) -> bool:
+    """Returns whether a file names its own structures. A damaged one is reported when it is decoded."""
+    try:
+        return find_format(path) is not None
+    except UnavailableError:
+        raise
+    except Exception:  # the readers may raise any exception
+        return False
+
+
+def name_like_file(path: str) -> Outline:
+    return Outline(path, clean_class_name(remove_extension(os.path.basename(path))))
 
 
 def list_structures(outline: Outline) -> Collection[str]:

@@ -1,69 +1,71 @@
-"""Describes a folder as it was read, in the rows of a table that gives the same index."""
+"""The rows that say what a site's files mean. A user's file gives them, or the guesses about a folder."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import replace
-from itertools import groupby
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
-from dance.data.scans.formats import is_volume
-from dance.data.scans.slices import CT, Slice
-from dance.data.sites.folder_index import FolderIndex, IndexedImage
-from dance.data.sites.held_out import group_by_patient, hold_out
-from dance.data.sites.mask_classes import ANY_CODE, BACKGROUND, IGNORE, IGNORED, name_number
-from dance.data.sites.site_table import HELD_OUT, SKIP, TEST, TRAIN, Row
 from dance.data.sites.structures import Outline
 
-_OTHER_MODALITY = "OTHER"
+TRAIN, HELD_OUT, TEST, SKIP = SPLITS = ("train", "held-out", "test", "skip")
+# Readable images that are neither trained on nor scored, but which `dance check` compares.
+ASIDE = "aside"
+_TRAINED_PATIENT = (
+    "of patients who are trained on, which would make the scores too good; to score on them, move all of a "
+    "patient's images to the test side"
+)
 
 
-def list_rows(index: FolderIndex, reasons: Mapping[str, str]) -> list[Row]:
-    """``reasons`` says of each other file why it was left out."""
-    rows = list(_describe_images(index))
-    rows[0] = replace(rows[0], mask_values=_describe_codes(index))
-    return [*rows, *(Row(path=path, split=SKIP, note=reason) for path, reason in sorted(reasons.items()))]
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """The fields are the columns of docs/folders.md."""
+
+    path: str
+    slices: tuple[range, ...] = ()  # none: the usual ones
+    channel: int | None = None
+    modality: str = ""
+    split: str = ""  # empty: it is trained on, unless `hold_out` chooses it
+    class_name: str = ""
+    patient: str = ""
+    masks: tuple[Outline, ...] = ()
+    mask_values: Mapping[int, str] = field(default_factory=dict)
+    note: str = ""  # that of a row which is set aside continues "3 files"
+    number: int = 0  # of its line in a file
+
+    @property
+    def is_trained_on(self) -> bool:
+        return self.split in ("", TRAIN)
 
 
-def _describe_images(index: FolderIndex) -> Iterator[Row]:
-    trained = set(hold_out(index).train)
-    groups, unit = group_by_patient(index.train, index)
-    patients = dict(index.patients)
-    if unit.startswith("patient"):
-        patients |= {image.page.path: name for name, images in groups.items() for image in images}
+@dataclass(frozen=True)
+class SiteTable:
+    """The rows, and what their source has to tell the user.
 
-    splits = {image: TRAIN if image in trained else HELD_OUT for image in index.train}
-    splits |= dict.fromkeys(index.test, TEST)
-    splits |= dict.fromkeys(index.set_aside, SKIP)
+    Attributes:
+        class_names: For `dance train`, the classes in the order of their numbers, also those without images.
+    """
 
-    def describe(image: IndexedImage) -> tuple[str, str, str]:
-        return image.page.path, image.class_name, splits[image]
-
-    for (path, class_name, split), images in groupby(splits, lambda x: (x[0].path, x[1], splits[x])):
-        first, *others = (image.page for image in images)
-        reason = index.set_aside.get(IndexedImage(first, class_name))
-        volume = first if isinstance(first, Slice) and is_volume(path) else None
-        yield Row(
-            path=path,
-            slices=[page.number for page in (first, *others)] if others or first.number else None,
-            channel=volume.channel if volume else None,
-            modality="" if volume is None else CT if volume.is_ct else _OTHER_MODALITY,
-            split=split,
-            class_name=class_name,
-            patient=patients.get(path, ""),
-            masks=index.outlines.get(path) or ((Outline(index.masks[path]),) if path in index.masks else ()),
-            note=f"a file {reason}" if reason else "",
-        )
+    rows: Sequence[Row]
+    left_out: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+    class_names: tuple[str, ...] = ()
 
 
-def _describe_codes(index: FolderIndex) -> dict[int, str]:
-    if index.outlines:
-        return {}
-    words = {
-        code: index.mask_names.get(code) or (name_number(number) if number else BACKGROUND)
-        for code, number in index.mask_classes.items()
-    }
-    if len(words) > IGNORED:  # they number objects
-        words = {ANY_CODE: name_number(1)} | {
-            code: x for code, x in words.items() if not code or x == BACKGROUND
-        }
-    return {**index.mask_names, **words} | dict.fromkeys(index.ignored_codes, IGNORE)
+def find_runs(numbers: Sequence[int]) -> tuple[range, ...]:
+    """Returns the numbers as ranges of consecutive ones."""
+    runs: list[range] = []
+    for number in numbers:
+        start = runs.pop().start if runs and runs[-1].stop == number else number
+        runs.append(range(start, number + 1))
+    return tuple(runs)
+
+
+def separate_patients(rows: Sequence[Row]) -> list[Row]:
+    """A patient who is on both sides stays on that of the training, where earlier runs have had them too."""
+    trained = {row.patient or row.path for row in rows if row.is_trained_on}
+    return [
+        replace(row, split=ASIDE, note=_TRAINED_PATIENT)
+        if row.split in (HELD_OUT, TEST) and (row.patient or row.path) in trained
+        else row
+        for row in rows
+    ]

@@ -84,21 +84,16 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
             "under another --site"
         )
     trained = set(hold_out(index).train if site.holds_out else index.train)
-    patients: dict[IndexedImage, str] = {}
-    unit = ""
-    parts = {"aside": list(index.set_aside), "test": index.test, "train": index.train}
-    for part, part_images in parts.items():  # as `hold_out` groups them
-        if part_images:
-            groups, unit = group_by_patient(part_images, index)
-            prefix = "" if index.patients else part
-            patients |= {image: prefix + name for name, group in groups.items() for image in group}
+    groups, _ = group_by_patient(images, index)
+    patients = {image: name for name, group in groups.items() for image in group}
+    _, unit = group_by_patient(index.train, index)
     trained_patients = {patients[image] for image in trained}
     pad = origin is not None and origin.pad
     return RealImages(
         images,
         FolderDataset(images, Fit(size=side, channels=3, value_range=index.value_range, pad=pad)),
         [patients[image] for image in images],
-        unit.partition(",")[0],  # the rest names a folder
+        unit,
         [row for row, image in enumerate(images) if image in trained],
         [
             row

@@ -16,12 +16,10 @@ from dance.data.common.value_range import UnclearRangeError
 from dance.data.scans.slices import Slice
 from dance.data.sites.folder_index import HOUNSFIELD, FolderIndex
 from dance.data.sites.layout import copy_layout, locate_site
-from dance.data.surveys import open_survey
+from dance.data.surveys import Survey
 from dance.gan.fitting.config import FitConfig
 
 if TYPE_CHECKING:  # a dry run needs no torch
-    from dance.data.guesses.folder_survey import FolderSurvey
-    from dance.data.sites.table_survey import TableSurvey
     from dance.gan.styled.runs import RunInfo, SiteInfo
 
 _MEASURED_PICTURES = 10
@@ -32,7 +30,7 @@ _MAX_SHRINKING = 8
 @dataclass(frozen=True)
 class SiteFolder:
     name: str
-    survey: FolderSurvey | TableSurvey
+    survey: Survey
     index: FolderIndex
 
     def adopt(self, config: FitConfig) -> SiteFolder:
@@ -76,8 +74,8 @@ def read_folders(config: FitConfig, names: Sequence[str], earlier_run: RunInfo |
             "scans are scaled by their own values"
         )
     for path, folder in zip(config.folders, folders, strict=True):
-        if config.masks and folder.survey.masks.doubt:
-            raise ValueError(f"--masks: in {path} {folder.survey.masks.doubt}")
+        if config.masks and folder.survey.files.masks.doubt:
+            raise ValueError(f"--masks: in {path} {folder.survey.files.masks.doubt}")
     if config.masks and folders and not any(folder.index.mask_classes for folder in folders):
         causes = dict.fromkeys(text for folder in folders for text in folder.survey.describe_unread_masks())
         raise ValueError(
@@ -147,7 +145,7 @@ def _read_clear_folders(
         with suppress(UnclearRangeError):
             known_classes = earlier_sites[name].class_names if name in earlier_sites else ()
             folder = _survey(config, name, path, None, known_classes)
-            if not folder.survey.pictures.has_little_contrast():
+            if not folder.survey.files.pictures.has_little_contrast():
                 folders[name] = folder
     if len(folders) == len(paths):
         return {}
@@ -169,5 +167,5 @@ def _survey(
     value_range: tuple[float, float] | None,
     known_classes: Sequence[str],
 ) -> SiteFolder:
-    survey = open_survey(path, value_range, copy_layout(config), wants_masks=config.masks)
+    survey = Survey(path, value_range, copy_layout(config), wants_masks=config.masks)
     return SiteFolder(name, survey, survey.make_index(config.labels, known_classes))

@@ -20,11 +20,11 @@ from dance.data.common.class_names import sort_classes
 from dance.data.common.images import format_count
 from dance.data.common.picture import Fit, import_pillow
 from dance.data.common.reading import thin_out
-from dance.data.guesses.folder_survey import FolderSurvey
 from dance.data.sites.folder_dataset import ImageReader, MaskReader
 from dance.data.sites.folder_index import HOUNSFIELD, FolderIndex, IndexedImage
 from dance.data.sites.held_out import Split, group_by_patient, hold_out
 from dance.data.sites.mask_classes import format_code, name_number
+from dance.data.sites.site_table import complete_rows, format_site_table
 from dance.errors import DanceError
 from dance.gan.common.page import load_template
 from dance.gan.common.pictures import png_of
@@ -80,10 +80,12 @@ def view_site(config: FitConfig, folder: SiteFolder) -> SiteView:
     split = hold_out(index)
     groups, unit = group_by_patient(index.train, index)
     has_patients = unit != "file"
-    patients = f"{len(groups):,}" + (
-        ", one for each volume" if unit == "volume" else unit.removeprefix("patient")
-    )
-    damaged = [text for text in folder.survey.damaged[:_MAX_ROWS] if text not in index.left_out]
+    patients = f"{len(groups):,}"
+    if unit == "volume":
+        patients += ", one for each volume"
+    elif (name := min(groups)) in Path(groups[name][0].page.path).parent.parts:
+        patients += f", in folders such as {name}"
+    damaged = [text for text in folder.survey.files.notes.damaged[:_MAX_ROWS] if text not in index.left_out]
     tiles, failures = _draw_tiles(config, folder, _choose_images(split.train)) if config.dry_run else ([], [])
     return SiteView(
         name=folder.name,
@@ -116,13 +118,10 @@ def write_page(config: FitConfig, views: Sequence[SiteView]) -> Path:
 
 def write_table(config: FitConfig, folder: SiteFolder) -> Path | None:
     """An earlier table may have been edited, so it is kept under another name."""
-    from dance.data.sites.site_table import format_table  # only a dry run needs these
-    from dance.data.sites.table_rows import list_rows
-
-    if not isinstance(folder.survey, FolderSurvey):
+    if folder.index.is_table:
         return None
     path = Path(config.out, PRIVATE, f"{folder.name.replace('/', '-')}.csv")
-    data = format_table(list_rows(folder.index, folder.survey.explain_others(folder.index)))
+    data = format_site_table(complete_rows(folder.survey.table.rows, folder.index))
     with explain_write_errors(path):
         if path.exists() and path.read_bytes() != data:
             other_paths = (path.with_suffix(f".earlier{number}.csv") for number in itertools.count(1))

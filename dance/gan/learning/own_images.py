@@ -20,7 +20,7 @@ from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import Split, hold_out
 from dance.data.sites.layout import Layout, is_table, locate_site, override_layout
 from dance.data.sites.mask_classes import IGNORED, format_code
-from dance.data.surveys import open_survey
+from dance.data.surveys import Survey
 from dance.gan.fitting.records import keep_training_side, read_settings
 from dance.gan.fitting.site import share_out
 from dance.gan.learning.config import LearnConfig
@@ -75,7 +75,7 @@ def index_like_run(
     folder: str, site: SiteInfo, layout: Layout, *, labels: bool, masks: bool = False, screens: bool = True
 ) -> FolderIndex:
     value_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
-    index = open_survey(folder, value_range, layout, wants_masks=masks).make_index(labels, screens=screens)
+    index = Survey(folder, value_range, layout, wants_masks=masks).make_index(labels, screens=screens)
     for text in index.left_out:
         say(f"{folder}: left out: {text}")
     for text in index.warnings:

@@ -14,7 +14,7 @@ from dance.data import Fit, FolderDataset, Layout
 from dance.data.common.reading import thin_out
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import hold_out
-from dance.data.surveys import open_survey
+from dance.data.surveys import Survey
 from dance.gan.styled.runs import RunInfo, load_fitted
 
 _MAX_TRAIN_IMAGES = 2500
@@ -58,7 +58,7 @@ def load_site_images(
     for name, folder in folders.items():
         site = info.sites[info.find_site(name)]
         bounds = value_range or site.value_range
-        survey = open_survey(folder, (bounds[0], bounds[1]) if bounds else None, info.layout or Layout())
+        survey = Survey(folder, (bounds[0], bounds[1]) if bounds else None, info.layout or Layout())
         index = survey.make_index(bool(site.class_names), site.class_names)
         fit = Fit(size=info.image_size, channels=info.channels, value_range=index.value_range, pad=info.pad)
         if site.holds_out:

@@ -23,12 +23,13 @@ from torch import Tensor
 from dance.base import slurm
 from dance.base.write_text import escape_invisible
 from dance.data import Fit, ImageData
+from dance.data.common.folder_tree import node_folder
 from dance.data.common.images import describe_dataset, format_shape, get_class_names, renumber_classes
 from dance.data.common.value_range import BYTES, UnclearRangeError
-from dance.data.guesses.folder_layout import find_test_folder, node_folder
 from dance.data.sets.in_memory import load_as_before, load_path
 from dance.data.sets.partitions import partition
 from dance.data.sets.sources import list_dataset_names
+from dance.data.surveys import find_test_folder
 from dance.distributed.settings_check import Gather
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig, under_torchrun

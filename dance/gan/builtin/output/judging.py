@@ -22,8 +22,8 @@ from dance.data import Fit, ImageData, load
 from dance.data.common.images import format_shape
 from dance.data.common.reading import reading
 from dance.data.common.value_range import UnclearRangeError
-from dance.data.guesses.folder_layout import find_test_folder
 from dance.data.sets.sources import BUILT_IN, list_dataset_names
+from dance.data.surveys import find_test_folder
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import make_stand_in

@@ -288,7 +288,7 @@ def _find_sites_file(folder: Path) -> Path | None:
 
 def _has_training_images(root: Path) -> bool:
     """Returns whether the hub's folder holds more than test images and copies of the sites' folders."""
-    from dance.data.guesses.folder_layout import find_test_folder
+    from dance.data.surveys import find_test_folder
 
     test_path = find_test_folder(root)
     visible_paths = set(root.glob("[!.]*"))
