@@ -96,8 +96,8 @@ def draw_spans(spans: Mapping[str, Sequence[tuple[float, float, str]]], labels: 
         for name, row in spans.items():
             for start, end, label in row:
                 repeats, colour = divmod(labels.index(label), len(COLOURS))
-                bar = {"color": COLOURS[colour], "hatch": "//" * repeats}
-                axes.barh(escape_invisible(name), end - start, left=start, **bar)
+                text = escape_invisible(name)
+                axes.barh(text, end - start, left=start, color=COLOURS[colour], hatch="/" * repeats)
         axes.set_xlabel("rounds")
         axes.invert_yaxis()
 

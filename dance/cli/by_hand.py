@@ -11,8 +11,8 @@ from typing import Literal
 
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.write_text import escape_invisible, format_bytes, make_file_name, quote_for_shell
-from dance.cli.dispatch import Command
-from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
+from dance.cli.dispatch import Command, dispatch
+from dance.cli.parsing import build_config, parse, read_flags
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 
@@ -75,12 +75,11 @@ of all. A plan holds the clusters that the node trains on, and all settings of t
 
 example:
   dance by-hand plan *.summary --out plans --rounds 5000"""
-    config = parse(PlanConfig, "dance by-hand plan", description, merge_repeats(arguments, ("--codecs",)))
+    flags = read_flags(PlanConfig, "dance by-hand plan", description, arguments)
+    config = build_config(PlanConfig, flags)
     from dance.gan import by_hand
 
-    plans = by_hand.plan(
-        config.files, config.run.out or "plans", config.run, named=find_explicit_settings(arguments)
-    )
+    plans = by_hand.plan(config.files, config.run.out or "plans", config.run, named=flags.keys() - {"files"})
     for name, path in plans.items():
         print(f"{_describe_file(path)}: send it to {escape_invisible(name)}")
     return 0
@@ -278,3 +277,7 @@ COMMANDS = {
     "join": Command("at the hub: merge the nodes' generators", _join),
     "show": Command("describe and draw one of these files", _show),
 }
+
+
+def choose_command(arguments: list[str]) -> int:
+    return dispatch("dance by-hand", COMMANDS, arguments)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dance.base.write_text import escape_invisible, quote_for_shell
-from dance.cli.dispatch import Command, NoConfig
+from dance.cli.dispatch import Command, NoConfig, dispatch
 from dance.cli.parsing import parse
 from dance.data.common.folder_tree import LEDGER
 from dance.data.sets import cells, labs
@@ -121,3 +121,7 @@ COMMANDS = {
     "fetch": Command("download labs, cells, mnist, fashion-mnist or cifar10", _fetch_dataset),
     "spent": Command("show or limit the privacy budget of images", _show_budget),
 }
+
+
+def choose_command(arguments: list[str]) -> int:
+    return dispatch("dance data", COMMANDS, arguments)

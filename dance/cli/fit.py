@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dance.cli.parsing import find_explicit_settings, parse
+from dance.cli.parsing import build_config, read_flags
 from dance.gan.fitting.config import FitConfig
 
 
@@ -19,7 +19,8 @@ examples:
   dance fit --invitation hub.invitation --out run       # or at a hub,
   dance fit photos --invitation clinic-a.invitation     # and at each site
   dance sample run -n 100 --site raabin --out drawn"""
-    config = parse(FitConfig, "dance fit", description, arguments)
+    flags = read_flags(FitConfig, "dance fit", description, arguments)
+    config = build_config(FitConfig, flags)
     config.check()
     if config.invitation is not None:
         from dance.sites import running
@@ -27,6 +28,5 @@ examples:
         running.before_torch()
     from dance.gan.fitting import launching
 
-    flags = find_explicit_settings(arguments) & vars(config).keys()
-    launching.fit(config.folders, **{name: getattr(config, name) for name in flags})
+    launching.fit(flags.pop("folders"), **flags)
     return 0

@@ -1,7 +1,7 @@
 """Reads the flags of a command from its dataclass, and adds them to an argparse parser.
 
 Every field is a flag: `d_nodes: int = 4` becomes --d-nodes, a field without a default is positional, and the
-string below a field is its help. argparse only collects the words of a flag; `Flag.parse` converts them.
+string below a field is its help. argparse collects, converts and checks the words.
 """
 
 from __future__ import annotations
@@ -10,16 +10,20 @@ import ast
 import difflib
 import inspect
 from argparse import SUPPRESS, Action, ArgumentTypeError, _ActionsContainer
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from functools import cache, partial
 from itertools import pairwise
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-_ALIASES = {"methods": ["--algorithms"], "number": ["-n"]}
+_ALIASES = {"methods": ["--algorithms"], "number": ["-n"], "out": ["-o"]}
 _METAVARS = {"codec": "CODEC", "codecs": "KIND=CODEC", "methods": "METHOD"}
 _METAVARS |= dict.fromkeys(("sums", "pairs", "copies"), "CODEC")
-_TYPE_DESCRIPTIONS = {int: "a whole number", float: "a number"}
+# A repetition of these flags adds to their values; that of others replaces them.
+_REPEATABLE = {
+    *("codec", "codecs", "operation", "numel", "ac_gan", "data", "mbps", "deviation"),
+    *("lose", "classes", "withdraw", "ranks", "only", "add"),
+}
 
 
 @dataclass(frozen=True)
@@ -74,46 +78,26 @@ class Flag:
     def choices(self) -> tuple[str, ...]:
         return get_args(self.element_type) if get_origin(self.element_type) is Literal else ()
 
-    def parse(self, words: Sequence[str]) -> object:
-        """Returns the value that `words` give; raises ArgumentTypeError if they do not fit the type."""
-        if self.optional and list(words) == ["None"]:
-            return None
-        if get_origin(self.hint) is Mapping:
-            return _parse_pairs(words)
-        values = tuple(self._parse_word(word) for word in words)
-        if not self.takes_several:
-            return values[0]
-        element_types = get_args(self.hint)
-        has_fixed_length = Ellipsis not in element_types
-        if has_fixed_length and len(values) != len(element_types):
-            raise ArgumentTypeError(f"expected {len(element_types)} values, got {len(values)}")
-        return values
 
-    def _parse_word(self, word: str) -> object:
-        if self.choices:
-            if word not in self.choices:
-                suggestion = suggest_closest(word, self.choices)
-                raise ArgumentTypeError(
-                    f"unknown {word!r}; {suggestion}choose from {', '.join(self.choices)}"
-                )
-            return word
-        try:
-            return self.element_type(word)
-        except ValueError:
-            raise ArgumentTypeError(
-                f"expected {_TYPE_DESCRIPTIONS[self.element_type]}, got {word!r}"
-            ) from None
+def _choose_converter(flag: Flag) -> Callable[[str], object]:
+    """Returns the `type` of argparse, whose errors use its name."""
+    if get_origin(flag.hint) is Mapping:
+        return _parse_pair
+    element_type = str if flag.choices else flag.element_type
+
+    def convert(word: str) -> object:
+        return None if flag.optional and word == "None" else element_type(word)
+
+    convert.__name__ = element_type.__name__
+    return convert
 
 
-def _parse_pairs(words: Sequence[str]) -> dict[str, str]:
-    """Parses the words of --codecs, the only flag whose value is a mapping."""
-    codec_by_kind = {}
-    for word in words:
-        kind, _, codec = word.partition("=")
-        if not kind or not codec:
-            raise ArgumentTypeError(f"expected KIND=CODEC such as image=int4, got {word!r}")
-        codec_by_kind[kind] = codec
-    return codec_by_kind
+def _parse_pair(word: str) -> tuple[str, str]:
+    """Parses a word of --codecs, the only flag whose value is a mapping."""
+    kind, _, codec = word.partition("=")
+    if not kind or not codec:
+        raise ArgumentTypeError(f"expected KIND=CODEC such as image=int4, got {word!r}")
+    return kind, codec
 
 
 def iterate_flags(config_class: type[Any], prefix: str = "") -> Iterator[Flag]:
@@ -141,7 +125,7 @@ def get_default(field: Field[Any]) -> Any:
 
 
 def add_flag(parser: _ActionsContainer, flag: Flag, help_text: str | None = None) -> Action:
-    """Adds `flag`, which stores its words or, if it is a boolean, its value; nothing if it is not given.
+    """Adds `flag`, which stores its value or a list of them; nothing if it is not given.
 
     A parser with help texts is only displayed, and does not list aliases.
     """
@@ -149,16 +133,20 @@ def add_flag(parser: _ActionsContainer, flag: Flag, help_text: str | None = None
         help_text = help_text.replace("%", "%%")  # argparse formats it with the % operator.
     if flag.hint is bool:
         return _add_switch(parser, flag, help_text)
-    metavar = _choose_metavar(flag)
-    nargs = "*" if flag.takes_several else None
-    if flag.is_positional:
-        return parser.add_argument(flag.path, default=(), nargs=nargs, metavar=metavar, help=help_text)
-    names = [flag.name]
-    if help_text is None:
-        names += _ALIASES.get(flag.path, [])
-    return parser.add_argument(
-        *names, dest=flag.path, default=SUPPRESS, nargs=nargs, metavar=metavar, help=help_text
+    choices = (*flag.choices, None) if flag.choices and flag.optional else flag.choices
+    add_argument = partial(
+        parser.add_argument,
+        type=_choose_converter(flag),
+        choices=choices or None,
+        nargs="*" if flag.takes_several else None,
+        metavar=_choose_metavar(flag),
+        help=help_text,
     )
+    if flag.is_positional:
+        return add_argument(flag.path, default=())
+    aliases = _ALIASES.get(flag.path, []) if help_text is None else []
+    action = "extend" if flag.takes_several and flag.path in _REPEATABLE else "store"
+    return add_argument(flag.name, *aliases, dest=flag.path, default=SUPPRESS, action=action)
 
 
 def _add_switch(parser: _ActionsContainer, flag: Flag, help_text: str | None) -> Action:

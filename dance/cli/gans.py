@@ -6,19 +6,17 @@ Modules that need torch are imported after parsing, so that `--help` is fast.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
-from itertools import zip_longest
 from pathlib import Path
+from typing import ClassVar
 
 from dance.base import slurm
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.cli.evaluate import evaluate_finished_run
-from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
+from dance.cli.parsing import build_config, parse, read_flags
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.named_settings import read_config_file, read_setting_names
-
-_REPEATABLE_FLAGS = ("--codecs", "--lose")  # flags that may be given several times
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,6 +30,8 @@ class TrainConfig:
     judge: bool = False
     """At the end, score the generator by DINOv2 and test it for copies, as `dance evaluate` does."""
     run: RunConfig = field(default_factory=RunConfig)
+
+    help_groups: ClassVar = {"most used": ("invitation",), "output": ("config", "judge")}
 
 
 def train(arguments: list[str]) -> int:
@@ -49,7 +49,7 @@ examples:
   dance train --config runs/first/config.json --seed 1 --out runs/second
   dance train --invitation clinic-a.invitation --data photos
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
-    flags, explicit_settings = _parse_train_flags(merge_repeats(arguments, _REPEATABLE_FLAGS), description)
+    flags, explicit_settings = _parse_train_flags(arguments, description)
     if flags.invitation is None:
         return _run_training(flags.run, explicit_settings, judge=flags.judge)
     if flags.judge:
@@ -59,17 +59,15 @@ examples:
 
 def _parse_train_flags(arguments: list[str], description: str) -> tuple[TrainConfig, set[str]]:
     """Returns the flags on top of the settings in --config, and the names of the explicit settings."""
-    explicit_settings = find_explicit_settings(arguments)
-    file = _find_flag_value("--config", arguments)
-    if file is None:
-        return parse(TrainConfig, "dance train", description, arguments), explicit_settings
-    path = Path(file).expanduser()
-    defaults = TrainConfig(config=file, run=read_config_file(path))
-    explicit_settings |= read_setting_names(path)
-    flags = parse(TrainConfig, "dance train", description, arguments, defaults)
+    values = read_flags(TrainConfig, "dance train", description, arguments)
+    if values.get("config") is None:
+        return build_config(TrainConfig, values), set(values)
+    path = Path(values["config"]).expanduser()
+    defaults = TrainConfig(run=read_config_file(path))
+    flags = build_config(TrainConfig, values, defaults)
     # --codecs changes the codecs that it names, and keeps the file's others.
     run_config = replace(flags.run, codecs={**defaults.run.codecs, **flags.run.codecs})
-    return replace(flags, run=run_config), explicit_settings
+    return replace(flags, run=run_config), {*values, *read_setting_names(path)}
 
 
 def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judge: bool) -> int:
@@ -107,16 +105,6 @@ def _train_invited(file: Path, config: RunConfig, explicit_settings: Collection[
     return running.run(file, job, wait_s=config.timeout)
 
 
-def _find_flag_value(flag: str, arguments: Sequence[str]) -> str | None:
-    """Returns the last value that the arguments give to a flag."""
-    last_value = None
-    for word, next_word in zip_longest(arguments, arguments[1:]):
-        name, equals, value = word.partition("=")
-        if name == flag:
-            last_value = value if equals else next_word
-    return last_value
-
-
 def compare(arguments: list[str]) -> int:
     """Compares finished runs if the first argument is a folder; otherwise it first trains the methods."""
     from dance.gan.builtin.compare import command
@@ -125,11 +113,6 @@ def compare(arguments: list[str]) -> int:
         folders_config = parse(command.FoldersConfig, "dance compare", command.FOLDERS, arguments)
         command.compare_folders(folders_config)
         return 0
-    config = parse(
-        command.CompareConfig,
-        "dance compare",
-        command.DESCRIPTION,
-        merge_repeats(arguments, _REPEATABLE_FLAGS),
-    )
-    was_interrupted = command.compare(config, arguments, find_explicit_settings(arguments))
+    flags = read_flags(command.CompareConfig, "dance compare", command.DESCRIPTION, arguments)
+    was_interrupted = command.compare(build_config(command.CompareConfig, flags), arguments, set(flags))
     return EXIT_INTERRUPTED if was_interrupted else 0

@@ -12,11 +12,11 @@ import textwrap
 from argparse import ArgumentParser, HelpFormatter
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
+from itertools import chain
 from typing import Any
 
 from dance.cli.flags import Flag, add_flag, iterate_flags
 from dance.data.sites.layout import Layout
-from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.defaults import default_text
 from dance.gan.builtin.config.flag_groups import EXPERIMENTAL, HEADINGS, MOST_USED
 
@@ -25,10 +25,6 @@ _MOST_USED_HEADING = "most used"
 _EXPERIMENTS_HEADING = "experiments"
 _MIN_WIDTH = 40
 _LAST_FLAGS = {field.name for field in fields(Layout)}  # commands inherit them, and seldom need them
-# Flags that the help names, but never explains.
-UNEXPLAINED = {
-    "unused": "Flags of dance train that have no effect here",
-}
 _INDEX_TITLE = (
     "more options, which `--help privacy`, `--help seed` or `--help all` explains (a switch such as --mirror "
     "has the opposite --no-mirror):"
@@ -75,27 +71,17 @@ def format_help(config_class: type[Any], program: str, description: str, topic: 
         formatter_class=lambda prog: _Formatter(prog, max_help_position=22),
         add_help=False,
     )
-    topic_sections = _select_topic(topic, sections)
-    if topic_sections:
-        for heading, flags in topic_sections.items():
-            _add_section(parser, heading, flags)
-        return parser.format_help()
-
-    parser.description = description
-    if topic == "all":
-        footnotes = []
-        for heading, flags in sections.items():
-            if heading in UNEXPLAINED:
-                footnotes.append(f"{UNEXPLAINED[heading]}: {_join_names(flags)}")
-            else:
-                _add_section(parser, heading, flags)
-        parser.epilog = "\n\n".join(footnotes)
-        return parser.format_help()
-
-    for heading in (_OPTIONS_HEADING, *_get_own_groups(config_class), _MOST_USED_HEADING):
-        if heading in sections:
-            _add_section(parser, heading, sections.pop(heading))
-    return parser.format_help() + _format_index(sections)
+    shown_sections = _select_topic(topic, sections)
+    index = ""
+    if not shown_sections:
+        parser.description = description
+        is_overview = topic != "all" and _MOST_USED_HEADING in sections
+        for heading in (_OPTIONS_HEADING, _MOST_USED_HEADING) if is_overview else list(sections):
+            shown_sections[heading] = sections.pop(heading, [])
+        index = _format_index(sections)
+    for heading, flags in shown_sections.items():
+        _add_section(parser, heading, flags)
+    return parser.format_help() + index
 
 
 def _format_usage(program: str, flags: list[Flag]) -> str:
@@ -119,8 +105,6 @@ def _select_topic(topic: str, sections: Mapping[str, list[Flag]]) -> dict[str, l
     """Returns the section or the single flag that `topic` names, under its heading; otherwise nothing."""
     if topic in sections:
         return {topic: sections[topic]}
-    if _MOST_USED_HEADING not in sections:  # The overview of a small command explains all of its flags.
-        return {}
     name = f"--{topic.lstrip('-').replace('_', '-')}"
     for heading, flags in sections.items():
         for flag in flags:
@@ -147,50 +131,32 @@ def _join_names(flags: list[Flag]) -> str:
 
 
 def group_by_heading(config_class: type[Any]) -> dict[str, list[Flag]]:
-    """Returns the flags of a command under their headings, in the order of the help."""
-    if own_groups := _get_own_groups(config_class):
-        flags = {flag.path: flag for flag in iterate_flags(config_class)}
-        groups = {heading: [flags.pop(name) for name in names] for heading, names in own_groups.items()}
-        return {_OPTIONS_HEADING: list(flags.values()), **groups}
-    headings = (_OPTIONS_HEADING, _MOST_USED_HEADING, *HEADINGS.values(), _EXPERIMENTS_HEADING, *UNEXPLAINED)
+    """Returns the flags of a command under their headings, in the order of the help.
+
+    The class may have `help_groups`, the fields under each heading, and `unused`, fields that are left out.
+    """
+    own_groups: Mapping[str, Sequence[str]] = getattr(config_class, "help_groups", {})
+    groups = {_MOST_USED_HEADING: MOST_USED, _EXPERIMENTS_HEADING: EXPERIMENTAL}
+    headings = (_OPTIONS_HEADING, _MOST_USED_HEADING, *HEADINGS.values(), _EXPERIMENTS_HEADING, *own_groups)
     sections: dict[str, list[Flag]] = {heading: [] for heading in headings}
     section_heading = _OPTIONS_HEADING
-    for flag in sorted(iterate_flags(config_class), key=lambda flag: flag.path in _LAST_FLAGS):
-        if flag.owner is config_class and config_class is not RunConfig:
-            heading = _choose_command_heading(flag)
-        else:
+    flags = {flag.path: flag for flag in iterate_flags(config_class)}
+    paths = [*chain(*own_groups.values()), *sorted(flags, key=lambda path: path in _LAST_FLAGS)]
+    for path in dict.fromkeys(paths):
+        flag = flags[path]
+        if flag.owner is config_class:
+            heading = _find_heading(flag, own_groups, _OPTIONS_HEADING)
+        else:  # a setting of `RunConfig`
             top_field, _, _ = flag.path.partition(".")
             section_heading = HEADINGS.get(top_field, section_heading)
-            heading = _choose_setting_heading(flag, config_class, section_heading)
-        sections[heading].append(flag)
-    return {heading: flags for heading, flags in sections.items() if flags}
+            heading = _find_heading(flag, groups, section_heading)
+        if flag.field.name not in getattr(config_class, "unused", ()):
+            sections[heading].append(flag)
+    return {heading: section for heading, section in sections.items() if section}
 
 
-def _get_own_groups(config_class: type[Any]) -> Mapping[str, Sequence[str]]:
-    """Returns the fields under each heading, of a command that groups its flags itself."""
-    return getattr(config_class, "help_groups", {})
-
-
-def _choose_command_heading(flag: Flag) -> str:
-    """Returns the heading of a flag that the command defines itself.
-
-    `dance train`, the only command with --config, sorts its few flags among the settings of the run.
-    """
-    is_train_command = any(field.name == "config" for field in fields(flag.owner))
-    if not is_train_command:
-        return _OPTIONS_HEADING
-    return _MOST_USED_HEADING if flag.path == "invitation" else HEADINGS["out"]
-
-
-def _choose_setting_heading(flag: Flag, config_class: type[Any], section_heading: str) -> str:
-    """Returns the heading of a setting of `RunConfig`: that of its section, unless it is listed elsewhere."""
-    if flag.field.name in getattr(config_class, "unused", ()):
-        return "unused"
-    if flag.path in MOST_USED:
-        return _MOST_USED_HEADING
-    if flag.path in EXPERIMENTAL:
-        return _EXPERIMENTS_HEADING
-    return section_heading
+def _find_heading(flag: Flag, groups: Mapping[str, Sequence[str]], default: str) -> str:
+    return next((heading for heading, paths in groups.items() if flag.path in paths), default)
 
 
 def describe_flag(flag: Flag) -> str:

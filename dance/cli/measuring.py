@@ -17,7 +17,7 @@ from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.progress import Progress
 from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import escape_invisible, quote_for_shell
-from dance.cli.parsing import merge_repeats, parse
+from dance.cli.parsing import parse
 
 if TYPE_CHECKING:
     from dance.cli.bench import BenchConfig, Measurements
@@ -86,7 +86,6 @@ examples:
   dance bench --images                # only the codecs of a GAN's images
   dance bench --device cuda --numel 64Mi --json > bench.json
   dance bench --device cuda --llama   # only that step"""
-    arguments = merge_repeats(arguments, ("--codec", "--operation", "--numel", "--ac-gan"))
     config = parse(bench.BenchConfig, "dance bench", description, arguments)
 
     skips_codecs = config.llama or config.images
@@ -164,7 +163,6 @@ examples:
   dance codecs
   dance codecs --data gradients.pt
   dance codecs --codec int8 eden:bits=2 topk:ratio=0.001 --data step1.npy step2.npy --no-speed"""
-    arguments = merge_repeats(arguments, ("--codec", "--data"))
     config = parse(codecs.CodecsConfig, "dance codecs", description, arguments)
     notes = ["", "Bits are per element, and the columns of data are relative errors."]
     rows = codecs.compare(config, notes.append)
@@ -192,7 +190,6 @@ examples:
 
 then, at all ranks with the same file:
   dance.distributed.all_reduce(t, codec=dance.policy.Table("calibration.json"))"""
-    arguments = merge_repeats(arguments, ("--codec", "--numel", "--mbps", "--deviation"))
     config = parse(calibrate.CalibrateConfig, "dance calibrate", description, arguments)
     out = _parse_output_path("--out", config.out)
     with Progress("calibrating") as progress:
@@ -220,7 +217,6 @@ train`: data, networks, number of D-Nodes.
 examples:
   dance calibrate gan --d-nodes 4
   dance calibrate gan --data fashion-mnist --d-nodes 8 --mbps 1 10 100 --to here.json"""
-    arguments = merge_repeats(arguments, ("--mbps", "--deviation"))
     config = parse(calibrate_gan.CalibrateGanConfig, "dance calibrate gan", description, arguments)
     out = _parse_output_path("--to", config.to)
     with Progress("calibrating") as progress:

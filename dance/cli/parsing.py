@@ -6,18 +6,16 @@ The path of a flag is its dotted name in nested dataclasses, as acgan.period.
 from __future__ import annotations
 
 import re
-from argparse import ArgumentParser, ArgumentTypeError
+from argparse import ArgumentParser
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from itertools import pairwise
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar, get_args, get_origin
 
 from dance.base.write_text import escape_invisible
 from dance.cli.flags import Flag, add_flag, get_default, get_nested_prefix, iterate_flags, suggest_closest
 
 Config = TypeVar("Config")
-
-_FLAG_START = re.compile("-[-a-z]")  # unlike the start of a negative number
 
 
 class _Parser(ArgumentParser):
@@ -31,17 +29,15 @@ class _Parser(ArgumentParser):
         self.exit(2, escape_invisible(f"{self.prog}: {message.removeprefix('argument ')}") + "\n")
 
 
-def parse(
-    config_class: type[Config],
-    program: str,
-    description: str,
-    arguments: list[str],
-    default: Config | None = None,
-) -> Config:
-    """Returns an instance of a dataclass from the arguments. Exits after `--help` and after errors.
+def parse(config_class: type[Config], program: str, description: str, arguments: list[str]) -> Config:
+    """Returns an instance of a dataclass from the arguments. Exits after `--help` and after errors."""
+    return build_config(config_class, read_flags(config_class, program, description, arguments))
 
-    Fields that the arguments omit keep their values in `default`, if it is given.
-    """
+
+def read_flags(
+    config_class: type[Any], program: str, description: str, arguments: list[str]
+) -> dict[str, Any]:
+    """Returns the values that the arguments give, by the paths of their flags. Exits as `parse` does."""
     exit_with_help(config_class, program, description, arguments)
     flags = list(iterate_flags(config_class))
     parser = _Parser(program)
@@ -55,21 +51,25 @@ def parse(
     if unknown_words:
         parser.error(_describe_unknown_word(unknown_words[0], flags, program))
 
-    flag_by_path = {flag.path: flag for flag in flags}
-    value_by_path = {}
-    for path, raw_value in vars(namespace).items():
-        flag = flag_by_path[path]
-        try:
-            if flag.hint is bool:
-                value_by_path[path] = raw_value
-            elif flag.takes_several:
-                value_by_path[path] = flag.parse(raw_value)
-            else:
-                value_by_path[path] = flag.parse([raw_value])
-        except ArgumentTypeError as error:
-            parser.error(f"{flag.name}: {error}")
-    config: Config = _build_config(config_class, value_by_path, "", default)
-    return config
+    value_by_path = vars(namespace)
+    for flag in flags:
+        if flag.takes_several and flag.path in value_by_path:
+            value_by_path[flag.path] = _collect(flag, value_by_path[flag.path], parser)
+    return value_by_path
+
+
+def _collect(flag: Flag, values: Sequence[Any], parser: ArgumentParser) -> object:
+    """Returns the values of a flag that takes several, in the type of its field."""
+    if values == [None]:
+        return None
+    if get_origin(flag.hint) is Mapping:
+        return dict(values)
+    if None in values:
+        parser.error(f"{flag.name}: expected None alone, got it among {len(values)} values")
+    element_types = get_args(flag.hint)
+    if Ellipsis not in element_types and len(values) != len(element_types):
+        parser.error(f"{flag.name}: expected {len(element_types)} values, got {len(values)}")
+    return tuple(values)
 
 
 def _describe_unknown_word(word: str, flags: Sequence[Flag], program: str) -> str:
@@ -109,55 +109,21 @@ def _normalize_spelling(arguments: Sequence[str], flags: Sequence[Flag]) -> list
     return words
 
 
-def _build_config(
-    config_class: type[Any], value_by_path: Mapping[str, object], prefix: str, default: Any
-) -> Any:
+def build_config(
+    config_class: type[Config], value_by_path: Mapping[str, object], default: Any = None, prefix: str = ""
+) -> Config:
     """Returns a copy of `default`, or a new instance if it is None, with the parsed values in its fields.
 
     Nested dataclasses are built recursively; `prefix` is the start of the paths of this one's fields.
     """
-    field_values = {}
-    for field in fields(config_class):
+    field_values: dict[str, Any] = {}
+    for field in fields(config_class):  # type: ignore[arg-type]
         path = prefix + field.name
         field_default = get_default(field) if default is None else getattr(default, field.name)
         if is_dataclass(field_default):
-            field_values[field.name] = _build_config(
-                type(field_default), value_by_path, get_nested_prefix(path), field_default
+            field_values[field.name] = build_config(
+                type(field_default), value_by_path, field_default, get_nested_prefix(path)
             )
         elif path in value_by_path:
             field_values[field.name] = value_by_path[path]
-    if default is None:
-        return config_class(**field_values)
-    return replace(default, **field_values)
-
-
-def find_explicit_settings(arguments: Sequence[str]) -> set[str]:
-    """Returns the paths of the fields that the arguments set: --flgan.no-deltas gives flgan.deltas."""
-    paths = set()
-    for word in arguments:
-        if word.startswith("--"):
-            name, _, _ = word.removeprefix("--").partition("=")
-            paths.add(re.sub(r"\bno_", "", name.replace("-", "_")))
-    return paths
-
-
-def merge_repeats(arguments: list[str], flags: Sequence[str]) -> list[str]:
-    """Merges repetitions of `flags` and moves them to the end: `--a 1 --b --a 2` becomes `--b --a 1 2`."""
-    values_by_flag: dict[str, list[str]] = {}
-    words = []
-    current_flag = None  # the one of `flags` to which the next values belong
-    for argument in arguments:
-        name, equals, value = argument.partition("=")
-        if name in flags:
-            current_flag = name
-            values_by_flag.setdefault(name, [])
-            if equals:
-                values_by_flag[name].append(value)
-        elif current_flag is None or _FLAG_START.match(argument):
-            current_flag = None
-            words.append(argument)
-        else:
-            values_by_flag[current_flag].append(argument)
-    for flag, values in values_by_flag.items():
-        words += [flag, *values]
-    return words
+    return config_class(**field_values) if default is None else replace(default, **field_values)

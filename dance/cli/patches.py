@@ -41,7 +41,7 @@ shards and renames; the other files of a folder are included, except .git. Memor
 examples:
   dance diff step-100.safetensors step-101.safetensors -o 101.patch
   dance diff base-model/ fine-tuned/ -o fine-tuned.patch"""
-    config = parse(DiffConfig, "dance diff", description, _expand_short_flags(arguments))
+    config = parse(DiffConfig, "dance diff", description, arguments)
     from dance.patches.files import diff_files
 
     with Progress("comparing") as bar:
@@ -62,7 +62,7 @@ output appears only when it is complete and checked.
 examples:
   dance patch step-100.safetensors 101.patch -o step-101.safetensors
   dance patch base-model/ fine-tuned.patch -o fine-tuned/"""
-    config = parse(PatchConfig, "dance patch", description, _expand_short_flags(arguments))
+    config = parse(PatchConfig, "dance patch", description, arguments)
     if not config.out:
         raise ValueError("patch: name the file or folder to write with -o NEW")
     from dance.patches.files import patch_files
@@ -71,7 +71,3 @@ examples:
         nbytes = patch_files(config.old, config.patch, config.out, force=config.force, progress=bar.update)
     print(escape_invisible(f"{config.out}: {nbytes:,} bytes, checked"))
     return 0
-
-
-def _expand_short_flags(arguments: list[str]) -> list[str]:
-    return ["--out" if word == "-o" else word for word in arguments]

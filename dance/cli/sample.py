@@ -14,7 +14,7 @@ from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.progress import Progress
 from dance.base.threads import limit_torch_threads
 from dance.base.write_text import escape_invisible
-from dance.cli.parsing import merge_repeats, parse
+from dance.cli.parsing import parse
 
 if TYPE_CHECKING:
     import torch
@@ -76,7 +76,7 @@ examples:
   dance sample run -n 100 --site raabin --out drawn
   dance sample run -n 3000 --out Dataset001_Cells    # after dance fit --masks
   dance sample runs/first --out generator.pt2    # for torch.export.load, without dance"""
-    config = parse(SampleConfig, "dance sample", description, merge_repeats(arguments, ("--classes",)))
+    config = parse(SampleConfig, "dance sample", description, arguments)
     if config.number < 1:
         raise ValueError(f"--number: expected at least 1, got {config.number}")
     from dance.gan.common.devices import choose_device

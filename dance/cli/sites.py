@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dance.base.program import resolve_command
 from dance.base.write_text import escape_invisible, quote_for_shell
-from dance.cli.parsing import merge_repeats, parse
+from dance.cli.parsing import parse
 from dance.cli.run import RulesConfig, add_rules, parse_rules, split_leading_flags
 
 
@@ -49,9 +49,7 @@ examples:
   dance invite hub.example.org:29500 clinic-a clinic-b
   dance invite hub.invitation clinic-c               # adds a site, also during a run
   dance invite hub.invitation --withdraw clinic-a"""
-    config = parse(
-        InviteConfig, "dance invite", description, merge_repeats(arguments, ("--withdraw", "--ranks"))
-    )
+    config = parse(InviteConfig, "dance invite", description, arguments)
     from dance.sites import invitation
 
     path = Path(config.hub)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dance.cli.gans import TrainConfig
-from dance.cli.parsing import parse
+from dance.cli.parsing import build_config, parse, read_flags
 from dance.cli.sample import SampleConfig
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import FlganConfig
@@ -34,6 +34,10 @@ FILE = RunConfig(seed=7, mirror=True, image_size=32, flgan=FlganConfig(epochs=3,
             "codecs",
             {"image": "int4:block=64", "feedback": "sign"},
         ),
+        ("--codecs image=int4 --seed 1 --codecs=gossip=sign", "codecs", {"image": "int4", "gossip": "sign"}),
+        ("--lose 1@5 --lose 2@9", "lose", ("1@5", "2@9")),
+        ("--image-range None", "image_range", None),
+        ("-o here", "out", "here"),
         ("--simulate", "simulate", True),
         ("--no-mirror", "mirror", False),
         ("--no-mirror --mirror", "mirror", True),
@@ -42,7 +46,9 @@ FILE = RunConfig(seed=7, mirror=True, image_size=32, flgan=FlganConfig(epochs=3,
 )
 def test_a_flag_sets_its_field_with_or_without_a_file_of_defaults(line: str, path: str, value: Any) -> None:
     for default in (None, TrainConfig(run=FILE)):
-        run = parse(TrainConfig, "dance train", "", shlex.split(line), default).run
+        run = build_config(
+            TrainConfig, read_flags(TrainConfig, "dance train", "", shlex.split(line)), default
+        ).run
         assert attrgetter(path)(run) == value
         assert run.flgan.epochs == (RunConfig() if default is None else FILE).flgan.epochs
 
@@ -56,10 +62,11 @@ def test_a_positional_argument_may_stand_anywhere(line: str) -> None:
     ("kind", "line", "words"),
     [
         (TrainConfig, "--round 3", "unknown option '--round'; did you mean '--rounds'?"),
-        (TrainConfig, "--rounds 1e3", "--rounds: expected a whole number, got '1e3'"),
+        (TrainConfig, "--rounds 1e3", "--rounds: invalid int value: '1e3'"),
         (TrainConfig, "--rounds", "--rounds: expected one argument"),
-        (TrainConfig, "--layout adaptiv", "--layout: unknown 'adaptiv'; did you mean 'adaptive'?"),
+        (TrainConfig, "--layout adaptiv", "--layout: invalid choice: 'adaptiv' (choose from "),
         (TrainConfig, "--image-range 1", "--image-range: expected 2 values, got 1"),
+        (TrainConfig, "--image-range None 1", "--image-range: expected None alone"),
         (TrainConfig, "--codecs int4", "--codecs: expected KIND=CODEC such as image=int4, got 'int4'"),
         (TrainConfig, "--simulate True", "unexpected argument 'True'"),
         (SampleConfig, "-n 5", "required: RUN"),
