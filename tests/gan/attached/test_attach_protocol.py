@@ -70,8 +70,8 @@ def test_all_requests_arrive_as_they_were_sent():
     [
         (Begin(10, math.nan, 0, 0), "weight nan"),
         (Begin(-1, 1.0, 0, 0), "length -1"),
-        (Done("yes"), "got str"),
-        (Norms(None), "got NoneType"),
+        (Done("yes"), "got `str`"),
+        (Norms(None), "got `null`"),
         (replace(CALL, inputs=None), "payload of type NoneType"),
         (replace(CALL, modes=replace(MODES, training=[])), "1 modules"),
         (replace(CALL, modes=replace(MODES, autocast_dtype="float3")), "float3"),
@@ -93,9 +93,9 @@ def test_an_invalid_request_names_its_site(invalid_request, reason):
     [
         [],
         [[[], 0]],
-        [None, [0, 0, "Close"], None],
-        [[[], 0], [0, 0, "Rest"], None],
-        [[[], 0], [0, -2, "Close"], None],
+        [None, [0, 0, "Close", {}], None],
+        [{"live_calls": [], "wait_ms": 0}, [0, 0, "Rest", {}], None],
+        [{"live_calls": [], "wait_ms": 0}, [0, -2, "Close", {}], None],
     ],
 )
 def test_a_malformed_message_is_refused(message):

@@ -23,12 +23,12 @@ from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.evaluation.evaluator import SampleOrder
 from dance.gan.attached.links.link_report import LinkReport
 from dance.gan.attached.methods.local_sgd.round_tensors import Row
-from dance.gan.attached.methods.pipelined_ac_gan.messages import SiteMessage
+from dance.gan.attached.methods.pipelined_ac_gan.messages import ReportHead, SiteMessage
 from dance.gan.attached.protocol import requests
 from dance.gan.styled.runs import SiteInfo
 
 MESSAGES = [SiteMessage, requests.Envelope, requests.Header, requests.Leftover, headers.Header, Allowance]
-MESSAGES += [LinkReport, Row, Status, PipelineStatus, SampleOrder, SiteScores, SiteInfo]
+MESSAGES += [ReportHead, LinkReport, Row, Status, PipelineStatus, SampleOrder, SiteScores, SiteInfo]
 # By the first words of a row in the manual's table, the fields that it describes.
 ROWS = {
     "The generator's inputs, such": (
@@ -47,14 +47,14 @@ ROWS = {
         "Header(weight_change) WeightChange(step steps_per_batch data moments norms) NormSummary(round "
         "values)"
     ),
-    "The counts of labels": "StepReport(labels) Header(labels) LabelCounts(calls rows counts)",
+    "The counts of labels": "ReportHead(labels) Header(labels) LabelCounts(calls rows counts)",
     "The loader's length, and": (
-        "Begin(loader_length) Done(is_done) StepReport(end_step) Row(until_step is_done) Aggregate(is_idle)"
+        "Begin(loader_length) Done(is_done) ReportHead(end_step) Row(until_step is_done) Aggregate(is_idle)"
     ),
     "The site's weight, which": "Begin(weight) Row(weight)",
-    "Whether a step had": "StepReport(has_lost_feedback) Gradients(inverse_scale) Step(steps_taken)",
+    "Whether a step had": "ReportHead(has_lost_feedback) Gradients(inverse_scale) Step(steps_taken)",
     "Times of computing, waiting": (
-        "StepReport(busy_us wait_ms clock_offset_s) Header(wait_ms) LinkReport(estimate "
+        "ReportHead(busy_us wait_ms clock_offset_s) Header(wait_ms) LinkReport(estimate "
         "is_lower_bound speedup share) Row(wait_ms)"
     ),
     "torch's seed if it": "Begin(public_seed) Row(seed)",
@@ -62,7 +62,7 @@ ROWS = {
     "Its settings, its networks'": (
         "Hello(epoch begin) Begin(step has_failed has_trained has_main_in_ring) "
         "Envelope(epoch step request) Call(number) "
-        "StepReport(live_calls is_accumulating uses_sectors) Header(live_calls uses_sectors) Row(epoch step "
+        "ReportHead(live_calls is_accumulating uses_sectors) Header(live_calls uses_sectors) Row(epoch step "
         "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps g_writes sectors "
         "main_has_data) "
         "Position(epoch step batch is_interrupted has_data) PipelineStatus(round epoch until_step)"

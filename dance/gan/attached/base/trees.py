@@ -2,6 +2,8 @@
 
 The structure can be written as JSON. It is a plain value, ["tensor"], ["list", items], ["tuple", items],
 ["dict", values, keys], or, for a dataclass or a named tuple, ["record", values, module, class name].
+
+torch's pytree and optree do not look into a script's dataclasses unless it registers them.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from torch import Tensor
 _DTYPE_NAMES = "float64 float32 float16 bfloat16 int64 int32 int16 int8 uint8 bool complex64 complex128"
 DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _DTYPE_NAMES.split()}
 MAX_DEPTH = 32
+_SEARCHED_DEPTH = 8  # of the containers in a batch, which may refer to themselves
 PLAIN_TYPES = (bool, int, float, str, type(None))
 _PLAIN_TYPES = frozenset(PLAIN_TYPES)
 
@@ -46,6 +49,34 @@ def map_tensors(function: Callable[[Tensor], Tensor], tree: object) -> Any:
     """Returns a copy of ``tree`` with ``function`` applied to its tensors."""
     structure, tensors = split(tree)
     return join(structure, map(function, tensors))
+
+
+def find_leaves(value: object, depth: int = 0) -> Iterator[object]:
+    """Yields what the mappings, lists, tuples and dataclasses of a batch hold."""
+    if isinstance(value, Mapping):
+        children = list(value.values())
+    elif isinstance(value, (list, tuple)):
+        children = list(value)
+    elif dataclasses.is_dataclass(value):
+        children = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    else:
+        yield value
+        return
+    if depth < _SEARCHED_DEPTH:
+        for child in children:
+            yield from find_leaves(child, depth + 1)
+
+
+def find_tensors(value: object) -> Iterator[Tensor]:
+    """Yields the dense floating-point tensors in a batch, which may also hold objects of any other type."""
+    for leaf in find_leaves(value):
+        if (
+            isinstance(leaf, Tensor)
+            and leaf.is_floating_point()
+            and leaf.layout == torch.strided
+            and not leaf.is_nested
+        ):
+            yield leaf.detach()
 
 
 def _describe(tree: object, tensors: list[Tensor], depth: int) -> object:

@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from dance.batch_norm.finding import BatchNorm, is_batch_norm
 from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.diagnostics.habits import find_tensors
+from dance.gan.attached.base.trees import find_tensors
 from dance.gan.attached.diagnostics.isolation import run_isolated
 
 _ROUNDING_ULPS = 16  # of the largest output

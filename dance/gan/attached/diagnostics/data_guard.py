@@ -19,8 +19,8 @@ from torch.nn.functional import adaptive_avg_pool2d
 
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import MAIN_RANK, USE_DATA_PARALLEL
+from dance.gan.attached.base.trees import find_leaves
 from dance.gan.attached.diagnostics import resemblance
-from dance.gan.attached.diagnostics.habits import find_leaves
 from dance.gan.attached.diagnostics.resemblance import Array
 
 _MIN_SIDE = 3  # of an image

@@ -8,17 +8,12 @@ from __future__ import annotations
 
 import time
 import warnings
-from collections.abc import Iterator, Mapping
-from dataclasses import fields, is_dataclass
 from typing import NoReturn
 
-import torch
-from torch import Tensor
 from torch.optim import Optimizer
 
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
 
-_MAX_DEPTH = 8  # of the containers in a batch that are searched for tensors
 # After the sites have stopped early, a rank without data passes through its remaining epochs, and then saves.
 # Its loop counts as endless only beyond both of these limits.
 _MAX_IDLE_EPOCHS = 1000
@@ -52,34 +47,6 @@ class IdleEpochs:
                 f"attach: the scripts of its peers have ended after {step} steps, but this rank keeps "
                 f"calling gan.batches. {COUNT_STEPS}"
             )
-
-
-def find_leaves(value: object, depth: int = 0) -> Iterator[object]:
-    """Yields what the mappings, lists, tuples and dataclasses of a batch hold."""
-    if isinstance(value, Mapping):
-        children = list(value.values())
-    elif isinstance(value, (list, tuple)):
-        children = list(value)
-    elif is_dataclass(value):
-        children = [getattr(value, field.name, None) for field in fields(value)]
-    else:
-        yield value
-        return
-    if depth < _MAX_DEPTH:
-        for child in children:
-            yield from find_leaves(child, depth + 1)
-
-
-def find_tensors(value: object) -> Iterator[Tensor]:
-    """Yields the dense floating-point tensors in a batch, which may also hold objects of any other type."""
-    for leaf in find_leaves(value):
-        if (
-            isinstance(leaf, Tensor)
-            and leaf.is_floating_point()
-            and leaf.layout == torch.strided
-            and not leaf.is_nested
-        ):
-            yield leaf.detach()
 
 
 def refuse_step_outside(note: str = "") -> NoReturn:

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from torch.optim import Optimizer
 
 from dance.gan.attached.base.role import Role
+from dance.gan.attached.base.trees import find_tensors
 from dance.gan.attached.diagnostics import habits
 from dance.gan.attached.diagnostics.stalls import CollectiveWatch
 
@@ -54,7 +55,7 @@ class ScriptWatch:
 
     def enter_body(self, batch: object) -> None:
         """Informs the checks that the script is about to train on ``batch``."""
-        tensor = next(habits.find_tensors(batch), None)
+        tensor = next(find_tensors(batch), None)
         if tensor is not None and tensor.dim() > 0:
             self._role.sectors.shapes.batch_size = len(tensor)
         self._role.notice_batch(tensor)

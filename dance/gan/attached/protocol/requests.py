@@ -26,7 +26,7 @@ from dance.gan.attached.base.trees import DTYPES, map_tensors
 from dance.gan.attached.links.peer_links import Part
 from dance.gan.attached.protocol.failures import Failure
 from dance.gan.attached.protocol.noise_division import Division
-from dance.gan.attached.protocol.records import decode, list_fields
+from dance.gan.attached.protocol.records import decode, to_dict
 from dance.gan.attached.sharing.mean import Mean, WeightChange
 from dance.gan.noise.labels import LabelCounts
 
@@ -132,6 +132,7 @@ Request: TypeAlias = Begin | Done | Call | Aggregate | Gradients | Norms | Chang
 # step stay in lockstep, and the result does not depend on the order in which messages arrive.
 _ORDER: tuple[type[Request], ...] = (Done, Call, Aggregate, Gradients, Norms, Change, Step, Begin, Close)
 _REQUEST_TYPES = {request_type.__name__: request_type for request_type in _ORDER}
+_PAYLOAD_FIELDS = {"Call": "inputs", "Gradients": "feedback"}
 
 
 class RequestQueue(Protocol):
@@ -262,21 +263,21 @@ class GeneratorSize:
 
 def encode_requests(header: Header, envelopes: Iterable[Envelope]) -> list[Part]:
     """Returns a site's message. The order of its tensors sets the seeds of their codecs."""
-    parts = [Part(list_fields(header))]
+    parts = [Part(to_dict(header))]
     for envelope in envelopes:
-        values = list_fields(envelope.request)
-        # The last field of a `Call` or of `Gradients` has the large tensors, and becomes the payload.
+        values = to_dict(envelope.request)
+        # The field with the large tensors becomes the payload.
         match envelope.request:
             case Call() if envelope.is_evaluation:
-                payload = Part(values.pop())
+                payload = Part(values.pop("inputs"))
             case Call():
-                payload = Part(values.pop(), "input")
+                payload = Part(values.pop("inputs"), "input")
             case Gradients():
-                payload = Part(values.pop(), "feedback")
+                payload = Part(values.pop("feedback"), "feedback")
             case _:
                 payload = Part(None)
         name = type(envelope.request).__name__
-        parts.append(Part([envelope.epoch, envelope.step, name, *values]))
+        parts.append(Part([envelope.epoch, envelope.step, name, values]))
         parts.append(payload)
     return parts
 
@@ -319,15 +320,15 @@ def encode_answer(envelope: Envelope, answer: Answer) -> Part:
     """Returns the part of a reply that answers ``envelope``. Only samples for training may be compressed."""
     match answer:
         case CallResult() if not envelope.is_evaluation:
-            return Part(list_fields(answer), "sample")
+            return Part(to_dict(answer), "sample")
         case CallResult() | EpochPlan():
-            return Part(list_fields(answer))
+            return Part(to_dict(answer))
         case _:
             return Part(answer)
 
 
 def encode_receipt(receipt: Receipt | None) -> Part:
-    return Part(None if receipt is None else list_fields(receipt))
+    return Part(None if receipt is None else to_dict(receipt))
 
 
 def decode_answer(answer_type: type[_T], value: object) -> _T:
@@ -346,17 +347,16 @@ def blame_sender(node: int) -> Iterator[None]:
 
 
 def _decode_envelope(description: object, payload: object) -> Envelope:
-    """Rebuilds a request from its two parts; ``payload``, if any, is its last field. Raises ValueError."""
+    """Rebuilds a request from its two parts, or raises ValueError."""
     match description:
-        case [int(epoch), int(step), str(name), *values] if name in _REQUEST_TYPES:
+        case [int(epoch), int(step), str(name), dict(values)] if name in _REQUEST_TYPES:
             if epoch < 0 or step < OUTSIDE_LOOP:
                 raise ValueError(f"a request at epoch {epoch} and step {step}")
-            if (payload is not None) != (_REQUEST_TYPES[name] in (Call, Gradients)):
+            if (payload is not None) != (name in _PAYLOAD_FIELDS):
                 raise ValueError(f"a {name} with a payload of type {type(payload).__name__}")
             if payload is not None:
-                values.append(payload)
-            request = decode(_REQUEST_TYPES[name], values)
-            return Envelope(epoch, step, request)
+                values = {**values, _PAYLOAD_FIELDS[name]: payload}
+            return Envelope(epoch, step, decode(_REQUEST_TYPES[name], values))
         case _:
             raise ValueError("an unknown request")
 

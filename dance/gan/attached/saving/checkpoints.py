@@ -34,6 +34,7 @@ from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
+from dance.gan.attached.base.trees import find_leaves
 from dance.gan.attached.base.wrappers import check_wrapper
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.diagnostics.advice import log_method_change
@@ -405,11 +406,7 @@ class Checkpoints:
 
 
 def _has_weights(state: object) -> bool:
-    if isinstance(state, Mapping):
-        state = list(state.values())
-    if isinstance(state, (list, tuple)):
-        return any(map(_has_weights, state))
-    return isinstance(state, Tensor) and state.dim() > 1
+    return any(isinstance(leaf, Tensor) and leaf.dim() > 1 for leaf in find_leaves(state))
 
 
 def _is_main_thread() -> bool:

@@ -25,7 +25,7 @@ from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
 )
 from dance.gan.attached.protocol.failures import Failure
 from dance.gan.attached.protocol.noise_division import Division
-from dance.gan.attached.protocol.records import decode, list_fields
+from dance.gan.attached.protocol.records import decode, to_dict
 from dance.gan.attached.protocol.requests import (
     Begin,
     Call,
@@ -57,8 +57,8 @@ class Hello:
 
 
 @dataclass(frozen=True)
-class StepReport:
-    """The feedback of one step, and the inputs of later ones."""
+class ReportHead:
+    """The first part of a `StepReport`, which has no tensors."""
 
     end_step: int | None  # from which the site needs no more batches, once it knows
     live_calls: list[int]  # whose graphs the G-Node must keep
@@ -67,10 +67,16 @@ class StepReport:
     clock_offset_s: float | None
     uses_sectors: bool
     labels: LabelCounts | None
-    updates: list[Update]
-    calls: dict[int, Call]  # by step
     has_lost_feedback: bool = False  # to NaN or infinity
     is_accumulating: bool = False  # whether some feedback waits for a later step
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepReport(ReportHead):
+    """The feedback of one step, and the inputs of later ones."""
+
+    updates: list[Update]
+    calls: dict[int, Call]  # by step
 
     @property
     def has_step(self) -> bool:
@@ -135,7 +141,10 @@ class Farewell:
 
 SiteMessage: TypeAlias = Hello | StepReport | PreviewRequest | Close
 Reply: TypeAlias = EpochStart | Delivery | Preview | EpochEnd | Excuse | Overtaken | Farewell
-_SITE_TYPES: dict[str, type[SiteMessage]] = {cls.__name__: cls for cls in get_args(SiteMessage)}
+_HEAD_TYPES: dict[str, type[SiteMessage | ReportHead]] = {
+    **{cls.__name__: cls for cls in get_args(SiteMessage)},
+    StepReport.__name__: ReportHead,
+}
 _REPLY_TYPES: dict[str, type[Reply]] = {cls.__name__: cls for cls in get_args(Reply)}
 
 
@@ -143,10 +152,10 @@ def encode_message(message: SiteMessage | Reply) -> list[Part]:
     """Returns a part for each kind of tensor."""
     name = type(message).__name__
     if not isinstance(message, StepReport):
-        return [Part([name, *list_fields(message)], "sample" if isinstance(message, Delivery) else "")]
-    parts = [Part([name, *list_fields(replace(message, updates=[], calls={}))])]
-    parts += [Part([step, *list_fields(call)], "input") for step, call in message.calls.items()]
-    parts += [Part([type(update).__name__, *list_fields(update)], "feedback") for update in message.updates]
+        return [Part([name, to_dict(message)], "sample" if isinstance(message, Delivery) else "")]
+    parts = [Part([name, to_dict(replace(message, updates=[], calls={}))])]
+    parts += [Part([step, to_dict(call)], "input") for step, call in message.calls.items()]
+    parts += [Part([type(update).__name__, to_dict(update)], "feedback") for update in message.updates]
     return parts
 
 
@@ -163,37 +172,37 @@ def decode_site_message(
     """Raises PeerError if the message is invalid."""
     with blame_sender(site):
         head, *requests = parts
-        message = _decode_named(_SITE_TYPES, head)
+        message = _decode_named(_HEAD_TYPES, head)
         match message:
             case Hello():
                 check_request(message.begin, size)
             case PreviewRequest():
                 check_request(message.call, size)
-            case StepReport():
+            case ReportHead():
                 return _add_requests(message, requests, size, known)
         return message
 
 
 def _add_requests(
-    report: StepReport, parts: Sequence[object], size: GeneratorSize, known: KnownFeedback
+    head: ReportHead, parts: Sequence[object], size: GeneratorSize, known: KnownFeedback
 ) -> StepReport:
-    check_labels(report.labels)
+    check_labels(head.labels)
     calls = {}
     updates: list[Update] = []
     for part in parts:
         match part:
-            case [int(step), *values]:
+            case [int(step), values]:
                 calls[step] = decode(Call, values)
                 check_request(calls[step], size)
             case _:
                 updates.append(known.restore(_decode_named(_UPDATE_TYPES, part)))
                 check_request(updates[-1], size)
-    return replace(report, updates=updates, calls=calls)
+    return StepReport(**vars(head), updates=updates, calls=calls)
 
 
 def _decode_named(types: Mapping[str, type[_T]], part: object) -> _T:
     match part:
-        case [str(name), *values] if name in types:
+        case [str(name), values] if name in types:
             return decode(types[name], values)
     raise ValueError(f"expected one of {', '.join(types)}")
 

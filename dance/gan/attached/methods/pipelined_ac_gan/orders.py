@@ -9,8 +9,8 @@ from dance.gan.attached.base import trees
 from dance.gan.attached.base.loaders import BatchSource, Marker
 from dance.gan.attached.base.role import Progress, Role
 from dance.gan.attached.base.sampler import Sampler, split_arguments
+from dance.gan.attached.base.trees import find_tensors
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
-from dance.gan.attached.diagnostics.habits import find_tensors
 from dance.gan.attached.methods.pipelined_ac_gan.reuse import Keeper, Kept
 from dance.gan.attached.protocol.noise_division import LabelReporter
 from dance.gan.attached.protocol.requests import (
