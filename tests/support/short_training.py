@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from frozen_runs import RUNS as SHORT
 from own_networks import LATENT
+from short_runs import RUNS as SHORT
 from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange

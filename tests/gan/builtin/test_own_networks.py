@@ -14,9 +14,9 @@ import numpy as np
 import own_networks
 import pytest
 import torch
-from frozen_runs import RUNS
 from own_networks import LATENT, Discriminator, Generator
 from safetensors.torch import load_file
+from short_runs import RUNS
 from torch import Tensor, nn
 from torch.nn.functional import softplus
 

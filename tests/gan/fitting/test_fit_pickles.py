@@ -28,7 +28,9 @@ def test_an_index_and_its_dataset(tmp_path):
     fit = Fit(size=32, channels=3)
     old_dataset = object.__new__(FolderDataset)
     vars(old_dataset).update(_images=index.train, _fit=fit, _labels={"": 4}, _cache={})
-    image, label = reload(old_dataset, b"folder_dataset\nFolderDataset", b"folder_index\nFolderDataset")[1]
+    image, label = reload(
+        old_dataset, b"sites.folder_dataset\nFolderDataset", b"folder_index\nFolderDataset"
+    )[1]
     assert torch.equal(image, FolderDataset(index.train, fit)[1][0])
     assert label == 4
 
