@@ -7,7 +7,7 @@ The docstring of each field is the help text of its flag. Nested configs such as
     defaults, image_blocks             values that depend on the algorithm, the model or the images
     validation, acgan_validation       the checks before a run starts
     flag_groups, simulation, process   the order of the help, simulated nodes, and device and terminal
-    data_paths, old_settings           how a run stores the path of its data; the migration of saved settings
+    data_paths, migration              how a run stores the path of its data; the migration of saved settings
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any, Literal, get_args
 
 from dance.base.moved import allow_former_names
+from dance.gan.builtin.config.migration import migrate_settings
 from dance.gan.builtin.config.model_specs import MODEL_SPECS
 from dance.gan.builtin.config.model_specs import PAINTER as PAINTER
-from dance.gan.builtin.config.old_settings import migrate_settings
 from dance.gan.builtin.config.settings import (
     MESSAGE_NAMES,
     AcganConfig,

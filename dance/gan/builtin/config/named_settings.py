@@ -16,7 +16,7 @@ from typing import Any
 from dance.base.read_text import read_json, read_toml
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
-from dance.gan.builtin.config.old_settings import migrate_settings
+from dance.gan.builtin.config.migration import migrate_settings
 from dance.gan.builtin.config.settings import choices_of
 from dance.gan.builtin.config.specs import ALIASES, CODEC_KINDS
 
