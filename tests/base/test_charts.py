@@ -8,7 +8,7 @@ import pytest
 
 from dance.base import charts
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+pytestmark = pytest.mark.filterwarnings("error::UserWarning", "ignore::DeprecationWarning")
 
 
 def read_texts(url: str) -> list[str]:
