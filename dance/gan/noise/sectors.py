@@ -29,12 +29,16 @@ class SectorState(TypedDict):
     weights: dict[int, float]
     is_used: bool
     is_halved: bool
+    without: list[str]
     unlike_sites: list[int]
     labels: dict[str, Any]
 
 
 class Sectors:
     """The division of the noise among the sites, as one rank knows it."""
+
+    without: frozenset[str] = frozenset()
+    """The rules that a resumed run has never had. They stay off, as if the script had named them."""
 
     def __init__(
         self, rank: int = 0, weights: Mapping[int, float] | None = None, *, is_halved: bool = False
@@ -110,6 +114,7 @@ class Sectors:
             "weights": dict(self.weights),
             "is_used": self.is_used,
             "is_halved": self.is_halved,
+            "without": sorted(self.without),
             "unlike_sites": list(self.unlike_sites),
             "labels": asdict(self.labels),
         }
@@ -123,6 +128,7 @@ class Sectors:
         """Loads how the run draws its noise, but not its sites."""
         self.is_used = state["is_used"]
         self.is_halved = state["is_halved"]
+        self.without = frozenset(state["without"])
         self.unlike_sites = list(state["unlike_sites"])
         self.labels = LabelCounts(**state["labels"])
         self.is_guessed = False

@@ -35,7 +35,17 @@ def test_a_run_keeps_the_sectors_of_its_release(later_keys):
     sectors = Sectors()
     sectors.load_state_dict(state["sectors"])
     assert sectors.is_halved == (not later_keys)
+    assert sectors.without == {"label_groups"}
     assert convert_gan_state(state) == state
+
+
+@pytest.mark.parametrize(("follows_labels", "without"), [(True, []), (False, ["label_groups"])])
+def test_a_run_that_ignored_labels_goes_on_without_that_rule(follows_labels, without):
+    state = convert_gan_state(
+        {"sectors": {"weights": {}, "is_halved": False, "follows_labels": follows_labels}}
+    )
+    assert state["sectors"]["without"] == without
+    assert "follows_labels" not in state["sectors"]
 
 
 def test_a_state_of_version_0_4_begins_like_a_new_run():

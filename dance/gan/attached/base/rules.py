@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from typing import Literal, TypeAlias
+from typing import Literal, TypeAlias, cast
 
 from dance.codecs import Eden
 from dance.gan.attached.base.sector_marks import SectorKind
@@ -145,6 +145,8 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None, *, has_offset
     if sectors is None:
         return choice.resolve(choice, History(has_offsets=has_offsets))
     kind: SectorKind = "halves" if sectors.is_halved else "directions"
+    if sectors.without:
+        choice = replace(choice, without=choice.without | cast(frozenset[Rule], sectors.without))
     if sectors.is_halved and choice.layout == "data-parallel":
         choice = _keep_plain_steps(choice)
     return choice.resolve(choice, History(sectors=kind if sectors.is_used else None, has_offsets=has_offsets))

@@ -59,12 +59,15 @@ def convert_gan_state(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _convert_sectors(state: Mapping[str, Any]) -> dict[str, Any]:
-    """A run of 0.5 keeps its halves. Labels are counted from now on if the run has not done so."""
+    """A run keeps its division of the noise: into halves under 0.5, and without labels under 0.6."""
+    sectors = dict(state)
+    follows_labels = sectors.pop("follows_labels", False)  # from 0.7 to 0.13
     return {
         "is_halved": True,
+        "without": [] if follows_labels else ["label_groups"],
         "unlike_sites": [],
         "labels": {"calls": 0, "rows": 0, "counts": {}},
-        **state,
+        **sectors,
     }
 
 

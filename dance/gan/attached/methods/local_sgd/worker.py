@@ -256,7 +256,7 @@ class Worker(Role):
     def _follow_conditions(self) -> None:
         """Gives this site all of the noise if it has labels or other conditions, which no other may have."""
         sectors = self.sectors
-        may_change = sectors.is_used and "label_groups" not in self._choice.without
+        may_change = sectors.is_used and "label_groups" not in self._choice.without | sectors.without
         if may_change and self._conditions.has_seen_conditions():
             sectors.unlike_sites = [site for site in sectors.weights if site != self._rank]
 
