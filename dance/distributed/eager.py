@@ -23,7 +23,7 @@ def run_eagerly(function: Callable[_P, _T]) -> Callable[_P, _T]:
         if "torch._dynamo" not in sys.modules:
             return function(*args, **kwargs)
         if untraced is None:
-            untraced = torch.compiler.disable(function)
+            untraced = torch.compiler.disable(function)  # type: ignore[no-untyped-call]
         return untraced(*args, **kwargs)
 
     return call

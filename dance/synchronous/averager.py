@@ -3,7 +3,7 @@
 Only the *active* parameters travel: those that have lately had a gradient at some rank. So frozen ones cost
 nothing, even in an optimizer. Each round carries a *tally*: the sum of the ranks' weights, and for each
 parameter the ranks that have a gradient. It also counts the ranks that mask each gradient, and those that
-discard gradients habitually. Either makes the next rounds *fine*: all gradients then get a fine codec.
+discard gradients habitually. In the next rounds after either, all gradients get a fine codec.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ calls of `compress_all` that are in force, and `tags` their gloo tags.
 Terms:
 
 - The *rules* are the arguments of `compress_all`: a codec for each of *sums* (reductions), *pairs* (send,
-  receive and all-to-all) and *copies* (gathers and broadcast).
+  receive and all-to-all) and copies (gathers and broadcast).
 - A call is *even* if all ranks are known to pass the same sizes.
 - A *boxed* handle is a `Work` in the form that torch's operators return.
 - A *holder* is the C++ handle that owns a `Pending`, and so keeps it alive.

@@ -13,12 +13,13 @@ from dance.gan import attach
 pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore:attach")]
 WAYS = {
     "default": {},
+    "gossip": {"every": 1},
     "ac-gan": {"method": "ac-gan"},
     "pipeline": {"method": "ac-gan", "pipeline": 1},
     "data-parallel": {"layout": "data-parallel"},
     "synchronous": {"method": "synchronous"},
 }
-SELF_STEPPING = ["default", "ac-gan", "pipeline", "data-parallel"]
+SELF_STEPPING = ["gossip", "ac-gan", "pipeline", "data-parallel"]
 CENTRES = torch.tensor([[-1.5, 0.0], [1.5, 0.0]])
 
 
@@ -87,16 +88,30 @@ def test_with_plain_noise_each_sample_is_scored_alone_and_the_run_resumes_exactl
     run_ranks(check_rule, 2, way)
 
 
-def check_habits(rank):
+def train_dcgan(rank):
+    sees_batch, weights, state = score_alone(rank, "default")
+    assert sees_batch
+    assert (state["method"]["sharing"], state["method"]["batch_norm"]) == ("mean", "all-sites")
+    assert torch.equal(score_alone(rank, "default", 2, score_alone(rank, "default", 1)[2])[1], weights)
+    return weights.tolist()
+
+
+def test_by_default_the_sites_of_a_dcgan_have_one_discriminator_and_resume_exactly():
+    first, second = run_ranks(train_dcgan, 2)
+    assert first == second
+
+
+def check_habits(rank, way):
     for habit in ("bfloat16", "autocast", "compile"):
-        sees_batch, weights, _ = score_alone(rank, "default", habit=habit)
-        assert not sees_batch, habit
+        sees_batch, weights, _ = score_alone(rank, way, habit=habit)
+        assert sees_batch == (way == "default"), habit
         assert weights.isfinite().all(), habit
 
 
 @pytest.mark.slow
-def test_that_holds_with_the_habits_of_scripts():
-    run_ranks(check_habits, 2)
+@pytest.mark.parametrize("way", ["default", "gossip"])
+def test_that_holds_with_the_habits_of_scripts(way):
+    run_ranks(check_habits, 2, way)
 
 
 class Painter(nn.Module):

@@ -2,7 +2,7 @@
 
 torch needs a default group beside those of dance, and libraries use whichever they find: torchmetrics gathers
 the features of each image over it. So this one has no connections. It passes sums, barriers and messages to
-named ranks on to a *carrier*, a gloo group of all ranks, and refuses every gather.
+named ranks on to its `carrier`, a gloo group of all ranks, and refuses every gather.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from dance.gan.builtin.compare.curves import MEGABYTES, ROUNDS, VIRTUAL, WALL, A
 from dance.gan.builtin.compare.folder import Finished, by_label
 from dance.gan.builtin.compare.tables import ResultTable, build_equal_bytes_table, build_results_table
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.data_paths import make_stand_in
+from dance.gan.builtin.config.data_paths import make_placeholder
 from dance.gan.builtin.config.named_settings import flatten_settings
 
 # These are not settings of a method, or the report names them elsewhere.
@@ -63,8 +63,8 @@ def build_contents(runs: Sequence[Finished], command: str, references: Sequence[
     title = " · ".join(by_label(runs))
     for path in {run.config.data for run in runs}:
         pattern = rf"--data[ =]({re.escape(shlex.quote(path))}|{re.escape(path)})"
-        command = re.sub(pattern, f"--data {make_stand_in(path)}", command)
-    runs = [replace(run, config=replace(run.config, data=make_stand_in(run.config.data))) for run in runs]
+        command = re.sub(pattern, f"--data {make_placeholder(path)}", command)
+    runs = [replace(run, config=replace(run.config, data=make_placeholder(run.config.data))) for run in runs]
     data = _common_setting(runs, "data")
     if data in list_dataset_names():
         title = f"{data}: {title}"

@@ -19,7 +19,7 @@ from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.algorithms.base import EvaluatedGenerator
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.data_paths import PRIVATE, hide_data, make_stand_in
+from dance.gan.builtin.config.data_paths import PRIVATE, hide_data, make_placeholder
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.metrics import Evaluation, Evaluator, usefulness
 from dance.gan.builtin.metrics.network import BATCH
@@ -158,7 +158,7 @@ class RunFolder(RunWriter):
         config = self.config
         summary: dict[str, Any] = {
             "algorithm": config.algorithm,
-            "data": make_stand_in(config.data),
+            "data": make_placeholder(config.data),
             "partition": config.partition,
             "nodes": config.num_nodes,
             "rounds": line["round"],

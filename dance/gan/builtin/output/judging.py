@@ -26,7 +26,7 @@ from dance.data.sets.sources import BUILT_IN, list_dataset_names
 from dance.data.surveys import find_test_folder
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.data_paths import make_stand_in
+from dance.gan.builtin.config.data_paths import make_placeholder
 from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.trained import load_trained
@@ -66,7 +66,7 @@ class Judged:
     def to_json(self) -> dict[str, Any]:
         """Returns the scores, settings and notes as JSON values, without the path of the real images."""
         rows = {name: asdict(row) for name, row in self.rows.items()}
-        settings = {**self.settings, "data": make_stand_in(self.settings["data"])}
+        settings = {**self.settings, "data": make_placeholder(self.settings["data"])}
         return {**settings, "real": asdict(self.real), "rows": rows, "notes": list(self.notes)}
 
     def sheet(self) -> bytes:
