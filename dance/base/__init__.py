@@ -1,4 +1,4 @@
-"""Helpers for all other packages: files, text, processes, snapshots, and import paths of earlier versions.
+"""Helpers for all other packages: files, text, processes, snapshots, and lazy imports.
 
 files, store, packing                atomic writes, the checkpoint store, and states as safetensors
 snapshot, other_world                snapshots of per-rank state, and their refusal by all ranks
@@ -10,5 +10,5 @@ program, startup, site_names         a user's program under `dance run` or `danc
 threads, interrupts                  the usable cores, and blocks that Ctrl-C must not end
 tcp, outbox                          measurements of connections, and counts of sent messages
 patching, instances                  changes to foreign objects and their undoing; the search for such objects
-lazy, moved, spelling                lazy names, old import paths, and aliases of arguments
+lazy, moved, spelling                lazy names, the classes of old pickles, and aliases of arguments
 """

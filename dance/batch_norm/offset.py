@@ -116,10 +116,6 @@ class Offset:
         self._records.clear()
         self._count = 0
 
-    def suspend(self) -> None:
-        """Leaves this site's pairs as they are, until the next `compare`."""
-        self._has_offset = False
-
     def _add(self, pair: Pair, *, lacks_variance: bool) -> None:
         if self._is_moments:
             self._detect_alternation(pair)

@@ -19,10 +19,11 @@ pytest.importorskip("markdown_it")
 from markdown_it import MarkdownIt
 
 from dance.base.write_text import escape_invisible
-from dance.gan.builtin.compare import Finished, parse_methods, report
+from dance.gan.builtin.compare import report
 from dance.gan.builtin.compare.command import print_table
 from dance.gan.builtin.compare.contents import Contents, build_contents
-from dance.gan.builtin.compare.plan import plan
+from dance.gan.builtin.compare.folder import Finished
+from dance.gan.builtin.compare.plan import parse_methods, plan
 from dance.gan.builtin.config import RunConfig
 
 NAMES = (

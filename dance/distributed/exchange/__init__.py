@@ -22,7 +22,6 @@ with needed_by(__name__):
     from dance.distributed.exchange.message import Exchange, Expected, Message
     from dance.distributed.exchange.process_group import ProcessGroupExchange
     from dance.distributed.exchange.simulated import SimulatedExchange
-    from dance.distributed.exchange.traffic import Count as Count
     from dance.distributed.exchange.traffic import Meters as Meters
     from dance.distributed.exchange.traffic import Traffic
 

@@ -31,7 +31,6 @@ from processes import HANGS_S, wait_for
 from dance import cli
 from dance.base import charts
 from dance.data import load
-from dance.gan.builtin.compare import Finished, execute, parse_methods, read_run
 from dance.gan.builtin.compare.command import CompareConfig, label_runs, plan_comparison
 from dance.gan.builtin.compare.contents import build_contents
 from dance.gan.builtin.compare.curves import (
@@ -43,11 +42,11 @@ from dance.gan.builtin.compare.curves import (
     extract_points,
     metric_at_budget,
 )
-from dance.gan.builtin.compare.folder import mark_diverged, state_of
-from dance.gan.builtin.compare.plan import PlannedRun, geometric_rounds, plan
+from dance.gan.builtin.compare.folder import Finished, mark_diverged, read_run, state_of
+from dance.gan.builtin.compare.plan import PlannedRun, geometric_rounds, parse_methods, plan
 from dance.gan.builtin.compare.references import as_webp
 from dance.gan.builtin.compare.report import find_codec_spans
-from dance.gan.builtin.compare.running import Ended, train_to_end
+from dance.gan.builtin.compare.running import Ended, execute, train_to_end
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.named_settings import flatten_settings
 from dance.gan.builtin.runner.engine import train

@@ -11,11 +11,11 @@ from torch.func import functional_call, stack_module_state, vmap
 from torch.nn.functional import softplus
 
 from dance.gan.builtin.config import MODELS, RunConfig
-from dance.gan.builtin.models import FlatModule, Models, NetShape, SpectralConv2d, SpectralLinear
+from dance.gan.builtin.models import FlatModule, Models, NetShape
 from dance.gan.builtin.models.build import discriminator, generator, seeded_discriminator
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.custom import factory_named, registered
-from dance.gan.builtin.models.layers import one_hot
+from dance.gan.builtin.models.layers import SpectralConv2d, SpectralLinear, one_hot
 
 CONFIG = RunConfig(latent=5, g_widths=(7,), d_widths=(6, 5), channels=4)
 CASES = [

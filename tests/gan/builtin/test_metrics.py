@@ -65,7 +65,7 @@ def test_counts_and_ranges(evaluator: Evaluator, digits: ImageData) -> None:
     assert result.class_histogram is not None
     assert len(result.class_histogram) == 10
     assert sum(result.class_histogram) == pytest.approx(1)
-    assert result.classes_drawn == 10
+    assert min(result.class_histogram) > 0.02
     assert result.entropy == pytest.approx(math.log(10), abs=0.01)
 
 
@@ -74,7 +74,7 @@ def test_order_by_noise_and_by_missing_classes(evaluator: Evaluator, digits: Ima
     assert [r.fid for r in by_noise] == sorted(r.fid for r in by_noise)
     assert [r.score for r in by_noise] == sorted((r.score or 0 for r in by_noise), reverse=True)
     half = evaluator.evaluate(drawn(digits, classes=5))
-    assert half.classes_drawn == 5
+    assert sum(share > 0.02 for share in half.class_histogram) == 5
     assert half.score is not None
     assert 4 < half.score < 6
     assert half.fid > by_noise[0].fid
@@ -216,7 +216,7 @@ def test_images_without_labels_have_an_fid_only(one_class: bool, tmp_path: Path)
         data = replace(data, labels=zeros, test_labels=zeros, num_classes=1)
     evaluator = Evaluator(data, cache_dir=tmp_path, num_images=300)
     result = evaluator.evaluate(lambda n: small(labels=False, seed=2).images[:n])
-    assert (result.score, result.class_histogram, result.entropy, result.classes_drawn) == (None,) * 4
+    assert (result.score, result.class_histogram, result.entropy) == (None,) * 3
     assert evaluator.accuracy is None
     worse = evaluator.evaluate(lambda n: torch.ones(n, 1, 8, 8))
     assert 0 <= result.fid < worse.fid

@@ -73,7 +73,7 @@ def test_joined_generators_draw_all_classes(house: Path, tmp_path: Path) -> None
 def test_files_that_do_not_fit_are_refused(house: Path, tmp_path: Path) -> None:
     one = house / "Aachen.private"
     with pytest.raises(DanceError, match="no node has enough images of class"):
-        by_hand.join_private([one], tmp_path / "run")
+        by_hand.join([one], tmp_path / "run")
     np.savez(house / "small.npz", images=np.zeros((900, 5, 5), np.uint8), labels=np.arange(900) % 3)
     main(
         [
@@ -88,11 +88,11 @@ def test_files_that_do_not_fit_are_refused(house: Path, tmp_path: Path) -> None:
         ]
     )
     with pytest.raises(DanceError, match=r"are 5 x 5 grey, in .* 8 x 6 grey"):
-        by_hand.join_private([one, house / "small"], tmp_path / "run")
+        by_hand.join([one, house / "small"], tmp_path / "run")
     damaged = tmp_path / "damaged"
     damaged.write_bytes(one.read_bytes()[:-1])
     with pytest.raises(DanceError, match="damaged or not complete"):
-        by_hand.join_private([damaged], tmp_path / "run")
+        by_hand.join([damaged], tmp_path / "run")
 
 
 def test_a_private_generator_can_be_looked_at(house: Path, tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ def test_a_private_generator_can_be_looked_at(house: Path, tmp_path: Path) -> No
 def test_a_late_file_gives_the_generator_of_all(house: Path, tmp_path: Path, no_export: None) -> None:
     files = [house / f"{name}.private" for name in NAMES]
     by_hand.join(files, tmp_path / "once")
-    assert by_hand.join_private(files[1:], tmp_path / "late") == NAMES[1:]
+    assert by_hand.join(files[1:], tmp_path / "late").names == NAMES[1:]
     for _ in range(2):  # a copy of a file counts once
         assert by_hand.join(files[:1], tmp_path / "late").names == NAMES
     assert torch.equal(*(load_generator(tmp_path / run).sample(30) for run in ("once", "late")))

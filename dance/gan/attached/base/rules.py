@@ -17,6 +17,7 @@ from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.noise.sectors import Sectors
 
 Layout: TypeAlias = Literal["model-parallel", "data-parallel"]
+# "all-sites" is the argument "all-nodes", spelled as checkpoints store it.
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
 SharingKind: TypeAlias = Literal["gossip", "mean", "none", "local-sgd", "gradients"]

@@ -70,7 +70,7 @@ class AcGan(MethodSpec):
         self.refuse_exact_batch_norm(options)
         self.refuse_extra_steps(options)
         if options.choice.batch_norm == "all-sites":
-            self.refuse("leaves the networks as they are", 'batch_norm="all-sites"')
+            self.refuse("leaves the networks as they are", 'batch_norm="all-nodes"')
 
     def resolve(self, choice: Choice, history: History) -> Method:
         every = choice.every or 1

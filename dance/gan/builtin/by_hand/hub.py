@@ -66,6 +66,7 @@ class Joined:
     evaluation: Evaluation | None = None
 
 
+@plain_torch()
 def join(
     generators: Iterable[str | Path], out: str | Path, *, data: str | Path | ImageData | None = None
 ) -> Joined:
@@ -91,28 +92,26 @@ def join(
         missing = join(["clinic-a.generator", "clinic-b.generator"], "runs/joined").missing
     """
     paths = list(generators)
-    kind = "generator"
-    if paths:
-        first_kind = read(paths[0]).kind
-        if first_kind in (PRIVATE, GAUSSIANS):
-            kind = first_kind
-    return _join(paths, kind, out, data)
-
-
-def join_private(files: Sequence[str | Path], out: str | Path) -> tuple[str, ...]:
-    """Calls `join` for files of `private` only, as in ``join_private(["a.private"], "runs/joined")``.
-
-    Args:
-        files: The files that the nodes have sent.
-        out: The folder of the run.
-
-    Returns:
-        The names of all nodes in the run.
-
-    Raises:
-        DanceError: As `join`, and for a file of another kind.
-    """
-    return _join(files, PRIVATE, out, None).names
+    if not paths:
+        raise DanceError("no generator to join; name the files that the nodes have sent")
+    first_kind = read(paths[0]).kind
+    kind = first_kind if first_kind in (PRIVATE, GAUSSIANS) else "generator"
+    new_files = [read(path, kind) for path in paths]
+    out = Path(out).expanduser()
+    with lock_folder(out, make_session_id(), say), use_torch_threads(1):
+        inputs = _collect_inputs(new_files, out)
+        real_data = None if data is None else _load_real_data(data, inputs.reference, inputs.shape)
+        mixture = _merge(inputs)
+        evaluation = _write_run_folder(inputs, mixture, real_data, out)
+        export_run(out)
+    names = tuple(name for name in inputs.node_names if name in inputs.files)
+    return Joined(
+        folder=out,
+        names=names,
+        missing=inputs.missing_names,
+        share=mixture.missing_share,
+        evaluation=evaluation,
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,31 +142,6 @@ class _Mixture:
     generator: Hub | PrivateGenerator | gaussians.Hub
     classes: tuple[str, ...]
     missing_share: float = 0.0
-
-
-@plain_torch()
-def _join(
-    paths: Sequence[str | Path], kind: str, out: str | Path, data: str | Path | ImageData | None
-) -> Joined:
-    """Implements `join` for files that must all be of one kind."""
-    new_files = [read(path, kind) for path in paths]
-    if not new_files:
-        raise DanceError("no generator to join; name the files that the nodes have sent")
-    out = Path(out).expanduser()
-    with lock_folder(out, make_session_id(), say), use_torch_threads(1):
-        inputs = _collect_inputs(new_files, out)
-        real_data = None if data is None else _load_real_data(data, inputs.reference, inputs.shape)
-        mixture = _merge(inputs)
-        evaluation = _write_run_folder(inputs, mixture, real_data, out)
-        export_run(out)
-    names = tuple(name for name in inputs.node_names if name in inputs.files)
-    return Joined(
-        folder=out,
-        names=names,
-        missing=inputs.missing_names,
-        share=mixture.missing_share,
-        evaluation=evaluation,
-    )
 
 
 def _collect_inputs(new_files: Sequence[File], out: Path) -> _Inputs:

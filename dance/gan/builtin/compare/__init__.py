@@ -8,9 +8,3 @@ method.
     folder, contents, tables, curves   what is read from a run, and what the reports show
     report                             the files of a comparison
 """
-
-from dance.gan.builtin.compare.folder import Finished, read_run
-from dance.gan.builtin.compare.plan import Method, PlannedRun, parse_methods
-from dance.gan.builtin.compare.running import Ended, execute
-
-__all__ = ["Ended", "Finished", "Method", "PlannedRun", "execute", "parse_methods", "read_run"]

@@ -22,7 +22,6 @@ from typing import Any, Literal, get_args
 from dance.base.moved import allow_former_names
 from dance.gan.builtin.config.migration import migrate_settings
 from dance.gan.builtin.config.model_specs import MODEL_SPECS
-from dance.gan.builtin.config.model_specs import PAINTER as PAINTER
 from dance.gan.builtin.config.settings import (
     MESSAGE_NAMES,
     AcganConfig,

@@ -2,7 +2,7 @@
 
 from dance.errors import needed_by
 
-with needed_by("dance.gan.metrics"):
+with needed_by(__name__):
     from dance.gan.builtin.metrics.evaluator import NOT_MEASURED, Evaluation, Evaluator
     from dance.gan.builtin.metrics.usefulness import Usefulness, usefulness
 

@@ -29,7 +29,7 @@ from dance.gan.common.torch_defaults import plain_torch
 if TYPE_CHECKING:
     from torchmetrics.image.fid import FrechetInceptionDistance
 
-_DRAWN_SHARE = 0.02  # a class or mode counts as covered above this share of the samples
+_DRAWN_SHARE = 0.02  # a mode counts as covered above this share of the samples
 _MODE_RADIUS = 4.0  # the largest distance of a point from its mode, in deviations
 # KID is a mean over random subsets (Binkowski et al. 2018, section 4), of all images where there are fewer.
 _KID_SUBSET_SIZE = 1000
@@ -65,13 +65,6 @@ class Evaluation:
     kid: float | None = None
     modes: int | None = None
     near: float | None = None
-
-    @property
-    def classes_drawn(self) -> int | None:
-        """The number of classes with over 2 % of the generated images."""
-        if self.class_histogram is None:
-            return None
-        return sum(share > _DRAWN_SHARE for share in self.class_histogram)
 
 
 NOT_MEASURED = Evaluation(score=None, fid=None, class_histogram=None, entropy=None, num_images=0, num_real=0)

@@ -13,14 +13,10 @@ from typing import TYPE_CHECKING, Any
 from dance.base.files import clear_leftovers, explain_write_errors, to_json_value, write_atomic, write_file
 from dance.errors import DanceError, UnavailableError
 from dance.gan.builtin.config.data_paths import PRIVATE, hide_data
-
-# Names that programs import from here.
 from dance.gan.common.pictures import curves_png, samples_png
 
 if TYPE_CHECKING:
     import torch
-
-plain = to_json_value  # its released name
 
 EVALUATION = "evaluation.json"  # of `dance train --judge`
 # What a run writes, besides sent*.json.

@@ -41,7 +41,7 @@ _ADVICE = (
     ". To choose when gradients are averaged, call gan.average_gradients(optimizer) once before the loop, "
     "and then before each optimizer's clipping and step. Until that call, a site reads and changes only its "
     "own gradients. So it does with what the generator's pass leaves in the discriminator; to read their "
-    "mean after the last step, as under version 0.7, call gan.average_gradients(d_optimizer) there too"
+    "mean after the last step, call gan.average_gradients(d_optimizer) there too"
 )
 
 
