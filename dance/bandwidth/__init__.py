@@ -8,11 +8,26 @@ iperf, iperf_json, iperf_text   traces from the logs of iperf3
 migration                       the meters of version 0.5 and earlier
 """
 
-from dance.bandwidth.link import Link, Links, parse_links
+from typing import TYPE_CHECKING
+
 from dance.bandwidth.meter import LinkEstimate, LinkInfo, LinkMeter, TcpEstimate
-from dance.bandwidth.readers import read_trace
 from dance.bandwidth.reading import Reading
-from dance.bandwidth.trace import Trace, parse_trace
+from dance.base.lazy import offer_lazily
+
+# Only simulations need these.
+if TYPE_CHECKING:
+    from dance.bandwidth.link import Link, Links, parse_links
+    from dance.bandwidth.readers import read_trace
+    from dance.bandwidth.trace import Trace, parse_trace
+else:
+    __getattr__, __dir__ = offer_lazily(
+        __name__,
+        {
+            "link": ["Link", "Links", "parse_links"],
+            "readers": ["read_trace"],
+            "trace": ["Trace", "parse_trace"],
+        },
+    )
 
 __all__ = [
     "Link",

@@ -13,15 +13,25 @@ Terms:
 - The *origin* of images is the file, array or dataset that error messages name.
 """
 
+from typing import TYPE_CHECKING
+
+from dance.base.lazy import offer_lazily
 from dance.data.common.images import ImageData
 from dance.data.common.picture import Fit
 from dance.data.load import load
-from dance.data.sets.dataset import from_dataset
-from dance.data.sets.sources import fetch
 from dance.data.sites.folder_dataset import FolderDataset
 from dance.data.sites.folder_index import FolderIndex
 from dance.data.sites.layout import Layout
 from dance.data.surveys import index_folder
+
+# `dance fit` reads only folders.
+if TYPE_CHECKING:
+    from dance.data.sets.dataset import from_dataset
+    from dance.data.sets.sources import fetch
+else:
+    __getattr__, __dir__ = offer_lazily(
+        __name__, {"sets.dataset": ["from_dataset"], "sets.sources": ["fetch"]}
+    )
 
 __all__ = [
     "Fit",

@@ -16,14 +16,19 @@ Terms:
 - A *guard* watches a public copy, and raises an alarm if the step size is too large.
 """
 
+from typing import TYPE_CHECKING
+
+from dance.base.lazy import offer_lazily
 from dance.errors import needed_by
 
 with needed_by(__name__):
+    from dance.gossip.step_size import GossipOptions, theory_step_size
+
+# The sites of `gan.attach` need only `node`.
+if TYPE_CHECKING:
     from dance.gossip.choco import ChocoGossip
-    from dance.gossip.step_size import (
-        GossipOptions,
-        theory_step_size,
-    )
+else:
+    __getattr__, __dir__ = offer_lazily(__name__, {"choco": ["ChocoGossip"]})
 
 __all__ = [
     "ChocoGossip",

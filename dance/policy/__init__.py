@@ -22,12 +22,22 @@ Terms:
 - ``path`` is the operating system's estimate of the TCP connections. Names that end in ``_s`` are seconds.
 """
 
+from typing import TYPE_CHECKING
+
+from dance.base.lazy import offer_lazily
 from dance.policy.auto import Auto
 from dance.policy.base import CandidateCost, Cost, Decision, Explanation, Outcome, Policy, Send
 from dance.policy.fixed import Fixed, Schedule
-from dance.policy.log import CallLog
 from dance.policy.per_layer import PerLayer
-from dance.policy.table import Calibration, Table, read_calibration
+
+# The codec "auto" does not need these.
+if TYPE_CHECKING:
+    from dance.policy.log import CallLog
+    from dance.policy.table import Calibration, Table, read_calibration
+else:
+    __getattr__, __dir__ = offer_lazily(
+        __name__, {"log": ["CallLog"], "table": ["Calibration", "Table", "read_calibration"]}
+    )
 
 __all__ = [
     "Auto",

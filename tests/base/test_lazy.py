@@ -9,7 +9,16 @@ from processes import HANGS_S
 
 import dance
 
-PACKAGES = ["dance", "dance.gan", "dance.gan.styled"]
+PACKAGES = [
+    "dance",
+    "dance.bandwidth",
+    "dance.data",
+    "dance.distributed.exchange",
+    "dance.gan",
+    "dance.gan.styled",
+    "dance.gossip",
+    "dance.policy",
+]
 
 
 @pytest.mark.parametrize("name", PACKAGES)

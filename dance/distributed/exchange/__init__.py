@@ -13,6 +13,9 @@ The ``kind`` of a message names its purpose. One process may simulate several no
     traffic, probes                     the counts of bytes, and the timing of some messages
 """
 
+from typing import TYPE_CHECKING
+
+from dance.base.lazy import offer_lazily
 from dance.errors import needed_by
 
 with needed_by(__name__):
@@ -20,10 +23,17 @@ with needed_by(__name__):
     from dance.distributed.exchange.channels import Cadence as Cadence
     from dance.distributed.exchange.channels import Channels as Channels
     from dance.distributed.exchange.message import Exchange, Expected, Message
-    from dance.distributed.exchange.process_group import ProcessGroupExchange
-    from dance.distributed.exchange.simulated import SimulatedExchange
     from dance.distributed.exchange.traffic import Meters as Meters
     from dance.distributed.exchange.traffic import Traffic
+
+# `gan.attach` needs only `Channels`.
+if TYPE_CHECKING:
+    from dance.distributed.exchange.process_group import ProcessGroupExchange
+    from dance.distributed.exchange.simulated import SimulatedExchange
+else:
+    __getattr__, __dir__ = offer_lazily(
+        __name__, {"process_group": ["ProcessGroupExchange"], "simulated": ["SimulatedExchange"]}
+    )
 
 __all__ = [
     "Exchange",
