@@ -151,12 +151,14 @@ def check_changes(rank, folder):
         stats, _, lines = train(rank, method="ac-gan", **source)
         assert stats["steps"] == 6
         assert 'dance.gan: the method changes from "auto" to "ac-gan"' in lines
-    with pytest.raises(ValueError, match="min_nodes is 3, but the run has only 2"):
-        train(rank, min_sites=3)
-    with pytest.raises(ValueError, match="min_nodes is 4, but the run has only 2"):
+    with pytest.raises(ValueError, match="min_nodes is 4, but the run has only 3"):
         train(rank, min_nodes=4)
     with pytest.raises(ValueError, match="method"):
         train(rank, method="ac-gan" if rank else "auto")
+    # Only its loop shows that rank 0 is no site.
+    error, text = (PeerError, "node 0") if rank else (ValueError, "min_nodes is 3, but the run has only 2")
+    with pytest.raises(error, match=text):
+        train(rank, min_sites=3)
 
 
 def test_another_method_is_named(tmp_path):
