@@ -76,6 +76,7 @@ MODULES = [
     "dance.gan",
     "dance.gan.styled",
     "dance.gan.by_hand",
+    "dance.gan.models",
     "dance.errors",
 ]
 # Names that need torch, and so are not in the `__all__` of a module that does without it.

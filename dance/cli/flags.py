@@ -16,7 +16,7 @@ from functools import cache, partial
 from itertools import pairwise
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-_ALIASES = {"methods": ["--algorithms"], "number": ["-n"], "out": ["-o"]}
+_ALIASES = {"number": ["-n"], "out": ["-o"]}
 _METAVARS = {"codec": "CODEC", "codecs": "KIND=CODEC", "methods": "METHOD"}
 _METAVARS |= dict.fromkeys(("sums", "pairs", "copies"), "CODEC")
 # A repetition of these flags adds to their values; that of others replaces them.

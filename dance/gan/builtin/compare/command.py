@@ -81,8 +81,7 @@ class FoldersConfig:
 @dataclass(frozen=True, kw_only=True)
 class CompareConfig:
     methods: tuple[str, ...] = ("experts", "ac-gan", "md-gan", "fl-gan", "standalone")
-    """Algorithms with optional settings: ac-gan:codecs.gossip=int4,label=NAME; or a TOML or JSON file
-    (--algorithms is the earlier name)."""
+    """Algorithms with optional settings: ac-gan:codecs.gossip=int4,label=NAME; or a TOML or JSON file."""
     seeds: tuple[int, ...] = (0, 1, 2)
     """Seeds to run every method with."""
     jobs: int = 1
