@@ -249,7 +249,7 @@ from dance import *
 assert encode is dance.encode
 assert dance.info()["threads"] >= 1
 """
-    assert python(code).count("dance.gossip needs torch") == 2
+    assert python(code).count(" needs torch: pip install torch") == 2
 
 
 @pytest.mark.processes
