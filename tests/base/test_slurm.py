@@ -149,7 +149,7 @@ def test_the_tasks_of_a_sweep_stay_apart_and_say_so(environment, variables, monk
 def test_tasks_resume_together_if_they_saved_together(
     environment, monkeypatch, tmp_path, rank, sites, expected
 ):
-    monkeypatch.setattr(Members, "from_env", lambda: "members")
+    monkeypatch.setattr("dance.gan.attached.launchers.init_members", lambda: "members")
     environment.update(make_step(rank, BLOCK), MASTER_ADDR="head")
     sectors = Sectors(rank, dict.fromkeys(sites, 1.0))
     CheckpointFiles(tmp_path, rank).write(Checkpoint(Position(), {}, [], {}, sectors.state_dict()))

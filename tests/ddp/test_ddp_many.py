@@ -65,11 +65,13 @@ def _calls(rank: int) -> dict[str, int]:
         for number in (FEW, MANY):
             ddp = DistributedDataParallel(Small(number))
             dance.ddp.attach(ddp, codec, min_bytes=0)
-            for _ in range(
-                4
-            ):  # buckets are built anew after the first, what is known of them after the second
+            optimizer = torch.optim.SGD(ddp.parameters(), 1e-3)
+            # Buckets are built anew after the first step, and what is known of them after the second.
+            for _ in range(4):
+                optimizer.zero_grad()
                 loss = ddp()
                 count = calls.of(loss.backward)
+                optimizer.step()
             counts.append(count)
         more[codec] = counts[1] - counts[0]
     return more
@@ -123,9 +125,10 @@ def _all(rank: int, world: int) -> tuple[dict[str, int], dict[str, list[int]], l
     return _calls(rank), _without_ddp(rank), _stacked(rank)
 
 
-def test_the_hook_makes_no_call_for_each_parameter() -> None:
+def test_the_hook_makes_one_call_for_each_parameter() -> None:
+    """That call looks for discarded gradients."""
     for more, _, _ in run_once(_all, 2):  # threads wait for each other in a few calls more or less
-        assert max(more.values()) < (MANY - FEW) / 5, more
+        assert max(more.values()) < 1.2 * (MANY - FEW), more
 
 
 def test_calls_of_local_sgd_and_gossip_grow_no_faster_than_parameters() -> None:

@@ -28,13 +28,14 @@ WORLD = 3
 SLOW = 2
 EXTRA = 2
 CHANGE = 2.0**-6
+START = 0.25
 _RUNS = count()
 
 
 def make(dtype: torch.dtype = torch.float32, **options: Any) -> tuple[nn.Linear, LocalSGD]:
     """Returns a model with a column for each rank, which only that rank changes."""
     model = nn.Linear(WORLD, 8, bias=False, dtype=dtype)
-    nn.init.zeros_(model.weight)
+    nn.init.constant_(model.weight, START)  # zeros would look pruned
     return model, LocalSGD(model, **{"every": 2, "delay": 1, "extra_steps": EXTRA} | options)
 
 
@@ -78,7 +79,7 @@ def all_ranks_move_the_model_equally_far(**options: Any) -> None:
     # Paces 3, 3 and 1 give shares of 1/5, 1/5 and 3/5, so each column moves by 3/5 of a change in a step.
     # The plain mean, with 1 and 1/3, holds for the first two steps, which bounds the difference.
     assert stats["weight"] == pytest.approx(1.8 if is_slow else 0.6)
-    assert (model.weight.float() / CHANGE - 40 * 0.6).abs().max() <= 2.0
+    assert ((model.weight.float() - START) / CHANGE - 40 * 0.6).abs().max() <= 2.0
 
 
 def loops_that_count_extra_steps_still_end_with_one_model() -> None:
@@ -93,7 +94,7 @@ def loops_that_count_extra_steps_still_end_with_one_model() -> None:
         with pytest.warns(UserWarning, match="is_late is False"):
             local.sync()
     assert_equal_everywhere((model.weight.tolist(), local.round, local.stats()["steps"], local.in_sync))
-    assert (WORLD * model.weight[0] / CHANGE).tolist() == pytest.approx([1, 1, 13], rel=1e-5)
+    assert (WORLD * (model.weight[0] - START) / CHANGE).tolist() == pytest.approx([1, 1, 13], rel=1e-5)
 
 
 def resumes_with_a_message_in_flight() -> None:
@@ -121,10 +122,10 @@ def survives_a_new_layer_and_nan() -> None:
     model.bias = nn.Parameter(torch.full((8,), float(dist.get_rank())))
     while local.round < 4:
         take_step(model, local)
-    model.weight.data[0, 0] = torch.nan if dist.get_rank() else 0.0
+    model.weight.data[0, 0] = torch.nan if dist.get_rank() else START
     with pytest.raises(NonFiniteError):
         local.sync()
-    model.weight.data[0, 0] = 0.0
+    model.weight.data[0, 0] = START
     local.sync()
     assert_equal_everywhere(model.weight.tolist())
     assert model.bias.tolist() == [1.0] * 8

@@ -102,9 +102,9 @@ def train(rank, habit, epochs, state=None):
             sees_shift = (judge(real) - judge(real + 3)).abs().max() > 0.05
             for twin in (copy.deepcopy(discriminator), pickle.loads(pickle.dumps(discriminator))):
                 assert (twin.float()(real.float()) - twin(real.float() + 3)).abs().max() < 1e-3
-    assert "forward" not in vars(discriminator[1])
     state = gan.state_dict()
     gan.close()
+    assert "forward" not in vars(discriminator[1])
     return nn.utils.parameters_to_vector(discriminator.parameters()), state, bool(sees_shift)
 
 
@@ -115,7 +115,7 @@ OTHER_HABITS = ("bfloat16", "autocast", "penalty", "compile", "fullgraph")
 def check_habits(rank, habits):
     for habit in habits:
         weights, _, sees_shift = train(rank, habit, 2)
-        assert sees_shift == (habit != "plain noise"), habit
+        assert sees_shift, habit
         _, state, _ = train(rank, habit, 1)
         assert torch.equal(train(rank, habit, 2, state)[0], weights), habit
 
@@ -123,7 +123,7 @@ def check_habits(rank, habits):
 @pytest.mark.processes
 @pytest.mark.filterwarnings("ignore:attach")
 @pytest.mark.parametrize("habits", slow_except([MAIN_HABITS, OTHER_HABITS], MAIN_HABITS))
-def test_sites_with_sectors_see_a_shift_and_resume_exactly(habits):
+def test_sites_see_a_shift_and_resume_exactly(habits):
     run_ranks(check_habits, 3, habits)
 
 

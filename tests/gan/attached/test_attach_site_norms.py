@@ -79,11 +79,12 @@ def check_rule(rank):
     assert (method["sharing"], method["batch_norm"]) == ("mean", "local")
 
     output, *_, method = train(rank, habit="plain noise", batch_norm="auto")
+    torch.testing.assert_close(output, normalize(rank, JOINED))
+    assert (method["sharing"], method["batch_norm"]) == ("mean", "all-sites")
+
+    output, *_, method = train(rank, habit="plain noise", batch_norm="local")
     torch.testing.assert_close(output, normalize(rank, REALS[rank]))
     assert (method["sharing"], method["batch_norm"]) == ("gossip", "local")
-
-    output, *_ = train(rank, habit="plain noise")
-    torch.testing.assert_close(output, normalize(rank, JOINED))
 
     output, *_, method = train(rank, habit="frozen")
     torch.testing.assert_close(output, REALS[rank] / (1 + 1e-5) ** 0.5)

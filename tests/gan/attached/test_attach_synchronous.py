@@ -413,15 +413,13 @@ def measure_look_ahead(_rank, _world):
         g, d = nn.Linear(1, 1, bias=False), nn.Linear(1, 1)
         g_sgd, d_sgd = (torch.optim.SGD(each.parameters(), 1 / 64, momentum) for each in (g, d))
         gan = attach(g, d, g_sgd, d_sgd, method="synchronous", codec="lowrank:bits=32")
-        plain_g = nn.Linear(1, 1, bias=False)
-        plain_g.load_state_dict(g.state_dict())
-        plain_sgd = torch.optim.SGD(plain_g.parameters(), 1 / 64, momentum)
+        weight = g.weight.item()
+        velocity = 0.0
         for _ in gan.batches(range(80)):  # the length fades in up to 0.9**80 = 0.0002
-            previous_weight = plain_g.weight.item()
             descend(g_sgd, g.weight.sum())
-            descend(plain_sgd, plain_g.weight.sum())
-        weight = plain_g.weight.item()
-        lengths[momentum] = (g.weight.item() - weight) / (weight - previous_weight)
+            velocity = momentum * velocity - 1 / 64
+            weight += velocity
+        lengths[momentum] = (g.weight.item() - weight) / velocity
         gan.close()
     return lengths
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from weakref import WeakSet
 
 import torch
 from torch import nn
@@ -21,16 +22,14 @@ class NetworkCopies:
 
     def __init__(self, models: ModelSet) -> None:
         self._networks = [getattr(module, "_orig_mod", module) for module in models.modules]  # if compiled
-        self._copies: list[list[nn.Module]] = [[] for _ in self._networks]
+        self._copies: list[WeakSet[nn.Module]] = [WeakSet() for _ in self._networks]
 
     def search(self) -> None:
         """Adds the present copies. Call it before loading changes the networks, and before training does."""
         for network, copies in zip(self._networks, self._copies, strict=True):
-            found = self._find(network)
-            if found:  # they may be garbage
-                found.clear()
-                gc.collect()
-                copies.extend(copy for copy in self._find(network) if copy not in copies)
+            copies.update(self._find(network))
+        if any(self._copies):  # they may be garbage, such as the networks of an earlier `attach`
+            gc.collect()
 
     def _find(self, network: nn.Module) -> list[nn.Module]:
         others = [module for module in find_instances(type(network)) if module not in self._networks]
@@ -43,7 +42,7 @@ class NetworkCopies:
     def name_copies(self) -> dict[str, nn.Module]:
         """Returns the copy of each network that has exactly one."""
         return {
-            f"copy of network {index}": copies[0]
+            f"copy of network {index}": next(iter(copies))
             for index, copies in enumerate(self._copies)
             if len(copies) == 1
         }
