@@ -383,6 +383,8 @@ def test_tables_that_contradict_each_other_give_no_labels(tmp_path: Path) -> Non
         ("mnist_subset.csv", "", "0 1", ("0", "1")),
         ("trainval_split.txt", "", "0 1 2 3", ("0", "1", "2", "3")),
         ("folds.txt", "", "0 1 2 3", ()),
+        ("iris_train.txt", "", "0 1 2", ("0", "1", "2")),
+        ("scaffold.txt", "", "0 1", ("0", "1")),
         ("fold1.txt", "", "0 1", ("0", "1")),
         ("splits.csv", "image,label", "0 1", ("0", "1")),
         ("a.csv", "image,dataset", "train val", ()),

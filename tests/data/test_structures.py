@@ -91,6 +91,17 @@ def test_a_seg_lies_on_its_series_with_the_smaller_structure_on_top(cosines, kin
         index_folder("ct", layout=Layout(structures="lung"))
 
 
+def test_a_seg_that_is_paired_by_its_name_means_what_it_does_in_a_table():
+    levels = draw_levels()[:1]
+    segment = highdicom.seg.SegmentDescription(1, "liver", codes.SCT.Tissue, codes.SCT.Tissue, "MANUAL")
+    identifiers = (highdicom.UID(), 2, highdicom.UID(), 1, "maker", "model", "1", "1")
+    images = write_series(levels, COSINES[0])
+    highdicom.seg.Segmentation(images, levels > 0, "BINARY", [segment], *identifiers).save_as("ct/0_seg.dcm")
+    index = index_folder("ct")
+    assert list_names(index) == ["liver"]
+    assert_masks_are_the_levels(index)
+
+
 @pytest.mark.parametrize("cosines", COSINES)
 def test_contours_have_the_pixels_whose_centres_they_enclose_and_holes(cosines):
     levels = draw_levels()

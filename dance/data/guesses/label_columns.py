@@ -10,6 +10,7 @@ import re
 from collections.abc import Collection
 from enum import IntEnum
 
+from dance.data.common.case_files import split_words
 from dance.data.common.images import shorten_name
 from dance.data.common.key_names import keep_letters
 from dance.data.common.label_text import clean_label
@@ -32,11 +33,7 @@ _SPLIT_HEADING = re.compile(
     f"(data|dataset|cv|official|strat|{_SPLIT}*)({_DIVISION}|set)(id|idx|index|name|no|num|number)?"
     f"|(is|in|for){_SPLIT}(image|img|set)?"
 )
-# A file that names one split, such as train_split.txt or fold1.txt, has the labels of that split.
-_SPLIT_FILE = re.compile(
-    rf"(?!.*(label|class)|(train|val|test|trainval)_split|.*{_DIVISION}[-_ ]?\d)"
-    r".*(split|partition|fold(?!er)|sets\b|train.*test|is.?(train|test|val))"
-)
+_MAX_SPLITS = 3  # training, validation and test; only folds are more
 _VAGUE_HEADINGS = ("", "value", "code", "flag", "group", "part", "phase", "mode", "id", "k", "n", "cv")
 _CODE = re.compile(r"-?\d|10|true|false|yes|no", re.IGNORECASE)
 
@@ -145,9 +142,25 @@ def _doubt_column(table: Table, column: int, file_name: str) -> Doubt:
     if _SPLIT_HEADING.fullmatch(heading) or (heading and _are_split_names(all_headings)):
         may_be_source = re.match("(data)?(sub)?set", heading)  # as `dataset_id` is
         return Doubt.STRONG if are_codes and not may_be_source else Doubt.WEAK
-    if are_codes and _SPLIT_FILE.match(file_name.lower()):
+    if are_codes and _is_split_file(file_name, len(values - {"-1"})):
         return Doubt.STRONG if heading in _VAGUE_HEADINGS else Doubt.WEAK
     return Doubt.NONE
+
+
+def _is_split_file(name: str, num_codes: int) -> bool:
+    """A file that names one split, such as train_split.txt or fold1.txt, has the labels of that split."""
+    if re.search(rf"label|class|{_DIVISION}[-_ ]?\d", name.lower()):
+        return False
+    words = list(filter(str.isalpha, split_words(name)))
+    splits = [word for word in words if re.fullmatch(_SPLIT, word) and not word.startswith("eval")]
+    if len(splits) == 1:
+        return words[0] == "is"
+    pattern = (
+        "k?folds?|(split|partition)s?|(sub)?sets|test"
+        if num_codes <= _MAX_SPLITS or "cv" in words
+        else "k?folds?"
+    )
+    return any(re.fullmatch(pattern, word) for word in words)
 
 
 def _are_split_names(values: Collection[str]) -> bool:

@@ -37,7 +37,7 @@ def find_table_paths(root: str, images: Collection[str]) -> list[str]:
     for folder in map(Path, set(map(os.path.dirname, images))):
         folders.update(above for above in (folder, *folder.parents) if above.is_relative_to(root))
     paths = [
-        str(path) for x in folders if x.is_dir() for path in x.iterdir() if _may_be_table(path.name.lower())
+        x.path for folder in folders if folder.is_dir() for x in os.scandir(folder) if _may_be_table(x.name)
     ]
     # Many files of one type are one per image, or shards. The tables of other types remain.
     for suffixes in (".txt", ".json", _UNREAD_SUFFIXES):
@@ -48,6 +48,7 @@ def find_table_paths(root: str, images: Collection[str]) -> list[str]:
 
 
 def _may_be_table(name: str) -> bool:
+    name = name.lower()
     is_other = name.startswith((".", "~$")) or name.endswith(LEDGER) or "submission" in name
     return name.endswith(TABLE_SUFFIXES) and not is_other
 
