@@ -67,6 +67,8 @@ class RunEndedError(PeerError):
 # By module: its package, and the extra of pyproject.toml that installs it ("" for a required dependency).
 PACKAGES = {
     "numpy": ("numpy", ""),
+    "chardet": ("chardet", ""),
+    "msgspec": ("msgspec", ""),
     "rich": ("rich", ""),
     "shtab": ("shtab", ""),
     "torch": ("torch", "torch"),

@@ -128,7 +128,7 @@ def test_the_overview_of_a_run_names_every_flag_and_explains_the_rest_on_request
 def test_help_groups_the_commands_by_purpose(capsys: pytest.CaptureFixture[str]) -> None:
     cli.main(["--help"])
     groups = [re.findall(r"^  (\S+)  ", each, re.MULTILINE) for each in capsys.readouterr().out.split("\n\n")]
-    assert next(filter(None, groups)) == ["fit", "sample", "learn", "bench"]
+    assert next(filter(None, groups)) == ["bench", "codecs", "calibrate"]
     assert ["invite", "join"] in groups
     assert [word for each in groups for word in each] == [*cli.COMMANDS]
 
