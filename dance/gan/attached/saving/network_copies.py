@@ -12,6 +12,8 @@ from torch.optim.swa_utils import AveragedModel
 from dance.base.instances import find_instances
 from dance.gan.attached.base.model_set import ModelSet
 
+_ATTACHED: WeakSet[nn.Module] = WeakSet()
+
 
 class NetworkCopies:
     """A copy has the class of a network and, before training, equal parameters in other tensors.
@@ -23,12 +25,15 @@ class NetworkCopies:
     def __init__(self, models: ModelSet) -> None:
         self._networks = [getattr(module, "_orig_mod", module) for module in models.modules]  # if compiled
         self._copies: list[WeakSet[nn.Module]] = [WeakSet() for _ in self._networks]
+        _ATTACHED.update(self._networks)
 
     def search(self) -> None:
         """Adds the present copies. Call it before loading changes the networks, and before training does."""
         for network, copies in zip(self._networks, self._copies, strict=True):
             copies.update(self._find(network))
-        if any(self._copies):  # they may be garbage, such as the networks of an earlier `attach`
+            if len(copies) > 1:  # a notebook may still hold the networks from before each resume
+                copies.difference_update(_ATTACHED)
+        if any(self._copies):  # they may be garbage
             gc.collect()
 
     def _find(self, network: nn.Module) -> list[nn.Module]:
