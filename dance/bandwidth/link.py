@@ -85,7 +85,7 @@ def parse_link(text: str) -> Link:
         ValueError: The text is invalid.
 
     Example:
-        >>> dance.bandwidth.link.parse_link("10mbit,5ms").rate_mbps
+        >>> parse_link("10mbit,5ms").rate_mbps
         10.0
     """
     rates, delay_s = _split_off_delay(text.strip())

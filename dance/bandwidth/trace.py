@@ -125,7 +125,7 @@ def steps(mbps: Sequence[float], *, hold_s: float = 30.0) -> Trace:
         ValueError: ``hold_s`` is not positive, or `Trace` rejects the rates.
 
     Example:
-        >>> trace = dance.bandwidth.trace.steps([100, 10], hold_s=30)
+        >>> trace = steps([100, 10], hold_s=30)
     """
     _check_positive(hold_s=hold_s)
     return _make_even_trace(np.array(mbps, dtype=np.float64), hold_s)
@@ -154,7 +154,7 @@ def markov(
         ValueError: An argument is out of range.
 
     Example:
-        >>> trace = dance.bandwidth.trace.markov([100, 10], seed=1)
+        >>> trace = markov([100, 10], seed=1)
     """
     count = _count_steps(duration_s, step_s)
     if len(mbps) < 2 or not hold_s >= step_s:
@@ -196,7 +196,7 @@ def walk(
         ValueError: An argument is out of range.
 
     Example:
-        >>> trace = dance.bandwidth.trace.walk(20, volatility=0.2)
+        >>> trace = walk(20, volatility=0.2)
     """
     _check_positive(mbps=mbps, volatility=volatility)
     if not 1.0 < span < math.inf:
@@ -226,7 +226,7 @@ def periodic(mbps: float, *, amplitude: float = 0.5, period_s: float = 60.0, ste
         ValueError: An argument is out of range.
 
     Example:
-        >>> trace = dance.bandwidth.trace.periodic(50, amplitude=0.8)
+        >>> trace = periodic(50, amplitude=0.8)
     """
     _check_positive(mbps=mbps)
     if not 0.0 <= amplitude <= 1.0:
@@ -263,7 +263,7 @@ def cellular(
         ValueError: An argument is out of range.
 
     Example:
-        >>> trace = dance.bandwidth.trace.cellular(20, seed=1)
+        >>> trace = cellular(20, seed=1)
     """
     _check_positive(mbps=mbps, deviation=deviation, correlation_s=correlation_s)
     noise = np.random.default_rng(seed).normal(size=_count_steps(duration_s, step_s))

@@ -49,7 +49,7 @@ class HubNode(NodeBase):
         ValueError: ``theta`` or ``reference`` is not such a tensor, or ``order`` is not "fresh".
 
     Example:
-        >>> node = dance.gossip.hub.HubNode(torch.zeros(1000), 1)
+        >>> node = HubNode(torch.zeros(1000), 1)
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class HubRelay:
         ValueError: ``reference`` is not a flat float32 CPU or CUDA tensor, or ``num_nodes`` is below 1.
 
     Example:
-        >>> relay = dance.gossip.hub.HubRelay(torch.zeros(1000), 0, num_nodes=4)
+        >>> relay = HubRelay(torch.zeros(1000), 0, num_nodes=4)
     """
 
     def __init__(

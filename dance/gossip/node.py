@@ -246,7 +246,7 @@ class GossipNode(NodeBase):
         ValueError: The graph is directed or not connected, or an argument does not fit the others.
 
     Example:
-        >>> node = dance.gossip.node.GossipNode(torch.zeros(1000), dance.topology.ring(4), 0)
+        >>> node = GossipNode(torch.zeros(1000), dance.topology.ring(4), 0)
         >>> sorted(node.encode())  # a packet for each peer
         [1, 3]
     """

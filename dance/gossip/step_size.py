@@ -113,7 +113,7 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
         ValueError: The graph is not connected, or the codec has no known contraction.
 
     Example:
-        >>> dance.gossip.step_size.default_step_size("sign", dance.topology.ring(8))
+        >>> default_step_size("sign", dance.topology.ring(8))
         0.5
     """
     codec = to_codec(codec)

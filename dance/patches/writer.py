@@ -55,7 +55,7 @@ class Writer:
 
     Example:
         >>> import io
-        >>> writer = dance.patches.writer.Writer(io.BytesIO())
+        >>> writer = Writer(io.BytesIO())
         >>> writer.add("w", old=("uint8", (3,), [b"abc"]), new=("uint8", (3,), [b"abd"]))
         >>> base, result = writer.close()
     """

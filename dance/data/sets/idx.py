@@ -181,7 +181,7 @@ def read_idx(path: Path, dimensions: int | None = None) -> NDArray[Any]:
         DanceError: The file is damaged, or has another number of ``dimensions`` than given.
 
     Example:
-        >>> labels = dance.data.sets.idx.read_idx(Path("train-labels-idx1-ubyte.gz"), 1)
+        >>> labels = read_idx(Path("train-labels-idx1-ubyte.gz"), 1)
     """
     remedy = "delete it and get it again (`dance data fetch`)"
     with reading(path, remedy), _open(path) as file:

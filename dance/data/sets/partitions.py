@@ -51,7 +51,7 @@ def partition(
         ValueError: ``spec`` is unknown or needs labels, or there are fewer images than nodes.
 
     Example:
-        >>> parts = dance.data.sets.partitions.partition([0, 0, 1, 1], "classes:1", num_nodes=2, seed=0)
+        >>> parts = partition([0, 0, 1, 1], "classes:1", num_nodes=2, seed=0)
     """
     if num_nodes < 1:
         raise ValueError(f"partition: expected at least one node, got {num_nodes}")
