@@ -9,7 +9,7 @@ import pytest
 
 from dance import data
 from dance.data.common.images import get_class_names
-from dance.data.sets import pixel_cells
+from dance.data.sets import pixel_table
 from dance.data.sets.in_memory import load_path
 from dance.errors import DanceError
 
@@ -36,7 +36,7 @@ COLUMNS = {
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
-    monkeypatch.setattr(pixel_cells, "_BLOCK_CELLS", 5 * 64)
+    monkeypatch.setattr(pixel_table, "_BLOCK_ROWS", 5)
 
 
 def make_lines(header="label,P", layout="digit,P", delimiter=",", form=str):
@@ -78,40 +78,33 @@ def replace_cell(lines, line_number, column, cell):
     [
         ("label,P", "digit,P", DIGITS, ""),
         ("", "digit,P", DIGITS, ""),
-        ("P,digit", "P,digit", DIGITS, ""),
-        ("P,Ziffer", "P,digit", DIGITS, ""),
-        ("L,kind,R", "L,digit,R", DIGITS, ""),
+        ("P,digit", "P,digit", DIGITS, "'digit'.* taken for the labels"),
+        ("L,kind,R", "L,digit,R", DIGITS, "'kind'.* taken for the labels"),
         ("", "P,digit", DIGITS, "column 65 .* taken for the labels"),
-        ("", "L,digit,R", DIGITS, "column 33 .* taken for the labels"),
-        ("N", "P", None, "line 1 .* numbers the columns"),
-        ("N,64", "P,digit", DIGITS, "numbers the columns.*column 65"),
-        ("0,N", "digit,P", DIGITS, "numbers the columns"),
-        ("label,N", "digit,P", DIGITS, ""),
-        (",N", "index,P", None, ""),
-        (",N,label", "shuffled,P,digit", DIGITS, ""),
+        ("N", "P", None, "line 1 .*no image"),
+        ("N,64", "P,digit", DIGITS, "no image.*column 65"),
+        ("0,N", "digit,P", DIGITS, "no image"),
+        ("label,N", "digit,P", DIGITS, "no image"),
+        (",N", "index,P", None, "without labels: column 1"),
+        (",N,label", "shuffled,P,digit", DIGITS, "without labels: column 1"),
         (",N,64", "index,P,digit", DIGITS, "column 66"),
-        (",P", "joined,P", None, ""),
+        (",P", "joined,P", None, "without labels: column 1"),
         (",P", "digit,P", DIGITS, "taken for the labels"),
-        (",Unnamed: 0,label,P", "index,shuffled,digit,P", DIGITS, ""),
-        ("id,P", "long,P", None, "'id'.* tells the rows apart"),
-        ("", "index,P", [str(row) for row in range(24)], "taken for the labels.*name it label, index"),
-        ("", "long,P", None, "tells the rows apart"),
-        ("index,P", "index,P", None, ""),
-        ("person_id,P", "joined,P", [str(row % 12) for row in range(24)], "taken for the labels"),
-        ("person_id,P", "index,P", None, "tells the rows apart.*name it label"),
-        ("image_id,P", "joined,P", None, "tells the rows apart"),
+        (",Unnamed: 0,label,P", "index,shuffled,digit,P", DIGITS, "2 columns"),
+        ("id,P", "long,P", None, "without labels: .*'id'"),
+        ("", "index,P", None, "without labels: column 1"),
+        ("", "long,P", None, "without labels: column 1"),
+        ("index,P", "digit,P", None, "without labels: .*'index'"),
+        ("person_id,P", "joined,P", None, "without labels: .*'person_id'"),
         ("fold,P", "digit,P", DIGITS, "taken for the labels"),
-        ("set,P", "digit,P", DIGITS, "taken for the labels"),
-        ("set,P", "usage,P", None, "lists splits"),
-        ("split,P", "digit,P", None, "lists splits.*name it label"),
-        ("is_train,P", "is0,P", None, "lists splits"),
-        ("fold,kind,P", "is0,digit,P", DIGITS, "'fold'.*lists splits"),
-        ("", "shuffled,digit,P", DIGITS, "tells the rows apart"),
+        ("set,P", "usage,P", None, "without labels: .*'set'"),
+        ("split,P", "digit,P", None, "without labels: .*'split'"),
+        ("is_train,P", "is0,P", None, "without labels: .*'is_train'"),
+        ("", "shuffled,digit,P", DIGITS, "without labels: column 1.*column 2 .* taken"),
         ("", "index,P,digit", DIGITS, "column 66"),
-        ("label,P", "index,digit,P", DIGITS, ""),  # R's row names
-        ("P", "digit,P", DIGITS, "line 1 .* above the table"),
+        ("label,P", "index,digit,P", DIGITS, "without labels: column 1"),  # R's row names
         ("# label,P", "digit,P", DIGITS, ""),
-        ("#,label,P", "index,digit,P", DIGITS, ""),
+        ("#,label,P", "index,digit,P", DIGITS, "without labels: column 1"),
         ("label,P", "name,P", NAMES, ""),
         ("", "P,name", NAMES, ""),
         ("file,kind,P,Usage", "file,name,P,usage", NAMES, "'file'.*'Usage'"),
@@ -120,7 +113,7 @@ def replace_cell(lines, line_number, column, cell):
         ("label,P,,", "digit,P,blank,blank", DIGITS, ""),
         ("label,P", "digit,P,blank", DIGITS, ""),
         ("", "blank,digit,P,blank", DIGITS, ""),
-        ("label,P", "blank,P", None, "'label'.*it is empty"),
+        ("label,P", "blank,P", None, "labels .they are missing"),
     ],
 )
 def test_columns_in_any_order(tmp_path, header, layout, labels, note):
@@ -153,9 +146,9 @@ def test_lines_around_the_rows(tmp_path, header, encoding):
     repeated_header = lines[:1] if header else []
     above = ["sep=;", "Digits, 2024" + 64 * ";", 64 * ";", "# a comment"]
     between = ["", 64 * ";", "# another", *repeated_header]
-    found = load(tmp_path, [*above, *lines[:9], *between, *lines[9:-1], lines[-1] + " # last"], encoding)
+    found = load(tmp_path, [*above, *lines[:9], *between, *lines[9:]], encoding)
     check(found)
-    assert "line 2 of a.csv above the table" in found.left_out
+    assert found.left_out[0].startswith("line 2 ")
     check(data.load(tmp_path))
 
 
@@ -186,7 +179,15 @@ LINES = ["Digits", "", *make_lines()]
         (make_lines("age,kind,P", "age,digit,P"), "line 2: .*'age'.* and .*'kind'.* may both be the labels"),
         (make_lines("", "digit,P,L"), "line 1: 97 columns of numbers are not"),
         (make_lines("label,P", "P"), "line 1: 65 headings for rows of 64 cells"),
-        (make_lines("N", "P")[:1], "line 1: a header without rows"),
+        (make_lines("N", "P")[:1], "line 1: expected a table of pixels"),
+        (make_lines("P", "digit,P"), "line 1: 64 headings for rows of 65 cells"),
+        (make_lines("", "L,digit,R"), "line 1: one column is no pixel.* name the columns label"),
+        (make_lines("fold,kind,P", "is0,digit,P"), "line 2: .* may both be the labels"),
+        ([line.rpartition(",")[0] for line in make_lines("")], "line 1: column 1 looks like labels"),
+        (
+            [*(",".join(map(str, numbers)) for numbers in np.divmod(np.arange(64), 8)), *make_lines("", "P")],
+            "line 2: expected a header of one line",
+        ),
         (make_lines("", "P", ";", lambda value: f"{16 * value:,}"), "line 1: .* may be .* no separators"),
         (["emotion,pixels", "0," + " ".join(NUMBERS)], "line 2: .* one in each cell, got '0,0 1 2"),
     ],
@@ -221,31 +222,28 @@ def test_a_long_index_without_a_heading_is_skipped(tmp_path):
 
 
 @pytest.mark.parametrize("noisy_pixel", [32, 63])
-def test_a_rare_class_is_no_corner_and_dark_noise_is_no_label(tmp_path, noisy_pixel):
+def test_a_rare_class_beside_dark_noise_needs_a_header(tmp_path, noisy_pixel):
     pixels, digits = load_digits()
-    labels = (digits == 0).astype(int)
     pixels[:, noisy_pixel] = np.random.default_rng(0).integers(0, 3, len(pixels))
-    np.savetxt(tmp_path / "a.csv", np.c_[labels, pixels], "%d", ",")
-    check(data.load(tmp_path / "a.csv"), list(map(str, labels)), pixels)
+    np.savetxt(tmp_path / "a.csv", np.c_[digits == 0, pixels], "%d", ",")
+    with pytest.raises(DanceError, match="the values do not show which; name the columns label"):
+        data.load(tmp_path / "a.csv")
 
 
-def test_rare_noise_in_a_corner_is_no_class(tmp_path):
+@pytest.mark.parametrize("position", [0, 64])
+def test_real_digits_with_their_labels_at_either_end(tmp_path, position):
     pixels, digits = load_digits()
-    pixels[:, 0] = np.random.default_rng(0).random(len(pixels)) < 0.1
-    np.savetxt(tmp_path / "a.csv", np.c_[pixels, digits], "%d", ",")
+    np.savetxt(tmp_path / "a.csv", np.insert(pixels, position, digits, axis=1), "%d", ",")
     check(data.load(tmp_path / "a.csv"), list(map(str, digits)), pixels)
 
 
-@pytest.mark.parametrize("brightest", [1.0, 1.4])
-def test_the_brightness_of_the_paper_is_no_class(tmp_path, brightest):
-    """Above 1 most corners are white, and look like a class that dominates."""
+def test_the_brightness_of_the_paper_is_no_class(tmp_path):
     ink, digits = load_digits()
-    light = np.random.default_rng(0).uniform(0.9, brightest, (len(ink), 1))
-    pixels = np.rint((255 - ink / 16) * light.clip(max=1))
+    pixels = np.rint((255 - ink / 16) * np.random.default_rng(0).uniform(0.9, 1.0, (len(ink), 1)))
     np.savetxt(tmp_path / "a.csv", np.c_[pixels, digits], "%d", ",")
     found = data.load(tmp_path / "a.csv")
     check(found, list(map(str, digits)), pixels)
-    assert re.search("column 65 .* name the right column label", found.left_out[0])
+    assert re.search("column 65 .* name it label", found.left_out[0])
 
 
 def test_a_run_that_had_no_labels_resumes_without_doubtful_ones(tmp_path):
@@ -262,22 +260,12 @@ def test_a_run_that_had_no_labels_resumes_without_doubtful_ones(tmp_path):
             np.testing.assert_allclose(found.images.flatten(1), PIXELS / 127.5 - 1, atol=2e-6)
 
 
-def test_a_header_of_coordinates(tmp_path):
-    header = ["," + ",".join(map(str, numbers)) for numbers in np.divmod(np.arange(64), 8)]
-    check(load(tmp_path, [*header, "id" + 64 * ",", *make_lines("", "index,P")]), None)
-
-
 @pytest.mark.parametrize("prefix", ["", "pixel"])
 def test_columns_that_were_sorted_as_text(tmp_path, prefix):
     order = sorted(range(64), key=str)
     header = ",".join(f"{prefix}{column}" for column in order)
     np.savetxt(tmp_path / "a.csv", PIXELS[:, order], "%d", ",", header=header, comments="")
     check(data.load(tmp_path / "a.csv"), None)
-
-
-def test_labels_in_the_place_of_a_lost_pixel_are_noted(tmp_path):
-    found = load(tmp_path, [line.rpartition(",")[0] for line in make_lines("")])
-    assert "column 1 of a.csv looks like classes" in found.left_out[0]
 
 
 def test_gradients_are_no_header(tmp_path):

@@ -40,7 +40,7 @@ _PICKLE_MAGIC = b"\x80"
 _PAIR_NAMES = {"arr_0": "", "arr_1": "labels"}
 
 
-def open_arrays(path: Path, *, takes_runner_up: bool = False) -> dict[str, StoredArray]:
+def open_arrays(path: Path, *, has_labels_first: bool = False) -> dict[str, StoredArray]:
     """Returns the arrays of a file, or of such files in a folder, by their names.
 
     A file that holds a tuple or list of arrays, or a single one, has them as arr_0, arr_1, ..., like
@@ -48,7 +48,7 @@ def open_arrays(path: Path, *, takes_runner_up: bool = False) -> dict[str, Store
     """
     if not path.is_dir():
         with reading(path):
-            return _open_file(path, takes_runner_up)
+            return _open_file(path, has_labels_first)
     files = sorted(file for file in path.iterdir() if file.is_file() and _has_arrays(file))
     if len(files) > _MAX_FILES:
         raise DanceError(
@@ -56,11 +56,11 @@ def open_arrays(path: Path, *, takes_runner_up: bool = False) -> dict[str, Store
             "read, join them: numpy.save('images.npy', numpy.stack([numpy.load(file) for file in files]))"
         )
     if len(files) == 1:
-        return open_arrays(files[0], takes_runner_up=takes_runner_up)
+        return open_arrays(files[0], has_labels_first=has_labels_first)
     # With several files, such as X_train.npy or train.npz, a file's name is part of its arrays' names.
     arrays = {}
     for file in files:
-        for key, array in open_arrays(file, takes_runner_up=takes_runner_up).items():
+        for key, array in open_arrays(file, has_labels_first=has_labels_first).items():
             name = f"{file.stem} {_PAIR_NAMES.get(key, key)}".strip()
             arrays[name] = array
     return arrays
@@ -82,7 +82,7 @@ def _has_arrays(file: Path) -> bool:
     return has_rows(file)
 
 
-def _open_file(path: Path, takes_runner_up: bool) -> dict[str, StoredArray]:
+def _open_file(path: Path, has_labels_first: bool) -> dict[str, StoredArray]:
     """Chooses the reader by the file's first bytes or its extension, and returns the arrays by name."""
     from dance.data.sets.pixel_table import read_pixel_table  # large, and `dance fit` never needs it
 
@@ -96,7 +96,7 @@ def _open_file(path: Path, takes_runner_up: bool) -> dict[str, StoredArray]:
     if suffix == ".safetensors":
         return _open_safetensors(path)
     if has_pixel_table(path):
-        return read_pixel_table(path, takes_runner_up=takes_runner_up)
+        return read_pixel_table(path, has_labels_first=has_labels_first)
     if magic.startswith(_ZIP_MAGIC):
         return _open_zip(path)
     if suffix in (".pt", ".pth"):

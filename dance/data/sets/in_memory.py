@@ -60,12 +60,12 @@ def load_path(path: Path, fit: Fit, had_labels: bool | None = None) -> ImageData
     return replace(data, source=source.absolute())
 
 
-def load_runner_up(data: ImageData, fit: Fit) -> ImageData | None:
-    """Reads a pixel table again, with the second likeliest column as labels. Returns None for other data."""
+def load_with_labels_first(data: ImageData, fit: Fit) -> ImageData | None:
+    """Reads a pixel table again, with its first column as labels. Returns None for other data."""
     path = data.source
     if path is None or not has_pixel_table(path):
         return None
-    arrays = open_arrays(path, takes_runner_up=True)
+    arrays = open_arrays(path, has_labels_first=True)
     return replace(from_arrays(data.name, str(path), arrays, fit), source=path)
 
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from dance.base.store import hash_bytes
 from dance.data import Fit, ImageData
 from dance.data.common.label_text import clean_label, keep_spellings
-from dance.data.sets.in_memory import load_path, load_runner_up
+from dance.data.sets.in_memory import load_path, load_with_labels_first
 from dance.errors import DanceError
 
 
@@ -60,10 +60,10 @@ class LabelHistory:
 
         if not self.digests or is_known(data):
             return data
-        with suppress(DanceError):  # the other column cannot be labels
-            runner_up = load_runner_up(data, fit)
-            if runner_up is not None and is_known(runner_up):
-                return runner_up
+        with suppress(DanceError):  # the first column cannot be labels
+            reading = load_with_labels_first(data, fit)
+            if reading is not None and is_known(reading):
+                return reading
         if data.source is None or data.class_names in ((), self.class_names):
             return data
         with suppress(DanceError), keep_spellings():
