@@ -4,7 +4,7 @@ meter, reading                  `LinkMeter`, and what a rank's meters say about 
 link, trace, units              modelled links, rates that change with time, and their units
 readers, mahimahi               a trace file's format, and Mahimahi's traces
 tables, columns, clock          traces from tables of times and rates
-iperf, iperf_json, iperf_text   traces from the logs of iperf3
+iperf                           traces from the logs of iperf3
 migration                       the meters of version 0.5 and earlier
 """
 

@@ -5,11 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import numpy as np
-
-from dance.bandwidth.iperf import find_arrivals
-from dance.bandwidth.iperf_json import is_json, parse_json
-from dance.bandwidth.iperf_text import is_iperf, parse_text
+from dance.bandwidth.iperf import is_iperf, parse_iperf
 from dance.bandwidth.mahimahi import read_mahimahi
 from dance.bandwidth.tables import EXPECTED_FORMATS, read_rates
 from dance.bandwidth.trace import Trace
@@ -60,13 +56,9 @@ def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
 
 def _parse_trace(path: str | Path, text: str, bin_s: float) -> Trace:
     table = parse_table(path, _COMMENT.sub(r"\1", text) if "#" in text else text)
-    head = table.text[:_HEAD_CHARS]
-    if is_json(head) or is_iperf(head):
+    if is_iperf(table.text[:_HEAD_CHARS]):
         with add_error_context(f"{path}: "):
-            lines = [(number, line) for number, line in enumerate(table.text.split("\n"), 1) if line.strip()]
-            intervals = find_arrivals(parse_json(text) if is_json(head) else parse_text(lines))
-            times_s = np.array([interval.start_s for interval in intervals])
-            return Trace(times_s=times_s, mbps=np.array([interval.mbps for interval in intervals]))
+            return parse_iperf(table.text)
     rows = table.peek() or list(table)
     if not rows:
         raise ValueError(

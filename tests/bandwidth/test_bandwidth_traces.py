@@ -64,7 +64,7 @@ def test_the_intervals_of_iperf3_are_a_trace(text: str, mbps: list[float], tmp_p
 
 def test_iperf3_output_that_is_not_one_trace_is_refused(tmp_path: Path) -> None:
     for text, remedy in [
-        (IPERF * 2, "line 14; delete"),
+        (IPERF * 2, "several tests; keep one"),
         (IPERF.replace("5]", "5][TX-C]"), "without --bidir"),
         (IPERF.splitlines()[-1], "-i 1"),
     ]:

@@ -80,7 +80,7 @@ FAILURE = json.dumps({"start": {}, "intervals": [], "end": {}, "error": "the ser
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        (REPORT * 2, "2 tests"),
+        (REPORT * 2, "several tests"),
         (REPORT[:2000], "cut off in line"),
         (FAILURE, "measured nothing: the server is busy"),
         ("iperf3: error - the server is busy\n", "measured nothing: the server is busy"),

@@ -40,7 +40,7 @@ def test_a_receiver_gives_each_interval_once(name, mbps):
     assert trace.mbps.tolist() == pytest.approx(mbps, abs=0.07 if name.endswith("json") else 1e-9)
 
 
-def test_a_sender_names_the_line_and_the_cause():
+def test_a_sender_names_the_cause():
     for name in (
         "tcp_server_killed.client.txt",
         "udp_server_stopped.client.txt",
@@ -48,8 +48,8 @@ def test_a_sender_names_the_line_and_the_cause():
     ):
         with pytest.raises(ValueError, match="broke off") as caught:
             read_trace(INTERRUPTED / name)
-        cause, number = re.search(r"broke off: (.*) \(line (\d+)\)", str(caught.value)).groups()
-        assert cause in (INTERRUPTED / name).read_text().splitlines()[int(number) - 1]
+        cause = re.search(r"broke off \((.*)\), and", str(caught.value))[1]
+        assert cause in (INTERRUPTED / name).read_text()
 
 
 @pytest.mark.parametrize(
@@ -62,15 +62,14 @@ def test_a_sender_names_the_line_and_the_cause():
     ],
     ids=lambda path: path.name,
 )
-def test_a_log_that_is_cut_anywhere_gives_its_first_rates_or_its_last_line(path, tmp_path):
+def test_a_log_that_is_cut_anywhere_gives_its_first_rates_or_a_refusal(path, tmp_path):
     text = path.read_text()
     rates = read_silently(path).mbps.tolist()
     first_interval = re.search(r"SUM.*?/sec" if "SUM" in text else r"/sec", text)
-    for length in range(text.index("connected"), len(text), 3):
+    for length in range(text.index("[ ID]"), len(text), 3):
         (tmp_path / "log").write_text(text[:length])
         if length < first_interval.end():
-            last_line = len(text[:length].rstrip().splitlines())
-            with pytest.raises(ValueError, match=rf"ends early \(line {last_line}\)"):
+            with pytest.raises(ValueError, match="measured nothing"):
                 read_trace(tmp_path / "log")
         else:
             found = read_silently(tmp_path / "log").mbps.tolist()
