@@ -6,10 +6,8 @@ import re
 from contextlib import suppress
 from datetime import datetime
 
-DAY_S = 86400.0
+_DAY_S = 86400.0
 
-# Loggers on phones write 2019.12.14_10.16.30.
-_DOTTED_TIME = re.compile(r"_(\d\d)\.(\d\d)\.(\d\d)$")
 _CLOCK = re.compile(
     r"(?:(?P<date>\S.{0,30}?)[T ,] *)?(?P<h>\d{1,3}):(?P<m>[0-5]\d)(?::(?P<s>[0-5]\d))?"
     r"(?:[.,](?P<fraction>\d+))?\s?(?:(?P<am_pm>[AaPp])\.?[Mm]\.?)? ?"
@@ -17,10 +15,6 @@ _CLOCK = re.compile(
 )
 # In these forms, the day cannot be mistaken for the month.
 _DATE_FORMATS = ("%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d", "%d.%m.%Y", "%d %b %Y", "%d-%b-%Y", "%d %B %Y")
-
-
-def is_clock(cell: str) -> bool:
-    return ":" in cell or _DOTTED_TIME.search(cell) is not None
 
 
 class Clock:
@@ -33,12 +27,12 @@ class Clock:
 
     def parse(self, cell: str) -> float:
         """Returns the seconds since a fixed time. Raises ValueError for a cell that is no clear time."""
-        match = _CLOCK.fullmatch(_DOTTED_TIME.sub(r" \1:\2:\3", cell))
+        match = _CLOCK.fullmatch(cell)
         if match is None:
             raise ValueError(f"expected a time such as 12:30:05, got {cell[:80]!r}")
         seconds = _parse_time_of_day(match)
         if match["date"] is None:
-            if seconds < self._previous_s - DAY_S / 2:
+            if seconds < self._previous_s - _DAY_S / 2:
                 self._day = (self._day or 0) + 1
         elif match["date"] != self._date:
             day = _parse_day(match["date"].strip(" ,").replace("Sept ", "Sep "))
@@ -50,16 +44,14 @@ class Clock:
             self._date = match["date"]
             self._day = day
         self._previous_s = seconds
-        return seconds + DAY_S * (self._day or 0)
+        return seconds + _DAY_S * (self._day or 0)
 
 
 def _parse_time_of_day(match: re.Match[str]) -> float:
     """Returns the seconds since midnight in UTC of a match of `_CLOCK`."""
     hours, minutes, seconds = (int(match[field] or 0) for field in "hms")
     if match["s"] is None and match["date"] is None:
-        if not match["fraction"]:
-            raise ValueError(f"{match[0]!r} may be hours or minutes; write hours:minutes:seconds, or seconds")
-        hours, minutes, seconds = 0, hours, minutes  # Spreadsheets shorten 0:30:05.3 to 30:05.3.
+        raise ValueError(f"{match[0]!r} may be hours or minutes; write hours:minutes:seconds, or seconds")
     if match["am_pm"]:
         hours = hours % 12 + (12 if match["am_pm"] in "Pp" else 0)
     if match["sign"]:

@@ -69,14 +69,6 @@ def parse_header(names: Sequence[str]) -> Columns | None:
     return Columns(num_columns, time_index, rate_index, unit_s, rate_units[rate_index])
 
 
-def reject_rate_without_unit(names: Sequence[str]) -> None:
-    """Raises ValueError if these names would be a header, had that of the rates a unit."""
-    rate_names = [name for name in names if re.search("rate|throughput|bandwidth", name, re.IGNORECASE)]
-    if rate_names and any(_score_time_name(name) for name in names if name not in rate_names):
-        name = rate_names[0]
-        raise ValueError(f"{name!r} names no unit; write {name} (Mbit/s), (kbit/s) or (MB/s)")
-
-
 def _get_only_column(names: Sequence[str], indices: Sequence[int], content: str) -> int:
     if len(indices) > 1:
         listing = " and ".join(repr(names[index]) for index in indices)

@@ -5,19 +5,17 @@ from __future__ import annotations
 import math
 import re
 from array import array
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
-from numpy.typing import NDArray
 
-from dance.bandwidth.clock import DAY_S, Clock, is_clock
-from dance.bandwidth.columns import Columns, parse_header, reject_rate_without_unit
+from dance.bandwidth.clock import Clock
+from dance.bandwidth.columns import Columns, parse_header
 from dance.bandwidth.trace import Trace
 from dance.bandwidth.units import rate_unit
 from dance.base.numbers import Numbers, is_number
 from dance.base.read_text import add_error_context
-from dance.base.tables import BLANKS, Table, TableError, parse_table
+from dance.base.tables import BLANKS, Table, TableError
 
 EXPECTED_FORMATS = (
     "lines 'seconds mbps', Mahimahi (a millisecond per line), iperf3's output or CSV with a header such as "
@@ -27,31 +25,23 @@ _WITHOUT_HEADER = Columns(num_columns=2, time_index=0, rate_index=1, unit_s=None
 # Beyond these means, a file without a header is probably not in seconds and Mbit/s.
 _MAX_PLAUSIBLE_STEP_S = 90.0
 _MAX_PLAUSIBLE_MBPS = 100_000.0
-_MAX_COMMENTS = 60
+_MIN_PLAUSIBLE_STEP_S = 0.01  # Shorter steps without a unit may be a spreadsheet's parts of a day.
 _MAX_HEADER_CHARS = 5000
 _DATE = re.compile(r"\d+[-/.]\d+[-/.]\d+")
 
 
-def read_rates(table: Table, comments: Sequence[str]) -> Trace:
+def read_rates(table: Table, comments: list[str]) -> Trace:
     """Returns the trace in a table. ``comments`` are the lines above it, of which one may be its header."""
-    header = _find_header(table)
-    if header is not None:
+    commented = Table(table.path, "\n".join(comments), table.delimiters)
+    if header := _find_header(table, table) or _find_header(commented, table):
         return _read_rows(*header)
-    for line, _, names in _list_rows(table):
-        with add_error_context(f"{table.path}, line {line}: "):
-            reject_rate_without_unit(names)
-    for index in reversed(range(len(comments))[-_MAX_COMMENTS:]):
-        comment = comments[index][:_MAX_HEADER_CHARS]
-        header = _find_header(parse_table(table.path, "\n" * index + comment))  # in its line, for errors
-        if header is not None and (reading := _choose_delimiter(table, header[1])):
-            return _read_rows(reading, header[1])
-        for word in re.findall(r"[^\s,;()\[\]]*(?:/|bps)\w*", comment, re.IGNORECASE):
-            with add_error_context(f"{table.path}: "):
-                if rate_unit(word) not in (None, 1.0):
-                    raise ValueError(
-                        f"a comment contains {word!r}, but without a header rates are Mbit/s; "
-                        "begin with a header such as ms,kbps"
-                    )
+    with add_error_context(f"{table.path}: "):
+        for word in re.split(r"[\s,;()\[\]]", commented.text):
+            if re.search("/|bps", word, re.IGNORECASE) and rate_unit(word.rstrip(".")) not in (None, 1.0):
+                raise ValueError(
+                    f"a comment contains {word!r}, but without a header rates are Mbit/s; "
+                    "begin with a header such as ms,kbps"
+                )
     trace = _read_rows(replace(table, delimiters=BLANKS), _WITHOUT_HEADER)
     if trace.period_s / len(trace.mbps) > _MAX_PLAUSIBLE_STEP_S or trace.mbps.mean() > _MAX_PLAUSIBLE_MBPS:
         raise ValueError(
@@ -61,50 +51,39 @@ def read_rates(table: Table, comments: Sequence[str]) -> Trace:
     return trace
 
 
-def _list_rows(table: Table) -> Iterator[tuple[int, str, list[str]]]:
-    """Yields the line, the delimiter and the names of each first row under each delimiter."""
-    for reading in table.list_readings():
-        for line, names in reading.peek():
-            if reading.delimiter == BLANKS:  # A unit in brackets belongs to the name before it.
-                names = re.split(r" (?![\[(])", " ".join(names))
-            if sum(map(len, names)) <= _MAX_HEADER_CHARS:
-                yield line, reading.delimiter, names
+def _find_header(head: Table, table: Table) -> tuple[Table, Columns] | None:
+    """Returns the table below the row of ``head`` that names its columns, and those columns.
 
-
-def _find_header(table: Table) -> tuple[Table, Columns] | None:
-    """Returns the table below the header, and its columns. Titles may precede it, and units follow it."""
-    headers: dict[int, tuple[str, Columns]] = {}
-    problems: dict[int, str] = {}
-    for line, delimiter, names in _list_rows(table):
+    A title may look like a header, so the first one wins that has a row of data below it.
+    """
+    unfit = None  # for an error that names the row below
+    fault = None
+    rows = [(row, reading.delimiter) for reading in head.list_readings() for row in reading.peek()]
+    for (line, names), delimiter in sorted(rows, key=lambda item: item[0].line):
+        if delimiter == BLANKS:  # A unit in brackets belongs to the name before it.
+            names = re.split(r" (?![\[(])", " ".join(names))
+        if unfit and sum(map(is_number, names)) > 1:  # The data have begun.
+            break
+        if sum(map(len, names)) > _MAX_HEADER_CHARS:
+            continue
         try:
             columns = parse_header(names)
         except ValueError as error:
-            problems.setdefault(line, str(error))
+            fault = fault or TableError(table.path, line, str(error))
             continue
-        if columns is not None:
-            headers.setdefault(line, (delimiter, columns))
-    if not (headers or problems):
-        return None
-    line = min(headers or problems)
-    for row in replace(table, first_line=line + 1).peek():
-        if row.line not in headers and (row.line not in problems or any(map(is_number, row.cells))):
-            break
-        line = row.line
-    if line not in headers:
-        raise TableError(table.path, line, problems[line])
-    delimiter, columns = headers[line]
-    below = replace(table, delimiters=delimiter, first_line=line + 1)
-    return _choose_delimiter(below, columns, first=delimiter) or below, columns
-
-
-def _choose_delimiter(table: Table, columns: Columns, first: str = "") -> Table | None:
-    """Returns the reading whose first row has these columns. The header may have another delimiter."""
-    for reading in replace(table, delimiters=f"{first};{BLANKS}\t,|").list_readings():
-        for row in reading.peek(1):
-            cells = _pick_cells(row.cells, columns)
-            if cells and (is_number(cells[0]) or is_clock(cells[0])) and is_number(cells[1]):
-                return reading
-    return None
+        if columns is None:
+            continue
+        # A comment may have another delimiter than the rows.
+        delimiters = delimiter if head is table else delimiter + BLANKS + table.delimiters
+        for below in replace(table, delimiters=delimiters, first_line=line + 1).list_readings():
+            for row in below.peek(1):
+                if any(map(is_number, _pick_cells(row.cells, columns) or ())):
+                    return below, columns
+            if head is table:
+                unfit = unfit or (below, columns)
+    if fault and not unfit:
+        raise fault
+    return unfit
 
 
 def _pick_cells(cells: list[str], columns: Columns) -> tuple[str, str] | None:
@@ -129,7 +108,7 @@ def _read_rows(table: Table, columns: Columns) -> Trace:
         cells = _pick_cells(row_cells, columns)
         if cells is None:
             raise table.make_error(line, expected_row)
-        if not times and is_clock(cells[0]):
+        if not times and ":" in cells[0]:
             clock = Clock()
         try:
             time = (clock or numbers).parse(cells[0])
@@ -144,24 +123,18 @@ def _read_rows(table: Table, columns: Columns) -> Trace:
         rates.append(rate)
     if not times:
         raise ValueError(f"{table.path}: found a header and no lines after it")
-    if has_header and not (clock or columns.unit_s) and _are_days(np.array(times[:20])):
-        expected = "seconds or a time of day (this looks like a spreadsheet's count of days)"
-        raise table.make_error(table.peek(1)[0].line, expected)
     unit_s = 1.0 if clock else columns.unit_s or _infer_unit_s(times[0])
+    times_s = np.array(times) * unit_s
+    if (
+        has_header
+        and not (clock or columns.unit_s)
+        and 0 < times_s[-1] - times_s[0] < _MIN_PLAUSIBLE_STEP_S * (len(times) - 1)
+    ):
+        raise ValueError(f"{table.path}: its times may count days; give them in a column such as 'time (s)'")
     with add_error_context(f"{table.path}: "):
-        return Trace(times_s=np.array(times) * unit_s, mbps=np.array(rates) * columns.unit_mbps)
+        return Trace(times_s=times_s, mbps=np.array(rates) * columns.unit_mbps)
 
 
 def _infer_unit_s(timestamp: float) -> float:
     """Returns the unit of time stamps since 1970: s, ms, us or ns. After 10^11 s comes the year 5138."""
     return next((unit_s for unit_s in (1e-9, 1e-6, 1e-3) if timestamp * unit_s > 1e8), 1.0)
-
-
-def _are_days(times: NDArray[np.float64]) -> bool:
-    """Returns whether times are probably days since 1900, or parts of a day, with rows seconds apart."""
-    steps = np.diff(times)
-    if not steps.size or np.median(steps) >= 0.01:
-        return False
-    are_whole_seconds = np.allclose(steps * DAY_S, np.round(steps * DAY_S), rtol=0, atol=0.05)
-    is_date = 25_000 < times[0] < 80_000  # from 1968 to 2119
-    return bool(is_date or (are_whole_seconds and 0.0 <= times[0] < times[-1] < 1.0))

@@ -153,7 +153,7 @@ def test_units_of_rates(tmp_path: Path, unit: str, mbps: float) -> None:
         ("TIME (S),RATE (MB/S)\n0,1\n1,2\n", "line 1: 'MB/S' may mean bits or bytes; write Mbit/s"),
         (
             "Timestamp,DL_bitrate\n0,1\n1,2\n",
-            r"line 1: 'DL_bitrate' names no unit; write DL_bitrate \(Mbit/s\)",
+            "line 1: expected .* a header such as seconds,mbps",
         ),
         ("time,traffic (MB)\n0,1\n1,2\n", "line 1: 'MB' is an amount, not a rate; write Mbit/s"),
         ("time,down (Mbps),up (Mbps)\n0,1,2\n", "line 1: .*one column of rates, got 'down .* and 'up .*keep"),
@@ -168,7 +168,7 @@ def test_units_of_rates(tmp_path: Path, unit: str, mbps: float) -> None:
             "time,rate (Mbps)\n03/05/2024 12:30:00,1\n04/05/2024 12:30:00,2\n",
             "line 3: the date changes, and '04/05/2024' may be read in several ways; write 2024-05-31",
         ),
-        ("time,rate (Mbps)\n45415.52089,1\n45415.520902,2\n", "line 2: .*a spreadsheet's count of days"),
+        ("time,rate (Mbps)\n45415.52089,1\n45415.520902,2\n", "its times may count days"),
         ("time,rate (Mbps)\n0,1\n1,\n", "line 3: expected a rate.* 0 where nothing came through"),
         ("time,rate (Mbps)\n0,1\n1,#N/A\n", "line 3: expected a rate.*got '1,#N/A'"),
         ("time,rate (Mbps)\n0,1\n#DIV/0!,2\n2,3\n", "line 3: expected .*times, as numbers"),

@@ -76,3 +76,18 @@ def test_faults_in_toml(tmp_path: Path, text: str, message: str) -> None:
         read_toml(path)
     path.write_bytes("\ufeffa = 1\r\n".encode())
     assert read_toml(path) == {"a": 1}
+
+
+@pytest.mark.parametrize(
+    ("encoding", "names"),
+    [
+        ("cp1251", "кошка собака"),
+        ("cp1253", "γάτα σκύλος"),
+        ("cp1252", "bénin lésion"),
+        ("cp1252", "niño pájaro"),
+    ],
+)
+def test_class_names_in_a_code_page_of_windows(tmp_path, encoding, names):
+    text = "\n".join(f"{index}.png,{name}" for index, name in enumerate(names.split() * 5))
+    (tmp_path / "a.csv").write_text(text, encoding)
+    assert read_text(tmp_path / "a.csv") == text

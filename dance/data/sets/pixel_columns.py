@@ -42,12 +42,12 @@ def find_pixels(rows: Rows) -> tuple[list[int], bool]:
 
     # The table may be sorted by class, or cycle through the classes.
     picks = np.sort(np.random.default_rng(0).permutation(len(rows.texts))[:_NUM_SAMPLE_ROWS])
-    sample = {
-        column: np.array([parse_number(cell) for cell in cells])
-        for column, cells in enumerate(zip(*(rows.texts[row].split(SEPARATOR) for row in picks), strict=True))
-        if not (means_labels(rows.get_heading(column)) or _is_headed_as_skipped(rows, column))
-        if any(cells) and not has_names(cells)
-    }
+    sample = {}
+    for column, cells in enumerate(zip(*(rows.texts[row].split(SEPARATOR) for row in picks), strict=True)):
+        numbers = np.array(list(map(parse_number, cells)))
+        is_text = np.isnan(numbers).any() and (has_names(cells) or not any(cells))
+        if not (is_text or means_labels(rows.get_heading(column)) or _is_headed_as_skipped(rows, column)):
+            sample[column] = numbers
     max_surplus = 0 if any(map(means_labels, headings)) else 1
     pixels = list(sample)
     while _count_surplus(len(pixels)) > max_surplus and _counts_rows(*(sample[x] for x in pixels[:2])):
