@@ -25,7 +25,7 @@ _KEY_DOT = re.compile(r"(?<=[\w\"'])[ \t]*\.")
 _MAX_QUOTED_CHARS = 80
 # Windows' code pages for Western, Cyrillic, Greek, Turkish, Japanese, Chinese and Korean text. A few accented
 # names cannot tell the Central European one from the Western one: half of all French tables would be garbled.
-_CODE_PAGES = ("cp1252", "cp932", "gb18030", "cp949")
+_CODE_PAGES = ("cp1252", "cp1251", "cp1253", "cp1254", "cp932", "gb18030", "cp949")
 _ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", *_CODE_PAGES)
 
 

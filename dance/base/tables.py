@@ -108,9 +108,9 @@ class Table:
         lines: Iterator[str] = (match[0] for match in matches)
         if self.delimiter == BLANKS:
             lines = (line.replace("\t", " ").strip() + "\n" for line in lines)
-        elif '" ' in self.text:  # The csv module allows no spaces after a closing quote.
+        else:  # The csv module allows no spaces after a closing quote.
             spaces = re.compile(rf'(?<=[^"]") +(?={re.escape(self.delimiter)}|$)')
-            lines = (spaces.sub("", line) for line in lines)
+            lines = (spaces.sub("", line) if '"' in line else line for line in lines)
         reader = csv.reader(lines, delimiter=self.delimiter, skipinitialspace=True, strict=strict)
         line = self.first_line
         try:

@@ -81,6 +81,8 @@ def test_faults_in_toml(tmp_path: Path, text: str, message: str) -> None:
 @pytest.mark.parametrize(
     ("encoding", "names"),
     [
+        ("cp1251", "кошка собака"),
+        ("cp1253", "γάτα σκύλος"),
         ("cp1252", "bénin lésion"),
         ("cp1252", "niño pájaro"),
     ],

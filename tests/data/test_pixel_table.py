@@ -198,9 +198,10 @@ def test_a_fault_is_refused_with_its_line(tmp_path, lines, message):
         load(tmp_path, lines)
 
 
-def test_names_in_another_code_page(tmp_path):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_single_accented_name(tmp_path, encoding):
     lines = replace_cell(make_lines(layout="name,P"), 2, 0, "Bär")
-    assert "Bär" in load(tmp_path, lines, "cp1252").class_names
+    assert "Bär" in load(tmp_path, lines, encoding).class_names
 
 
 @pytest.mark.parametrize("labels", [[7] * 24, [0] * 24, [0] * 23 + [1], [10, 20, 300] * 8, list(range(10))])

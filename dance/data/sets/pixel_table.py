@@ -6,7 +6,9 @@ Whatever is skipped or guessed gets a note, and a fault an error with its line.
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -123,14 +125,15 @@ def _parse_blocks(rows: Rows, columns: list[int]) -> Iterator[NDArray[Any]]:
         yield integers if np.array_equal(integers, values) else values
 
 
-def _parse(texts: list[str], columns: list[int]) -> NDArray[np.float32] | None:
+def _parse(texts: list[str], columns: list[int]) -> NDArray[Any] | None:
     """Returns None unless all these cells are finite numbers."""
     lines = [text.replace(",", ".").replace("\n", " ") for text in texts]
-    try:
-        values = np.loadtxt(lines, np.float32, comments=None, delimiter=SEPARATOR, usecols=columns, ndmin=2)
-    except ValueError:
-        return None
-    return values if np.isfinite(values).all() else None
+    for dtype in (np.uint8, np.float32):  # Bytes are parsed eight times as fast.
+        with suppress(ValueError, DeprecationWarning), warnings.catch_warnings():
+            warnings.simplefilter("error", DeprecationWarning)  # Old NumPy would cut a fraction off.
+            values = np.loadtxt(lines, dtype, comments=None, delimiter=SEPARATOR, usecols=columns, ndmin=2)
+            return values if np.isfinite(values).all() else None
+    return None
 
 
 def _reject_summary(rows: Rows, pixels: NDArray[Any], others: list[int]) -> None:
