@@ -17,17 +17,19 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
-from typing import Any
+
+import msgspec
 
 from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
 from dance.patches.bases import explain_large_patch, find_bases
 from dance.patches.elements import ByteArray, itemsize
-from dance.patches.patch import LOG, Entry, Patch, PatchError, WrongBaseError
+from dance.patches.patch import LOG, Count, Entry, Patch, PatchError, WrongBaseError
 from dance.patches.segments import Segment, list_segments, read_pieces
 from dance.patches.writer import Writer
 
 Progress = Callable[[int, int], None]
+_StoredBase = tuple[str, Count] | None
 
 
 @dataclass(frozen=True)
@@ -96,7 +98,7 @@ def diff_files(
     bases = find_bases(old, old_segments, new, new_segments)
     counter = _ByteCounter(progress, total_nbytes=sum(segment.nbytes for segment in new_segments))
 
-    manifest: dict[str, list[tuple[str, int] | None]] = {segment.file: [] for segment in new_segments}
+    manifest: dict[str, list[_StoredBase]] = {segment.file: [] for segment in new_segments}
     patch_nbytes = {}
     entry_numbers = count()
     with _create_atomically(out, force) as temp_path, open(temp_path, "wb") as file:
@@ -210,7 +212,7 @@ def _parse_manifest(patch: Patch, patch_path: Path) -> dict[str, list[_ManifestE
     manifest: dict[str, list[_ManifestEntry]] = {}
     entries = iter(patch.entries.items())
     try:
-        bases_by_file = json.loads(patch.metadata["files"])
+        bases_by_file = msgspec.convert(json.loads(patch.metadata["files"]), dict[str, list[_StoredBase]])
         for file_name, bases in bases_by_file.items():
             _check_file_name(file_name, patch_path, allow_empty=len(bases_by_file) == 1)
             manifest[file_name] = []
@@ -219,24 +221,21 @@ def _parse_manifest(patch: Patch, patch_path: Path) -> dict[str, list[_ManifestE
                 manifest[file_name].append(_parse_manifest_entry(name, entry, base, patch_path))
     except PatchError:
         raise
-    except (ValueError, LookupError, TypeError, AttributeError, StopIteration):
+    except (ValueError, LookupError, StopIteration):
         raise PatchError(
             f"{patch_path} is not from `dance diff`; apply it with dance.patches.apply"
         ) from None
     return manifest
 
 
-def _parse_manifest_entry(name: str, entry: Entry, base: Any, patch_path: Path) -> _ManifestEntry:
-    """Combines an entry of the patch with its ``base`` in the manifest, which is untrusted JSON."""
+def _parse_manifest_entry(name: str, entry: Entry, base: _StoredBase, patch_path: Path) -> _ManifestEntry:
+    """Combines an entry of the patch with its ``base`` in the manifest."""
     if entry.new is None or (base is None) != (entry.old is None):
         raise ValueError("the manifest does not fit the entries")
     nbytes = entry.new.shape[0] * itemsize(entry.new.dtype)
     if base is None:
         return _ManifestEntry(name, nbytes, base=None)
-    base_file = base[0]
-    base_offset = int(base[1])
-    if base_offset < 0:
-        raise ValueError("an offset is negative")
+    base_file, base_offset = base
     _check_file_name(base_file, patch_path, allow_empty=True)
     return _ManifestEntry(name, nbytes, Segment(base_file, base_offset, nbytes, entry.new.dtype))
 

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
-from typing import Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
 
 from dance.errors import DanceError
-from dance.patches.patch import PatchError
+from dance.patches.patch import Count, PatchError
 
 INDEX_FILE = "versions.json"
 _FORMAT = 1
-_VERSION_NAME = re.compile(r"\d{8,}-[0-9a-f]{8}")
-_LAYOUT_NAME = re.compile(r"[0-9a-f]{32}")
 _DEFAULT_KEEP = 2
 _MAX_LASTING_PERIOD = 1000  # versions between two lasting ones; this bounds the index if patches are tiny
 
@@ -41,12 +40,13 @@ class Form(NamedTuple):
 class Version:
     """An entry of the index. ``patch`` and ``full`` are sizes in bytes, None if that form is not stored."""
 
-    number: int
-    token: str  # random: files of a publisher that was killed or replaced are never taken for this version's
-    layout: str
+    number: Count
+    # Random: files of a publisher that was killed or replaced are never taken for this version's.
+    token: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8}\Z")]
+    layout: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]  # like the token, a part of paths
     digest: str
-    patch: int | None = None
-    full: int | None = None
+    patch: Count | None = None
+    full: Count | None = None
 
     @property
     def name(self) -> str:
@@ -111,14 +111,10 @@ class Index:
                 raise DanceError(
                     f"{origin} has format {fields['format']!r}, expected {_FORMAT}; upgrade dance"
                 )
-            index = cls(
-                versions=tuple(Version(**entry) for entry in fields["versions"]),
-                lasting=tuple(int(number) for number in fields.get("lasting", ())),
-                written_s=float(fields.get("written", 0.0)),
-            )
-            if index.full_versions and all(_is_valid(version) for version in index.versions):
+            index = msgspec.convert({**fields, "written_s": fields.get("written", 0.0)}, cls)
+            if index.full_versions:
                 return index
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        except (ValueError, KeyError, TypeError, RecursionError):
             pass
         raise PatchError(
             f"{origin} is damaged or is not an index of versions; check the address, or delete that file and "
@@ -247,10 +243,3 @@ class Index:
             patches.append(step)
             patches_nbytes += version.patch - downloaded_nbytes.get(step.form, 0)
         return routes[min(routes)] if routes else None
-
-
-def _is_valid(version: Version) -> bool:
-    """Returns whether an entry has possible sizes, and names that are safe to use in paths."""
-    if not _VERSION_NAME.fullmatch(version.name) or not _LAYOUT_NAME.fullmatch(version.layout):
-        return False
-    return all(size >= 0 for size in version.sizes.values())

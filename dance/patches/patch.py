@@ -19,11 +19,12 @@ import struct
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property, lru_cache
+from functools import cached_property
 from hashlib import blake2b
 from itertools import zip_longest
-from typing import IO, Any, NamedTuple, TypeAlias
+from typing import IO, Annotated, Any, NamedTuple, TypeAlias
 
+import msgspec
 import numpy as np
 
 from dance.codecs import _native
@@ -40,10 +41,13 @@ _TAIL = struct.Struct("<III")
 _DIGEST_NBYTES = 8
 _CHECKSUM_NBYTES = 4
 _MAX_INDEX_NBYTES = 100_000_000  # the limit of safetensors for headers
-_MAX_DIMS = 64
 _MAX_TENSOR_NBYTES = (1 << 63) - 1
 
 Source: TypeAlias = "ByteArray | IO[bytes]"
+Count = Annotated[int, msgspec.Meta(ge=0)]
+_TensorType = tuple[str, Annotated[tuple[Count, ...], msgspec.Meta(max_length=64)]]  # dtype and shape
+# An entry in the index: its name, old and new type, changed elements, and payload sizes or tied row.
+_Row = tuple[str, _TensorType | None, _TensorType | None, int, list[int] | int]
 
 
 class PatchError(DanceError, ValueError):
@@ -394,35 +398,29 @@ def _parse(source: Source, size: int) -> Patch:
     try:
         inflater = zlib.decompressobj()
         index = json.loads(inflater.decompress(text, _MAX_INDEX_NBYTES))
-        if not inflater.eof or type(index["metadata"]) is not dict:
-            raise ValueError("its text is cut or has no metadata")
-        entries = _parse_entries(index["entries"], numbers, source, index_start)
-        return Patch(entries, index["metadata"], bool(index["torch"]))
+        if not inflater.eof:
+            raise ValueError("its text is cut")
+        rows = msgspec.convert(list(zip(*index["entries"], strict=True)), list[_Row])
+        metadata = msgspec.convert(index["metadata"], dict[str, str])
+        return Patch(_parse_entries(rows, numbers, source, index_start), metadata, bool(index["torch"]))
     except UnknownEncodingError:
         raise
     except (ValueError, TypeError, LookupError, RecursionError, zlib.error, struct.error) as error:
         raise _make_damage_error(f"its index is invalid ({error})") from None
 
 
-def _parse_entries(columns: Any, numbers: bytes, source: Source, index_start: int) -> dict[str, Entry]:
-    """Returns the entries that `serialize_index` has written. ``columns`` is untrusted JSON."""
-    rows = list(zip(*columns, strict=True))
-    num_digests = 0
-    for _, old_type, new_type, _, _ in rows:
-        if old_type is not None:
-            num_digests += 1
-        if new_type is not None:
-            num_digests += 1
+def _parse_entries(rows: list[_Row], numbers: bytes, source: Source, index_start: int) -> dict[str, Entry]:
+    """Returns the entries that `serialize_index` has written."""
+    num_digests = sum((old is not None) + (new is not None) for _, old, new, _, _ in rows)
     digests, checksums = _parse_numbers(numbers, num_digests)
     entries: dict[str, Entry] = {}
     offset = len(HEAD)
     for name, old_type, new_type, num_changed, sizes in rows:
         old = None if old_type is None else _parse_info(old_type, digests.popleft())
         new = None if new_type is None else _parse_info(new_type, digests.popleft())
-        has_tensor = old is not None or new is not None
-        if type(name) is not str or name in entries or type(num_changed) is not int or not has_tensor:
+        if name in entries or (old is None and new is None):
             raise ValueError(f"the entry {name!r}")
-        if type(sizes) is int:  # the row of the tensor that this one is tied to
+        if isinstance(sizes, int):  # the row of the tensor that this one is tied to
             tied_name, *_ = rows[sizes]
             entry = entries[tied_name]
             if entry.old != old or entry.new != new:
@@ -446,7 +444,7 @@ def _parse_numbers(numbers: bytes, num_digests: int) -> tuple[deque[int], deque[
     return deque(values[:num_digests]), deque(values[num_digests:])
 
 
-def _check_payload_sizes(name: str, info: TensorInfo | None, sizes: Sequence[object]) -> None:
+def _check_payload_sizes(name: str, info: TensorInfo | None, sizes: Sequence[int]) -> None:
     """Raises ValueError unless ``sizes`` has a possible number of bytes for each piece of a new tensor."""
     if info is None:
         if len(sizes) > 0:
@@ -458,23 +456,14 @@ def _check_payload_sizes(name: str, info: TensorInfo | None, sizes: Sequence[obj
         num_words = min(PIECE, numel - start) * word_format.words_per_element
         min_nbytes = num_words / CHUNK  # the core writes at least one byte per chunk of words
         max_nbytes = payload_bound(num_words, word_format.word_nbytes)
-        if type(nbytes) is not int or not min_nbytes <= nbytes <= max_nbytes:
+        if not min_nbytes <= nbytes <= max_nbytes:
             raise ValueError(f"{name} cannot have a piece of {nbytes!r} bytes")
 
 
-def _parse_info(tensor_type: Sequence[Any], digest: int) -> TensorInfo:
-    dtype = tensor_type[0]
-    if isinstance(dtype, str) and dtype not in DTYPES:
+def _parse_info(tensor_type: _TensorType, digest: int) -> TensorInfo:
+    dtype, shape = tensor_type
+    if dtype not in DTYPES:
         raise make_encoding_error(f"the dtype {dtype!r}")
-    shape = _validate_shape(dtype, *tensor_type[1])
+    if itemsize(dtype) * math.prod(filter(None, shape)) > _MAX_TENSOR_NBYTES:
+        raise ValueError("a shape is impossible")
     return TensorInfo(dtype, shape, digest)
-
-
-@lru_cache(maxsize=1024, typed=True)
-def _validate_shape(dtype: str, *shape: int) -> tuple[int, ...]:
-    """Returns ``shape`` if a tensor can have it. With an argument per size, the cache tells 1 from 1.0."""
-    if len(shape) > _MAX_DIMS or not all(type(size) is int and size >= 0 for size in shape):
-        raise ValueError("a shape is impossible")
-    if itemsize(dtype) * math.prod(max(size, 1) for size in shape) > _MAX_TENSOR_NBYTES:
-        raise ValueError("a shape is impossible")
-    return shape
