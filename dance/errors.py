@@ -83,6 +83,7 @@ PACKAGES = {
     "pooch": ("pooch", "gan"),
     "jinja2": ("jinja2", "gan"),
     "cloudpickle": ("cloudpickle", "gan"),
+    "tomli": ("tomli", "gan"),
     "fsspec": ("fsspec", "patches"),
     "aiohttp": ("aiohttp", "patches"),
     "asyncssh": ("asyncssh", "sites"),

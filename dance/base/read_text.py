@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
-import importlib
 import json
 import os
-import re
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from dance.errors import UnavailableError
-
 MAX_TABLE_NBYTES = 500 * 10**6
 """Maximum size of a table: over 10^7 lines of a trace."""
 _MAX_DOCUMENT_NBYTES = 50 * 10**6
 _MAX_TOML_NBYTES = 10**6  # Python's decoder takes a minute for 50 MB
-# The decoder's memory grows with the square of the number of parts of a dotted name.
-_MAX_KEY_DOTS = 100
-_NON_KEY_CHARACTER = re.compile(r"[^\w\"'. \t-]")
-_KEY_DOT = re.compile(r"(?<=[\w\"'])[ \t]*\.")
-_MAX_QUOTED_CHARS = 80
 # Windows' code pages for Western, Cyrillic, Greek, Turkish, Japanese, Chinese and Korean text. A few accented
 # names cannot tell the Central European one from the Western one: half of all French tables would be garbled.
 _CODE_PAGES = ("cp1252", "cp1251", "cp1253", "cp1254", "cp932", "gb18030", "cp949")
@@ -69,35 +59,19 @@ def read_json(path: str | Path, max_nbytes: int = _MAX_DOCUMENT_NBYTES) -> Any:
     text = read_text(path, max_nbytes)
     try:
         return json.loads(text, object_pairs_hook=_make_object, parse_constant=_reject_constant)
-    except json.JSONDecodeError as error:
-        raise ValueError(f"{path}, {_quote_line(text, error.lineno)}: {error.msg}") from None
-    except RecursionError:
-        raise ValueError(f"{path}: its lists and objects are nested too deeply") from None
-    except ValueError as error:
-        raise ValueError(f"{path}: {error}") from None
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{path}: cannot be read as JSON ({error})") from None
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:
-    """Returns the values of a TOML file. UnavailableError before Python 3.11, which lacks a decoder."""
-    if sys.version_info < (3, 11):
-        raise UnavailableError(f"{path}: TOML needs Python 3.11 or later; write it as JSON")
+    """Returns the values of a TOML file."""
+    import tomli  # unlike tomllib, it is in Python 3.10, and limits the depth of names
+
     text = read_text(path, _MAX_TOML_NBYTES)
-    possible_keys = _NON_KEY_CHARACTER.split(text)
-    if any(len(_KEY_DOT.findall(key)) > _MAX_KEY_DOTS for key in possible_keys):
-        raise ValueError(f"{path}: its lists and tables are nested too deeply")
-    tomllib: Any = importlib.import_module("tomllib")  # type checkers assume Python 3.10
     try:
-        values: dict[str, Any] = tomllib.loads(text)
-        return values
-    except RecursionError:
-        raise ValueError(f"{path}: its lists and tables are nested too deeply") from None
-    except ValueError as error:
-        position = re.search(r" \(at line (\d+), column \d+\)", str(error))
-        if position is None:
-            raise ValueError(f"{path}: {error}") from None
-        reason = str(error).replace(position[0], "")
-        line_number = int(position[1])
-        raise ValueError(f"{path}, {_quote_line(text, line_number)}: {reason}") from None
+        return tomli.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{path}: cannot be read as TOML ({error})") from None
 
 
 def _check_size(path: str | Path, size: int, max_nbytes: int) -> None:
@@ -105,12 +79,6 @@ def _check_size(path: str | Path, size: int, max_nbytes: int) -> None:
         raise ValueError(
             f"{path}: expected at most {max_nbytes / 1e6:,.0f} MB, got a larger file; cut it or name another"
         )
-
-
-def _quote_line(text: str, number: int) -> str:
-    lines = text.split("\n")
-    line = lines[number - 1].strip() if number <= len(lines) else ""
-    return f"line {number} ({line[:_MAX_QUOTED_CHARS]!r})"
 
 
 def _make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

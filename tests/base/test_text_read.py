@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -46,10 +45,10 @@ def test_what_is_too_large_is_refused_before_it_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('{"a": 1,\n "b" 2}', "line 2 .*b.* 2.*: Expecting ':'"),
+        ('{"a": 1,\n "b" 2}', "Expecting ':'.* line 2 "),
         ('{"a": 1, "a": 2}', "'a' comes twice in one object"),
         ('{"a": NaN}', "NaN is not a number in JSON"),
-        ("[" * 200_000, "nested too deeply"),
+        ("[" * 200_000, "cannot be read as JSON"),
     ],
 )
 def test_faults_in_json(tmp_path: Path, text: str, message: str) -> None:
@@ -59,14 +58,13 @@ def test_faults_in_json(tmp_path: Path, text: str, message: str) -> None:
         read_json(path)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="no decoder")
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a = 1\nb = \u201cx\u201d\n", "line 2 .'b = \u201cx\u201d'.: Invalid value"),
+        ("a = 1\nb = \u201cx\u201d\n", "Invalid value .at line 2,"),
         ("a = 1\na = 2\n", "Cannot overwrite a value"),
-        ("a = " + "[" * 100_000, "nested too deeply"),
-        ("a." * 100_000 + "a = 1", "nested too deeply"),
+        ("a = " + "[" * 100_000, "cannot be read as TOML"),
+        ("a." * 100_000 + "a = 1", "cannot be read as TOML"),
     ],
 )
 def test_faults_in_toml(tmp_path: Path, text: str, message: str) -> None:

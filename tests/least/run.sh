@@ -19,7 +19,7 @@ find "$rest" -mindepth 1 -maxdepth 1 ! -name 'transformers*' ! -name 'huggingfac
 echo "import site; site.addsitedir('$folder/rest')" > "$(echo "$folder"/venv/lib/python*/site-packages)/rest.pth"
 
 least="$folder/venv/bin/python"
-uv pip list --quiet --python "$least" | grep -E '^(numpy|rich|shtab|torchmetrics|scikit-learn|safetensors|pillow|matplotlib|platformdirs|requests|pooch|filelock|huggingface-hub) '
+uv pip list --quiet --python "$least" | grep -E '^(numpy|rich|shtab|torchmetrics|scikit-learn|safetensors|pillow|matplotlib|platformdirs|requests|pooch|filelock|huggingface-hub|tomli) '
 "$least" -m dance info
 "$least" -m pytest -q -W ignore -p no:cacheprovider tests/cli/test_completion.py tests/data/test_data.py tests/house/test_released.py \
   -m 'not slow' -k 'not (snapshots or attached_gan)'

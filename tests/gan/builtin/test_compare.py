@@ -111,10 +111,9 @@ def test_methods_from_files(tmp_path: Path) -> None:
     (tmp_path / "m.json").write_text(json.dumps({"methods": tables}))
     two, md = parse_methods([str(tmp_path / "m.json")])
     assert (two.label, two.changes, md.label) == ("two epochs", {"flgan.epochs": 2}, "md-gan")
-    if sys.version_info >= (3, 11):
-        text = '[[methods]]\nalgorithm = "fl-gan"\nlabel = "two epochs"\nflgan.epochs = 2\n'
-        (tmp_path / "m.toml").write_text(text)
-        assert parse_methods([str(tmp_path / "m.toml")]) == [two]
+    text = '[[methods]]\nalgorithm = "fl-gan"\nlabel = "two epochs"\nflgan.epochs = 2\n'
+    (tmp_path / "m.toml").write_text(text)
+    assert parse_methods([str(tmp_path / "m.toml")]) == [two]
 
 
 @pytest.mark.parametrize(
