@@ -198,20 +198,13 @@ def make_torchrun_env(port: int, world: int, local_world: int, threads: int = 1)
     }
 
 
-class _MissingVariableError(ValueError, KeyError):
-    """A KeyError too, since programs catch that from `Members.from_env` to tell that they run alone."""
-
-    def __str__(self) -> str:
-        return str(self.args[0])  # a KeyError would quote it
-
-
 def check_launcher_variables() -> None:
     """Raises ValueError unless the environment tells this process its rank, and where to meet the others."""
     missing = [
         name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ
     ]
     if missing:
-        raise _MissingVariableError(
+        raise ValueError(
             f"the environment lacks {', '.join(missing)}; start several processes with torchrun or srun, or "
             "set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in each"
         )

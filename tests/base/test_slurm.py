@@ -123,8 +123,6 @@ def test_a_process_that_srun_has_not_started_says_that_it_trains_alone(environme
         check_not_launched("a remedy")
     with pytest.raises(ValueError, match=r"lacks RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT; .* srun"):
         Members.from_env()
-    with pytest.raises(KeyError, match=r"^the environment lacks RANK"):  # as in earlier versions
-        Members.from_env()
     assert slurm.count_idle_machines() == 1
 
 
