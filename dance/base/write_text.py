@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 if TYPE_CHECKING:  # only the functions that use rich import it, so that commands start fast
+    from rich.box import Box
     from rich.table import Table
     from rich.text import Text
 
@@ -67,15 +68,30 @@ def print_full_width(table: Table) -> None:
 def print_rows(columns: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> None:
     """Prints a table whose first column has names and whose others have numbers."""
     from rich import box
+
+    print_full_width(_make_table(columns, rows, box.SIMPLE_HEAD))
+
+
+def format_rows(columns: Sequence[str], rows: Iterable[Sequence[str]], box: Box | None = None) -> str:
+    """Returns the table of `print_rows` as plain text, by default without rules."""
+    from rich.console import Console
+
+    table = _make_table(columns, rows, box)
+    table.pad_edge = box is not None
+    lines = Console(width=1000).render_lines(table, pad=False)
+    return "\n".join("".join(segment.text for segment in line).rstrip() for line in lines).strip("\n")
+
+
+def _make_table(columns: Sequence[str], rows: Iterable[Sequence[str | Text]], box: Box | None) -> Table:
     from rich.table import Table
 
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
+    table = Table(box=box, pad_edge=False)
     for position, column in enumerate(columns):
         table.add_column(column, justify="left" if position == 0 else "right", no_wrap=True)
     for row in rows:
         cells = [to_rich_text(cell) if isinstance(cell, str) else cell for cell in row]
         table.add_row(*cells)
-    print_full_width(table)
+    return table
 
 
 def format_bytes(nbytes: float) -> str:

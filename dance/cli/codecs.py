@@ -14,8 +14,10 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from rich.box import MARKDOWN
 
 import dance
+from dance.base.write_text import format_rows
 from dance.cli.bench import codec_of, default_codecs
 from dance.codecs import Codec, _native
 from dance.codecs.arrays.bfloat16 import BITS, bits_of, to_float32
@@ -116,18 +118,7 @@ def _measure_speeds(codec: Codec) -> tuple[float, ...]:
 def table(rows: Sequence[Row]) -> str:
     """Returns the rows as a Markdown table, aligned for a terminal."""
     cells_by_row = [_format_cells(row) for row in rows]
-    columns = []
-    for title in cells_by_row[0]:
-        texts = [title, *(cells[title] for cells in cells_by_row)]
-        width = max(map(len, texts))
-        if title in ("codec", "feedback"):
-            column = [text.ljust(width) for text in texts]
-            column.insert(1, "-" * width)
-        else:
-            column = [text.rjust(width) for text in texts]
-            column.insert(1, "-" * (width - 1) + ":")
-        columns.append(column)
-    return "\n".join(f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
+    return format_rows([*cells_by_row[0]], ([*cells.values()] for cells in cells_by_row), MARKDOWN)
 
 
 def _format_cells(row: Row) -> dict[str, str]:

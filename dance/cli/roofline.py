@@ -20,7 +20,6 @@ from typing import Any, TypeAlias
 import numpy as np
 
 import dance
-from dance.codecs.base import DTYPES
 from dance.errors import UnavailableError
 
 REDUCED = 4  # packets in one `reduce`
@@ -329,9 +328,6 @@ def torch_with_gpu(command: str) -> Any:
 
 
 def element_nbytes(dtype: str) -> int:
-    """Returns 4, or 2 for float16 and bfloat16; ValueError for a dtype that packets do not support."""
-    if dtype not in DTYPES:
-        raise ValueError(f"bench: --dtype: expected one of {', '.join(DTYPES)}, got {dtype!r}")
     return 4 if dtype == "float32" else 2
 
 

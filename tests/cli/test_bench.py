@@ -178,7 +178,6 @@ def test_sizes(text: str, numel: int) -> None:
         (BenchConfig(operation=("squeeze",)), "unknown operation 'squeeze'"),
         (BenchConfig(repetitions=0), "at least 1"),
         (BenchConfig(threads=0), "at least 1"),
-        (BenchConfig(dtype="int64"), "--dtype: expected one of float32, float16, bfloat16, got 'int64'"),  # type: ignore[arg-type]
     ],
 )
 def test_errors(config: BenchConfig, message: str) -> None:

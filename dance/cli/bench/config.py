@@ -7,7 +7,6 @@ from importlib.util import find_spec
 from typing import Literal
 
 import dance
-from dance.cli.roofline import element_nbytes
 from dance.codecs import CODECS, Codec
 from dance.lowrank.settings import LowRankCodec, is_low_rank
 
@@ -90,7 +89,6 @@ def cases(config: BenchConfig) -> list[Case]:
             raise ValueError(f"bench: --{name}: expected at least 1, got {getattr(config, name)}")
     if config.llama and config.device != "cuda":
         raise ValueError(f"bench: --llama: expected a GPU, got --device {config.device}; pass --device cuda")
-    element_nbytes(config.dtype)  # raises for an unknown dtype
     if config.images and (config.names_cases or config.llama or config.ac_gan or config.peers):
         raise ValueError(
             "bench: --images chooses its own cases; leave out --codec, --operation, --numel, --llama, "

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from dance.base.write_text import format_rows
 from dance.cli.bench.config import OPERATIONS, STEP, BenchConfig, sized
 from dance.cli.bench.results import Measurement, Measurements
 
@@ -20,12 +21,15 @@ def summarize(config: BenchConfig, run: Measurements) -> str:
     for result in results:
         if result.case.operation in operations:
             by_codec.setdefault(result.case.codec, {})[result.case.operation] = result
-    rows = [["codec", "B/elem.", "error", *operations]]
+    rows = []
     for name, by_operation in zip(_shorten(list(by_codec)), by_codec.values(), strict=True):
         rows.append([name, *_format_cells(by_operation, operations)])
     device = run.gpu["name"] if run.gpu else f"{config.threads} CPU thread(s)"
-    lines = [f"Summary in GB/s: {sized(numel)} {config.dtype} elements, {device}", *_align(rows)]
-    lines.append(f"The fastest bare pass reads and writes {run.roofs[numel]:.1f} GB/s.")
+    lines = [
+        f"Summary in GB/s: {sized(numel)} {config.dtype} elements, {device}",
+        format_rows(["codec", "B/elem.", "error", *operations], rows),
+        f"The fastest bare pass reads and writes {run.roofs[numel]:.1f} GB/s.",
+    ]
     if run.failed or run.not_built:
         lines.append(f"Missing rows: {len(run.failed)} failed, {len(run.not_built)} not built; see above.")
     return "\n".join(lines)
@@ -51,11 +55,4 @@ def _format_cells(by_operation: dict[str, Measurement], operations: Sequence[str
         "" if first.bytes_per_element is None else f"{first.bytes_per_element:.3f}",
         "" if first.relative_error is None else f"{first.relative_error:.1e}",
         *(f"{by_operation[name].gb_s:.2f}" if name in by_operation else "" for name in operations),
-    ]
-
-
-def _align(rows: Sequence[Sequence[str]]) -> list[str]:
-    name_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    return [
-        "  ".join([name.ljust(name_width), *map(str.rjust, cells, widths)]).rstrip() for name, *cells in rows
     ]

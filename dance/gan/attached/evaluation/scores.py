@@ -10,6 +10,7 @@ from statistics import fmean
 import torch
 from torch import Tensor
 
+from dance.base.write_text import format_rows
 from dance.gan.attached.evaluation.summary import Summary
 from dance.gan.common.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
 from dance.gan.common.scores import measure_coverage, measure_kid
@@ -94,13 +95,12 @@ class Scores:
         mean = self.mean
         if mean is None:
             return f"step {self.step}: no site has shared scores"
-        lines = [[f"step {self.step}", *mean.format_cells()]]
+        lines = []
         for site, row in self.sites.items():
             mark = " (worst)" if site == self.worst_site and len(self.sites) > 1 else ""
             lines.append([f"site {site}{mark}", *row.format_cells().values()])
         lines.append(["mean", *mean.format_cells().values()])
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        return "\n".join("   ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+        return format_rows([f"step {self.step}", *mean.format_cells()], lines)
 
 
 def _combine_errors(errors: Sequence[float]) -> float:
