@@ -6,7 +6,7 @@ import _thread
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from operator import index
 from pathlib import Path
@@ -87,7 +87,6 @@ PARALLEL_SPARSE_NUMEL = 1 << 13
 
 _MAX_THREADS = 256  # csrc/cpu/parallel.h: kMaxThreads
 _MIN_DRIVERS = {"12": 525, "13": 580}  # by major version of CUDA
-_SMALL_GRAINS = 12  # the right shift of a grain, a thread's least share: 2^18 elements become 64
 _syncs_with_torch = True
 
 
@@ -211,20 +210,6 @@ def num_threads(count: int) -> Iterator[None]:
     finally:
         _core.set_num_threads(previous_count)
         _syncs_with_torch = was_syncing
-
-
-@contextmanager
-def small_grains() -> Iterator[Callable[[], int]]:
-    """Makes the core split even small arrays over all threads within the block, for tests.
-
-    Yields a function that returns how many array parts threads have started since the block was entered.
-    """
-    initial_count = _core.num_begun_together()
-    _core.set_grain_shift(_SMALL_GRAINS)
-    try:
-        yield lambda: _core.num_begun_together() - initial_count
-    finally:
-        _core.set_grain_shift(0)
 
 
 def info(*, launch: bool = False) -> dict[str, Any]:

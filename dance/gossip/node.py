@@ -297,11 +297,6 @@ class GossipNode(NodeBase):
         return self._theirs
 
     @property
-    def packet_codec(self) -> Codec:
-        """The codec of this round's packets: `codec`, or "none" in a round that rebuilds the sums."""
-        return Uncompressed() if self._is_rebuild_round() else self.codec
-
-    @property
     def reference(self) -> torch.Tensor:
         """The public copy theta_hat of this node, on a fixed graph."""
         if not self._fixed:

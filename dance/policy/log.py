@@ -66,16 +66,6 @@ class CallLog(Policy, Copyable):
         codec_or_policy, has_rule = for_tensor(self.policy, target)
         return self._wrap(codec_or_policy), has_rule
 
-    def rule_of(self, target: str) -> Codec | Policy | None:
-        """Returns the codec or policy of a `PerLayer` rule for ``target``, None without one."""
-        codec_or_policy, has_rule = self.for_tensor(target)
-        return codec_or_policy if has_rule else None
-
-    @property
-    def default(self) -> Codec | Policy:
-        """The codec or policy of tensors without a rule."""
-        return self._wrap(getattr(self.policy, "default", self.policy))
-
     def _wrap(self, codec_or_policy: Codec | Policy) -> Codec | Policy:
         """Returns a codec unchanged, and wraps a policy of a `PerLayer` to log to the same file."""
         if isinstance(codec_or_policy, Codec):

@@ -19,9 +19,9 @@ import pytest
 import reductions
 import reference
 import torch
+from grains import small_grains
 
 import dance
-from dance.codecs import _native
 
 pytestmark = pytest.mark.processes
 
@@ -154,7 +154,7 @@ def test_bits_do_not_depend_on_the_callers_floating_point_mode() -> None:
             prepared = SimpleNamespace(**known, arrays=lambda a=arrays: tuple(array.copy() for array in a))
             assert torch.set_flush_denormal(True)
             try:
-                with _native.small_grains():
+                with small_grains():
                     got = cases.through_dance(prepared)  # type: ignore[arg-type]
                 kept = bool(torch.tensor(1e-38) * 0.1 == 0.0)
             finally:
@@ -240,12 +240,12 @@ def test_the_first_element_that_is_not_finite_is_named(codec: str) -> None:
             for dtype in cases.DTYPES:
                 with np.errstate(all="ignore"):
                     array = cases.to_arrays(reference.store(x, dtype), dtype)
-                with _native.small_grains(), pytest.raises(dance.NonFiniteError) as caught:
+                with small_grains(), pytest.raises(dance.NonFiniteError) as caught:
                     dance.encode(array, codec)
                 assert caught.value.index == min(where)
             big = np.full(numel, cases.FLT_MAX, np.float32)
             big[: min(where)] = 0
-            with _native.small_grains(), pytest.raises(dance.NonFiniteError) as caught:
+            with small_grains(), pytest.raises(dance.NonFiniteError) as caught:
                 dance.encode_feedback(big, big.copy(), codec)  # v is not finite; x and the residual are
             assert caught.value.index == min(where)
     dance.set_num_threads(1)

@@ -6,12 +6,12 @@ import cases
 import numpy as np
 import pytest
 import torch
+from grains import small_grains
 from texts import in_small_blocks
 from values import bits, wave
 
 import dance
 from dance import codecs
-from dance.codecs import _native
 
 CODECS = in_small_blocks()
 PLAIN = ("none", "fp16", "bf16")  # without scales
@@ -88,7 +88,7 @@ def test_the_first_bad_index_is_named_for_any_number_of_threads(codec: dance.Cod
     try:
         for num_threads in (1, 2, 7):
             dance.set_num_threads(num_threads)
-            with _native.small_grains(), pytest.raises(dance.NonFiniteError) as caught:
+            with small_grains(), pytest.raises(dance.NonFiniteError) as caught:
                 dance.encode(x, codec)
             assert caught.value.index == 17_777
     finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from grains import small_grains
 
 import dance
 from dance.codecs import _native
@@ -27,7 +28,7 @@ def test_both_passes_equal_the_separate_operations(codec: str) -> None:
         expected = [dance.encode(update, codec, seed=1), dance.encode_feedback(update, left, codec, seed=2)]
         after = start - dance.reduce(expected, mean=True) * 1.5 * 0.7
         packets = [dance.encode(start, codec) for _ in expected]
-        with _native.num_threads(3), _native.small_grains():
+        with _native.num_threads(3), small_grains():
             assert encode_update(start, weights, None, 1, packets[0]) == -1
             assert encode_update(start, weights, residual, 2, packets[1]) == -1
             outer_step(packets, (0.5, 1.5, 0.7), start, weights)

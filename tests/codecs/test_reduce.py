@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from grains import small_grains
 
 import dance
-from dance.codecs import _native
 from dance.codecs.base import DTYPES
 
 
@@ -195,7 +195,7 @@ def test_reduce_gives_the_same_bits_for_any_number_of_threads() -> None:
             for num_threads in (1, 2, 7):
                 dance.set_num_threads(num_threads)
                 residual = np.ones(1 << 16, np.float32)
-                with _native.small_grains():
+                with small_grains():
                     again = dance.reduce(packets, codec="qsgd:levels=15", seed=3, residual=residual)
                     found.add((dance.reduce(packets, mean=True).tobytes(), again.to_bytes()))
         finally:

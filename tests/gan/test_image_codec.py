@@ -12,6 +12,7 @@ import image_oracle
 import numpy as np
 import pytest
 import torch
+from grains import small_grains
 
 import dance
 from dance.cli.bench.images import draw_images
@@ -81,7 +82,7 @@ def test_dtype_strides_and_threads_do_not_change_the_bytes(dtype):
         images.mT.contiguous().mT,
         images.repeat(1, 1, 2, 2)[..., :29, :35],
     )
-    with _native.num_threads(3), _native.small_grains():
+    with _native.num_threads(3), small_grains():
         for view in views:
             encoding = codec.encode(view)
             assert encoding.data == expected.data

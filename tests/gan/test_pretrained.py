@@ -36,17 +36,16 @@ def test_maps_and_gradients_are_those_of_the_unfolded_layers(shape: tuple[int, .
     images = (torch.rand(shape, generator=torch.Generator().manual_seed(0)) * 2 - 1).double()
     mean, deviation = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]]).view(2, 3, 1, 1)
     with torch.inference_mode():  # as an evaluation before the first training step
-        network = resnet18(stages=4)
+        network = resnet18()
         network(images)
     found = network(images.requires_grad_())
-    expected = oracle.double()(((images + 1) / 2 - mean) / deviation)
-    assert network.channels == (4, 8, 16, 32)
+    expected = oracle.double()(((images + 1) / 2 - mean) / deviation)[:3]
     assert found[0].is_contiguous(memory_format=torch.channels_last)
     slopes = [torch.autograd.grad(sum(x.sum() for x in maps), images)[0] for maps in (found, expected)]
     for ours, theirs in zip([*found, slopes[0]], [*expected, slopes[1]], strict=True):
         assert (ours - theirs).norm() < 1e-5 * theirs.norm()  # folded weights are rounded to float32
     assert [x.dtype for x in resnet18()(images.bfloat16())] == [torch.bfloat16] * 3
-    assert copy.deepcopy(network) is network is resnet18(tmp_path / "resnet18.a1_in1k", 4)
+    assert copy.deepcopy(network) is network is resnet18()
 
 
 @pytest.mark.usefixtures("offline")
@@ -54,7 +53,7 @@ def test_missing_and_damaged_files_name_the_remedy(tmp_path: Path) -> None:
     with pytest.raises(UnavailableError, match=f"HF_HUB_OFFLINE.*hf download {RESNET18}.*DANCE_PRETRAINED"):
         resnet18()
     with pytest.raises(UnavailableError, match="neither a folder nor a name"):
-        resnet18("./nowhere")
+        locate("./nowhere")
     (tmp_path / "resnet18.a1_in1k").mkdir()
     with pytest.raises(UnavailableError, match=r"lacks model\.safetensors"):
         locate(RESNET18)
@@ -105,7 +104,7 @@ def test_nodes_of_one_machine_download_once_and_then_need_no_server(tmp_path: Pa
         environment |= {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}"}
         environment |= {"HF_HOME": str(tmp_path / "home"), "DANCE_CACHE": str(tmp_path / "cache")}
         environment |= {"HF_HUB_ETAG_TIMEOUT": "120", "HF_HUB_DOWNLOAD_TIMEOUT": "120"}
-        code = "from dance.gan.common.pretrained import resnet18; print(resnet18().channels)"
+        code = "from dance.gan.common.pretrained import resnet18; print(type(resnet18()).__name__)"
 
         def start() -> subprocess.Popen[str]:
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -115,7 +114,7 @@ def test_nodes_of_one_machine_download_once_and_then_need_no_server(tmp_path: Pa
         asked = len(requests)
         printed += start().communicate(timeout=170)[0]
         server.shutdown()
-    assert printed.count("(4, 8, 16)") == 3, printed
+    assert printed.count("FrozenResNet") == 3, printed
     assert f"downloading model.safetensors of the pretrained network {RESNET18}" in printed
     assert requests.count(f"GET {REVISIONS[RESNET18]}/model.safetensors") == 1
     assert len(requests) == asked

@@ -234,7 +234,6 @@ def test_rebuilding_the_sum_is_exact() -> None:
     run = Kernels(x, RING, codec="sign", memory="sum", rebuild_every=5)
     for t in range(6):
         before = [node.reference.clone() for node in run.nodes]
-        assert str(run.nodes[0].packet_codec) == ("none" if t == 5 else "sign:block=256")
         assert run.nodes[0].expected()[0].codec == (dance.codec("none") if t == 5 else None)
         run.round()
     copies = torch.stack(before).double().numpy()

@@ -356,8 +356,8 @@ def test_all_nodes_of_an_irregular_graph_choose_the_same_memory(monkeypatch: pyt
     nodes = nodes_on(topology.star(5), thetas, codec="int8", rebuild_every=3)
     x = torch.stack(thetas).double()
     for number in range(8):
-        codecs = {str(node.packet_codec) for node in nodes}
-        assert codecs == {"none" if number in (3, 6) else "int8:block=256"}
+        codecs = {expected.codec for node in nodes for expected in node.expected()}
+        assert codecs == {dance.codec("none") if number in (3, 6) else None}
         gossip(nodes)
     y = torch.stack(thetas).double()
     assert float(((y - y.mean(0)) ** 2).sum()) < float(((x - x.mean(0)) ** 2).sum())

@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 import torch
+from grains import small_grains
 from lowrank_oracle import PlainLowRank
 
 from dance.codecs import _native
@@ -267,7 +268,7 @@ def test_the_products_of_the_core_are_those_of_torch(density):
 def test_threads_and_autocast_change_no_bit(is_batched):
     grads = torch.randn(2, 600, 1100)
     expected = Ranks(2, (600, 1100), is_batched=is_batched).step(grads)
-    with _native.num_threads(3), _native.small_grains(), torch.autocast("cpu"):
+    with _native.num_threads(3), small_grains(), torch.autocast("cpu"):
         assert torch.equal(Ranks(2, (600, 1100), is_batched=is_batched).step(grads), expected)
 
 

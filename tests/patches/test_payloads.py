@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from grains import small_grains
 from reference import lossless as oracle
 
 import dance
@@ -177,7 +178,7 @@ def test_threads_change_no_byte() -> None:
     old, new = ({name: pair[k] for name, *pair in pairs("int16") if pair[0] is not None} for k in (0, 1))
     with _native.num_threads(1):
         expected = patches.diff(old, new).to_bytes()
-    with _native.num_threads(3), _native.small_grains() as begun:
+    with _native.num_threads(3), small_grains() as begun:
         assert patches.diff(old, new).to_bytes() == expected
         old = {name: each.copy() for name, each in old.items()}
         patches.apply(old, expected)

@@ -229,10 +229,9 @@ def test_a_log_of_calls_has_predicted_beside_measured(tmp_path: Path) -> None:
 def test_a_log_keeps_the_rules_for_names(tmp_path: Path) -> None:
     log = CallLog(PerLayer({"*.bias": "bf16"}, default=Auto()), tmp_path / "calls.jsonl")
     assert log.for_tensor("conv.bias") == (codec("bf16"), True)
-    assert log.rule_of("conv.bias") == codec("bf16")
-    assert log.rule_of("conv.weight") is None
-    assert isinstance(log.default, CallLog)  # whose calls go to the same file
-    assert log.for_tensor("conv.weight") == (log.default, False)
+    default, has_rule = log.for_tensor("conv.weight")
+    assert isinstance(default, CallLog)  # whose calls go to the same file
+    assert not has_rule
 
 
 def test_errors_are_those_of_normal_data() -> None:

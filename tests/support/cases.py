@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import reference
+from grains import small_grains
 from reference import DTYPES
 from texts import block_of, sizes, texts
 from values import MISLEADING, VALUES, any_nan
@@ -256,7 +257,6 @@ def main() -> None:
     import reductions
 
     import dance
-    from dance.codecs import _native
 
     report: dict[int, dict[str, tuple[str, int]]] = {}
     for num_threads in map(int, sys.argv[1:]):
@@ -265,7 +265,7 @@ def main() -> None:
         for module in (sys.modules["cases"], reductions):
             for i, task in enumerate(module.all_cases()):
                 if num_threads == 1 or task.numel >= THREADED or i % 10 == 0:
-                    with _native.small_grains() if task.numel < LARGE else nullcontext(lambda: 0) as begun:
+                    with small_grains() if task.numel < LARGE else nullcontext(lambda: 0) as begun:
                         done[task.name] = digest(module.through_dance(task)), begun()
     json.dump({"target": dance.info()["cpu_target"], "done": report}, sys.stdout)
 

@@ -149,14 +149,11 @@ class FrozenResNet:
 
     It is not an ``nn.Module``, so that it never counts among the parameters or the state of a network that
     holds it. Its weights follow the input's dtype and device; gradients reach only the input.
-
-    Attributes:
-        channels: The number of channels after each stage.
     """
 
-    def __init__(self, weights: dict[str, Tensor], stages: int) -> None:
+    def __init__(self, weights: dict[str, Tensor]) -> None:
         # Layers have timm's names. Every stage has two blocks, such as "layer1.0" and "layer1.1".
-        self._stages = [f"layer{number}" for number in range(1, stages + 1)]
+        self._stages = ["layer1", "layer2", "layer3"]
         norm_by_conv = {"conv1": "bn1"}
         for stage in self._stages:
             for block in (f"{stage}.0", f"{stage}.1"):
@@ -168,7 +165,6 @@ class FrozenResNet:
         weight, bias = self._convs["conv1"]
         self._convs["unshuffled"] = Convolution(F.pixel_unshuffle(F.pad(weight, (1, 0, 1, 0)), 2), bias)
         self._converted_convs: dict[tuple[str, torch.device, torch.dtype], Convolution] = {}
-        self.channels = tuple(len(self._convs[f"{stage}.1.conv2"].bias) for stage in self._stages)
 
     def __deepcopy__(self, memo: object) -> FrozenResNet:
         return self  # it never changes
@@ -219,12 +215,8 @@ class FrozenResNet:
         return self._converted_convs[key]
 
 
-def resnet18(source: str | Path = RESNET18, stages: int = 3) -> FrozenResNet:
-    """Returns a frozen ResNet-18 as a function from images to the maps after its stages.
-
-    Args:
-        source: A name on huggingface.co or a folder, with a model.safetensors that has timm's names.
-        stages: How many, from 1 to 4.
+def resnet18() -> FrozenResNet:
+    """Returns a frozen ResNet-18 as a function from images to the maps after its first three stages.
 
     Raises:
         UnavailableError: The weights are missing, cannot be downloaded, or are not a ResNet-18's.
@@ -233,13 +225,11 @@ def resnet18(source: str | Path = RESNET18, stages: int = 3) -> FrozenResNet:
 
         first, second, third = resnet18()(images)  # (n, 64, h / 4, w / 4), ...
     """
-    if not 1 <= stages <= 4:
-        raise ValueError(f"resnet18: expected 1 to 4 stages, got {stages}")
-    return _load_resnet(locate(source).absolute() / WEIGHTS, stages)
+    return _load_resnet(locate(RESNET18).absolute() / WEIGHTS)
 
 
 @cache
-def _load_resnet(file: Path, stages: int) -> FrozenResNet:
+def _load_resnet(file: Path) -> FrozenResNet:
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 
@@ -248,7 +238,7 @@ def _load_resnet(file: Path, stages: int) -> FrozenResNet:
             weights = load_file(file)
             if "layer1.2.conv1.weight" in weights:
                 raise KeyError("it has more layers")
-            return FrozenResNet(weights, stages)
+            return FrozenResNet(weights)
     except (OSError, SafetensorError, KeyError) as error:
         raise UnavailableError(
             f"{file} is damaged or no ResNet-18 ({error}); delete {file.resolve()} and get {RESNET18} again"

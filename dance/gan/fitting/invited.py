@@ -55,7 +55,6 @@ class _FitJob(Job):
     def __init__(self, config: FitConfig, name: str, flags: Collection[str]) -> None:
         self._flags = flags
         self._config = config
-        self._name = name
         earlier_run = find_earlier_run(config) if name == invitation.HUB else None
         if earlier_run is not None:
             self.earlier = [name, *(site.name for site in earlier_run.sites)]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import get_args
 
 import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
 
-from dance.gan.builtin.config import LOSSES as NAMES
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config import Loss, RunConfig
 from dance.gan.builtin.models.losses import LOSSES, gradient_penalty, loss_named, r1_penalty
 from dance.gan.builtin.nodes.batches import Batches
 from dance.gan.builtin.nodes.node import build_discriminator
@@ -61,7 +61,7 @@ SLOPES = {
 
 
 def test_every_loss_has_its_name_and_its_oracle() -> None:
-    assert tuple(LOSSES) == NAMES
+    assert tuple(LOSSES) == get_args(Loss)
     assert set(PAPERS) == set(SLOPES) == set(ALONE)
     with pytest.raises(ValueError, match=r"'wasserstein'.*wgan-gp"):
         loss_named("wasserstein")

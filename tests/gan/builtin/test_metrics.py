@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import multiprocessing
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from safetensors.torch import load as weights_of
 from dance.data import ImageData, load
 from dance.errors import NonFiniteError
 from dance.gan.builtin.metrics import Evaluation, Evaluator
+from dance.gan.builtin.metrics.evaluator import BATCH
 from dance.gan.builtin.metrics.network import SHIPPED, ColourNetwork, FeatureNetwork, _load, features_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -35,6 +37,15 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def evaluator(digits: ImageData, cache: Path) -> Evaluator:
     return Evaluator(digits, cache_dir=cache)
+
+
+def evaluate_real(evaluator: Evaluator) -> Evaluation:
+    """Scores the real images as if they were samples."""
+    real = evaluator._data.test_images
+    batches = iter(real.split(BATCH))
+    twin = copy.copy(evaluator)
+    twin.num_images = len(real)
+    return twin.evaluate(lambda _count: next(batches))
 
 
 def drawn(digits: ImageData, noise: float = 0.0, classes: int = 10) -> Callable[[int], torch.Tensor]:
@@ -82,7 +93,7 @@ def test_order_by_noise_and_by_missing_classes(evaluator: Evaluator, digits: Ima
 
 
 def test_real_images_are_their_own_best(evaluator: Evaluator) -> None:
-    real = evaluator.evaluate_real()
+    real = evaluate_real(evaluator)
     assert real.fid == pytest.approx(0, abs=1e-6)
     assert real.score is not None
     assert real.score > 9.5
@@ -245,7 +256,7 @@ def test_kid_is_the_unbiased_mmd_of_the_features(evaluator: Evaluator, digits: I
     few = Evaluator.__new__(Evaluator)
     few.__dict__ |= evaluator.__dict__ | {"num_images": 2000}
     assert few.evaluate(sample).kid == pytest.approx(expected.item(), rel=0.1)
-    assert evaluator.evaluate_real().kid == pytest.approx(0, abs=0.05 * expected.item())
+    assert evaluate_real(evaluator).kid == pytest.approx(0, abs=0.05 * expected.item())
 
 
 def test_points_are_counted_by_mode(tmp_path: Path) -> None:
@@ -267,7 +278,7 @@ def test_points_are_counted_by_mode(tmp_path: Path) -> None:
     assert found.near == pytest.approx(0.9)
     assert found.class_histogram is not None
     assert found.class_histogram[3] == pytest.approx(0.385, abs=0.101)
-    real = Evaluator(data, cache_dir=tmp_path, num_images=1000).evaluate_real()
+    real = evaluate_real(Evaluator(data, cache_dir=tmp_path, num_images=1000))
     assert real.modes == 8
     assert real.near == pytest.approx(1 - math.exp(-8), abs=6e-4)  # of a plane Gaussian within 4 deviations
     assert real.fid == pytest.approx(0, abs=1e-6)
@@ -284,7 +295,7 @@ def test_bad_images_are_named(evaluator: Evaluator, digits: ImageData, tmp_path:
     with pytest.raises(ValueError, match="too small"):
         Evaluator(tiny, cache_dir=tmp_path)
     # and it still works afterwards
-    assert evaluator.evaluate_real().fid == pytest.approx(0, abs=1e-6)
+    assert evaluate_real(evaluator).fid == pytest.approx(0, abs=1e-6)
 
 
 @pytest.mark.parametrize(

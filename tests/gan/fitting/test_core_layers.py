@@ -7,6 +7,7 @@ import sys
 import pytest
 import torch
 import torch.nn.functional as F  # noqa: N812
+from grains import small_grains
 from processes import HANGS_S
 
 from dance.codecs import _native
@@ -145,7 +146,7 @@ def test_threads_do_not_change_the_bits():
 
     with _native.num_threads(1):
         expected = run()
-    with _native.num_threads(5), _native.small_grains() as count_parts:
+    with _native.num_threads(5), small_grains() as count_parts:
         torch.testing.assert_close(run(), expected, rtol=0, atol=0)
         assert count_parts() > 0
 

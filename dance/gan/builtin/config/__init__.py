@@ -17,7 +17,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 
 from dance.base.moved import allow_former_names
 from dance.gan.builtin.config.migration import migrate_settings
@@ -42,7 +42,6 @@ Stack = Literal["off", "on", "auto"]
 Augmentation = Literal["colour", "shift", "cutout"]
 
 ALGORITHMS = choices_of(Algorithm)
-LOSSES = get_args(Loss)
 # The models whose generators and discriminators can be combined.
 MODELS = tuple(name for name, spec in MODEL_SPECS.items() if not spec.sketches)
 

@@ -4,6 +4,6 @@ from dance.errors import needed_by
 
 with needed_by(__name__):
     from dance.gan.builtin.metrics.evaluator import NOT_MEASURED, Evaluation, Evaluator
-    from dance.gan.builtin.metrics.usefulness import Usefulness, usefulness
+    from dance.gan.builtin.metrics.usefulness import usefulness
 
-__all__ = ["NOT_MEASURED", "Evaluation", "Evaluator", "Usefulness", "usefulness"]
+__all__ = ["NOT_MEASURED", "Evaluation", "Evaluator", "usefulness"]

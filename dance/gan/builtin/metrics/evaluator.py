@@ -213,11 +213,6 @@ class Evaluator:
                 predictions.append(logits.argmax(1))
             return torch.cat(predictions)
 
-    def evaluate_real(self) -> Evaluation:
-        """Evaluates the real images: the best score to expect, and an FID of about 0."""
-        with reproducible(self._seed):
-            return self._measure(self._real_features)
-
     def _extract_features(self, images: Tensor) -> Tensor:
         """Returns the features that images are compared by; those of points are the points."""
         if self._data.centres is not None:

@@ -52,9 +52,9 @@ class _Output:
         return output.clamp(_MIN_PROBABILITY, _MAX_PROBABILITY).logit() if self.probabilities else output
 
 
-def example_inputs(role: Role, shape: NetShape, batch: int, seed: int = 0) -> list[Tensor]:
+def example_inputs(role: Role, shape: NetShape, batch: int) -> list[Tensor]:
     """Returns random arguments for a network: noise or images, and labels if it takes any."""
-    rng = torch.Generator().manual_seed(seed)
+    rng = torch.Generator().manual_seed(0)
     batch_size = max(2, batch)  # BatchNorm needs two samples
     if role == "generator":
         samples = torch.randn(batch_size, shape.latent, generator=rng)

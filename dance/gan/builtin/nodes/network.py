@@ -161,7 +161,6 @@ class Network:
         round_index: int = 0,
         *,
         every: int = 1,
-        codec: Codec | None = None,
         reports: bool | None = None,
         device: torch.device = _CPU,
     ) -> dict[int, Tensor]:
@@ -169,15 +168,7 @@ class Network:
         outgoing = {(node, HUB): tensor for node, tensor in tensors.items()}
         edges = [(node, HUB) for node in self.d_ids]
         tensors_by_edge = self.transfer(
-            kind,
-            outgoing,
-            edges,
-            shape,
-            round_index,
-            every=every,
-            codec=codec,
-            reports=reports,
-            device=device,
+            kind, outgoing, edges, shape, round_index, every=every, reports=reports, device=device
         )
         return {node: tensor for (node, _), tensor in tensors_by_edge.items()}
 
@@ -188,25 +179,13 @@ class Network:
         shape: Sequence[int],
         round_index: int = 0,
         *,
-        every: int = 1,
         codec: Codec | None = None,
-        reports: bool | None = None,
         device: torch.device = _CPU,
     ) -> dict[int, Tensor]:
         """Calls `transfer` from the hub to every D-Node; tensors are by D-Node."""
         outgoing = {(HUB, node): tensor for node, tensor in tensors.items()}
         edges = [(HUB, node) for node in self.d_ids]
-        tensors_by_edge = self.transfer(
-            kind,
-            outgoing,
-            edges,
-            shape,
-            round_index,
-            every=every,
-            codec=codec,
-            reports=reports,
-            device=device,
-        )
+        tensors_by_edge = self.transfer(kind, outgoing, edges, shape, round_index, codec=codec, device=device)
         return {node: tensor for (_, node), tensor in tensors_by_edge.items()}
 
     def decode_inbox(self, inbox: Sequence[Message], device: torch.device = _CPU) -> dict[Edge, Tensor]:
@@ -250,14 +229,11 @@ class Network:
         *,
         every: int = 1,
         codec: Codec | None = None,
-        residual: Tensor | None = None,
     ) -> Message:
         """Encodes `tensor` for one target, as `packet` does. Do not change it before it is delivered."""
         # The seed depends on the target, so that messages to several targets are rounded independently.
         key = f"{kind}.{target}"
-        packet = self.packet(
-            kind, tensor, source, [target], round_index, every=every, codec=codec, residual=residual, key=key
-        )
+        packet = self.packet(kind, tensor, source, [target], round_index, every=every, codec=codec, key=key)
         return Message(source=source, target=target, kind=kind, packet=packet)
 
     def packet(

@@ -137,9 +137,9 @@ class RunWriter:
         write_atomic(path, samples_png(images, columns, names))
         return path
 
-    def curves(self, name: str = "curves.png") -> Path:
+    def curves(self) -> Path:
         """Draws metrics.jsonl: losses, score, FID and bytes against rounds."""
-        path = self.out / name
+        path = self.out / "curves.png"
         write_atomic(path, curves_png(self.lines()))
         return path
 
