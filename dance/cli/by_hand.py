@@ -48,14 +48,7 @@ the number of images, and cluster means as thumbnails, each of at least 100 imag
 
 example:
   dance by-hand summary --data photos --name clinic-a"""
-    config = parse(SummaryConfig, "dance by-hand summary", description, arguments)
-    _check_node_flags(config)
-    from dance.gan import by_hand
-
-    out = _choose_output(config, "summary")
-    path = by_hand.summary(config.data, config.name, out, _make_run_config(config))
-    _print_next_step(path)
-    return 0
+    return _write_node_file("summary", SummaryConfig, description, arguments)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,14 +136,7 @@ for the hub. It needs no plan; `dance by-hand join` merges those of all nodes.
 
 example:
   dance by-hand private --data photos --name clinic-a --epsilon 1"""
-    config = parse(PrivateConfig, "dance by-hand private", description, arguments)
-    _check_node_flags(config)
-    from dance.gan import by_hand
-
-    out = _choose_output(config, "private")
-    path = by_hand.private(config.data, config.name, out, _make_run_config(config))
-    _print_next_step(path)
-    return 0
+    return _write_node_file("private", PrivateConfig, description, arguments)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -171,14 +157,7 @@ seconds. It needs no plan; `dance by-hand join` merges those of all nodes.
 
 example:
   dance by-hand gaussians --data photos --name clinic-a"""
-    config = parse(GaussiansConfig, "dance by-hand gaussians", description, arguments)
-    _check_node_flags(config)
-    from dance.gan import by_hand
-
-    out = _choose_output(config, "gaussians")
-    path = by_hand.gaussians(config.data, config.name, out, _make_run_config(config))
-    _print_next_step(path)
-    return 0
+    return _write_node_file("gaussians", GaussiansConfig, description, arguments)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -246,11 +225,16 @@ def _check_node_flags(config: NodeConfig) -> None:
         raise ValueError("--name: give a name for this node, such as clinic-a")
 
 
-def _choose_output(config: NodeConfig, suffix: str) -> str:
-    """Returns --out, or by default the node's name, made safe for a file, with `suffix`."""
-    if config.out:
-        return config.out
-    return f"{make_file_name(config.name, fallback='node')}.{suffix}"
+def _write_node_file(kind: str, config_type: type[NodeConfig], description: str, arguments: list[str]) -> int:
+    """Runs the command `kind`, which is also the name of its function and the suffix of its file."""
+    config = parse(config_type, f"dance by-hand {kind}", description, arguments)
+    _check_node_flags(config)
+    from dance.gan import by_hand
+
+    write = {"summary": by_hand.summary, "private": by_hand.private, "gaussians": by_hand.gaussians}[kind]
+    out = config.out or f"{make_file_name(config.name, fallback='node')}.{kind}"
+    _print_next_step(write(config.data, config.name, out, _make_run_config(config)))
+    return 0
 
 
 def _make_run_config(config: NodeConfig) -> RunConfig:

@@ -15,8 +15,8 @@ from accelerate.optimizer import AcceleratedOptimizer
 
 from dance.integrations.loaders import check_has_extra_batches
 from dance.integrations.run import Run
-from dance.integrations.sharded import list_parameters
 from dance.local_sgd import LocalSGD
+from dance.synchronous.training_state import list_params
 
 
 class StepTracker:
@@ -113,7 +113,7 @@ class StepTracker:
         if is_sharded:
             return optimizers  # the model may show whole parameters in place of the optimizers' shards
         params = set(model.parameters())
-        return [optimizer for optimizer in optimizers if params.intersection(list_parameters(optimizer))]
+        return [optimizer for optimizer in optimizers if params.intersection(list_params(optimizer))]
 
     def _backward(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
         """Runs the backward pass, and checks that what it trains will reach the other ranks."""

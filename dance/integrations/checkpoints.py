@@ -22,6 +22,7 @@ from dance.integrations.division import find_first_answer
 from dance.integrations.patching import warn
 from dance.integrations.run import Run
 from dance.local_sgd.ignored import find_ignored
+from dance.synchronous.training_state import list_params
 
 _MAX_COUNTER_NUMEL = 1 << 16  # larger integer buffers are quantized weights, which do not change
 
@@ -199,7 +200,7 @@ def _list_tensors(
     if with_weights:
         optimized_params = set()
         for optimizer in parts.optimizers:
-            optimized_params.update(sharded.list_parameters(optimizer))
+            optimized_params.update(list_params(optimizer))
         for name, param in model.named_parameters():
             is_trained = param.requires_grad or param in optimized_params
             if is_trained:

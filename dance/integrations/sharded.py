@@ -17,6 +17,7 @@ from dance.fsdp.sites import separate_replicas
 from dance.integrations.options import RECOMMENDED, RECOMMENDED_FOR_REPLICAS
 from dance.integrations.patching import ANY_PROGRAM
 from dance.local_sgd.overheads import describe_sharding
+from dance.synchronous.training_state import list_params
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -138,16 +139,11 @@ def _shard_loaded(model: torch.nn.Module, state: dict[str, torch.Tensor], prefix
             )
 
 
-def list_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    """Returns the parameters of ``optimizer``, in the order in which its state numbers them."""
-    return [param for group in optimizer.param_groups for param in group["params"]]
-
-
 def count_broadcast_bytes(optimizer: torch.optim.Optimizer) -> int:
     """Returns the bytes of weights that a step sends from this rank, if ZeRO shards it over all ranks."""
     if describe_sharding(optimizer) is None:
         return 0
-    shard_nbytes = sum(param.nbytes for param in list_parameters(_unwrap_zero(optimizer)))
+    shard_nbytes = sum(param.nbytes for param in list_params(_unwrap_zero(optimizer)))
     return shard_nbytes * (dist.get_world_size() - 1)
 
 
@@ -161,7 +157,7 @@ def _unwrap_zero(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 def save_optimizer_state(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Returns the state of ``optimizer``, with this rank's shards as plain tensors."""
     state_dict = _unwrap_zero(optimizer).state_dict()
-    if not any(map(is_dtensor, list_parameters(optimizer))):
+    if not any(map(is_dtensor, list_params(optimizer))):
         return state_dict
     param_states = {}
     for index, param_state in state_dict["state"].items():
@@ -171,7 +167,7 @@ def save_optimizer_state(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
     """Loads a result of `save_optimizer_state`."""
-    params = list_parameters(optimizer)
+    params = list_params(optimizer)
     if any(map(is_dtensor, params)):
         param_states = {}
         for index, param_state in state_dict["state"].items():

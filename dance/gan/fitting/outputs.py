@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import torch
-from torch import Tensor
 
 from dance.base.files import write_file
 from dance.base.transcript import say
@@ -14,6 +13,7 @@ from dance.gan.common.trained import PROGRAM, export, export_parameters
 from dance.gan.loading import load_generator
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, wrap_generator
+from dance.gan.styled.variety import draw_row
 
 PICTURE = "samples.png"
 MAX_GRID_SIDE = 12  # in sites and in classes
@@ -34,7 +34,7 @@ def save_generator(folder: Path, net: Generator, info: RunInfo, step: int) -> No
         classes = torch.tensor([info.class_names.index(name) for name in names] or [0])
         labels = classes[torch.arange(_COLUMNS) * len(classes) // _COLUMNS]
         title = f"{site.name}: {', '.join(names)}" if names else site.name
-        rows[title] = _draw_row(net, info.find_site(site.name), labels)
+        rows[title] = draw_row(net, info.find_site(site.name), labels).cpu()
     write_file(folder / PICTURE, rows_png(rows))
 
 
@@ -63,16 +63,8 @@ def draw_class_grid(net: Generator, info: RunInfo) -> bytes:
     is_frame[width:-width, width:-width] = False
     rows = {}
     for site in info.styles[:MAX_GRID_SIDE]:
-        images = _draw_row(net, info.find_site(site.name), labels)
+        images = draw_row(net, info.find_site(site.name), labels).cpu()
         is_lacking = torch.tensor([name not in site.class_names for name in names])
         colour = torch.tensor(_FRAME_COLOUR)[:, None, None]
         rows[site.name] = torch.where(is_lacking[:, None, None, None] & is_frame, colour, images)
     return rows_png(rows, names)
-
-
-@torch.no_grad()
-def _draw_row(net: Generator, site: int, labels: Tensor) -> Tensor:
-    noise = torch.randn(len(labels), net.noise_size, generator=torch.Generator().manual_seed(0))
-    inputs = (noise, torch.full_like(labels, site), labels)
-    images: Tensor = net(*(tensor.to(net.tints.device) for tensor in inputs))
-    return images.cpu()

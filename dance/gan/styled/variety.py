@@ -60,7 +60,8 @@ def find_collapses(
         if site.name not in site_names or (site.class_names and not names):
             continue
         labels = [info.class_names.index(name) for name in names] or [0]
-        varieties = [measure_variety(_draw(net, number, label)) for label in labels]
+        rows = (draw_row(net, number, torch.full((_SAMPLES,), label)) for label in labels)
+        varieties = [measure_variety(row.clamp(-1, 1)) for row in rows]
         least = _MIN_VARIETY
         if site.name in covered_sites:
             least = min(least, _MIN_CLASS_RATIO * median(varieties))
@@ -71,8 +72,9 @@ def find_collapses(
 
 
 @torch.no_grad()
-def _draw(net: Generator, site: int, label: int) -> Tensor:
-    noise = torch.randn(_SAMPLES, net.noise_size, generator=torch.Generator().manual_seed(0))
-    inputs = (noise, torch.full((_SAMPLES,), site), torch.full((_SAMPLES,), label))
+def draw_row(net: Generator, site: int, labels: Tensor) -> Tensor:
+    """Returns an image of each label in the style of ``site``, always from the same noise."""
+    noise = torch.randn(len(labels), net.noise_size, generator=torch.Generator().manual_seed(0))
+    inputs = (noise, torch.full_like(labels, site), labels)
     images: Tensor = net(*(tensor.to(net.tints.device) for tensor in inputs))
-    return images.clamp(-1, 1)
+    return images

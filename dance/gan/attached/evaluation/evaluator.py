@@ -194,7 +194,7 @@ class Evaluator:
             if fields is None:
                 continue
             try:
-                order = SampleOrder(*trees.join(fields[0], map(_widen, fields[1], fields[2])))
+                order = SampleOrder(*trees.join(fields[0], map(Tensor.to, fields[1], fields[2])))
                 summary = self._draw(task, order)
             except Exception as error:  # the script's generator may raise anything for a site's inputs
                 board.send(site, "summary", f"{type(error).__name__}: {error}")
@@ -258,10 +258,6 @@ def _narrow(tensor: Tensor) -> Tensor:
     least, most = _NOISE_PEAKS
     is_like_noise = tensor.dtype == torch.float32 and tensor.numel() and least < tensor.abs().max() < most
     return tensor.half() if is_like_noise else tensor
-
-
-def _widen(tensor: Tensor, dtype: torch.dtype) -> Tensor:
-    return tensor.to(dtype)
 
 
 def _read_rows(rows: Mapping[int, Mapping[str, Any] | None]) -> dict[int, SiteScores]:
