@@ -217,7 +217,7 @@ def load_digits():
 
 
 def test_a_long_index_without_a_heading_is_skipped(tmp_path):
-    pixels, _ = load_digits()
+    pixels = np.tile(load_digits()[0], (10, 1))
     np.savetxt(tmp_path / "a.csv", np.c_[np.arange(len(pixels)), pixels], "%d", ",")
     check(data.load(tmp_path / "a.csv"), None, pixels)
 
@@ -236,6 +236,11 @@ def test_real_digits_with_their_labels_at_either_end(tmp_path, position):
     pixels, digits = load_digits()
     np.savetxt(tmp_path / "a.csv", np.insert(pixels, position, digits, axis=1), "%d", ",")
     check(data.load(tmp_path / "a.csv"), list(map(str, digits)), pixels)
+
+
+def test_a_short_index_is_skipped_beside_labels_and_noted_alone(tmp_path):
+    check(load(tmp_path, make_lines("", "index,digit,P")[:12]), DIGITS[:12], PIXELS[:12])
+    assert "taken for the labels" in load(tmp_path, make_lines("", "index,P")[:12]).left_out[0]
 
 
 def test_the_brightness_of_the_paper_is_no_class(tmp_path):

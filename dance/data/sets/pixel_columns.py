@@ -73,6 +73,8 @@ def find_labels(rows: Rows, others: list[int]) -> list[int]:
     values = np.array([list(map(parse_number, rows.list_cells(column))) for column in candidates])
     if np.isin(values, (0, 1)).all() and (values.sum(axis=0) == 1).all():
         return candidates
+    if not named and candidates[:1] == [0] and len(set(rows.list_cells(0))) == len(rows.texts):
+        return find_labels(rows, candidates[1:])  # a short index
     if not named:
         names = " and ".join(map(rows.describe_column, candidates[:2]))
         raise _make_error(rows, f"{names} may both be the labels")
@@ -144,13 +146,18 @@ def _may_have_labels(rows: Rows, column: int) -> bool:
 def _locate_labels(rows: Rows, values: list[NDArray[Any]]) -> tuple[int, bool]:
     """Returns whether the first or the last column of numbers is no pixel, and whether that is a guess."""
     last = len(values) - 1
+    if len(values[0]) >= _MIN_INDEX_ROWS and _counts_rows(values[0], values[1]):
+        return 0, False
     if _looks_like_classes(values, 0):
         return 0, _looks_like_classes(values, last)
-    if _looks_like_classes(values, last):
-        # One class that dominates cannot be told from a corner with some noise.
-        if not _MAX_CLASS_SHARE < _find_class_share(values[0]) < 1:
-            return last, True
-    elif _are_integers(values[0]) and not any(_looks_like_classes(values, x) for x in range(1, last)):
+    # One class that dominates cannot be told from a corner with some noise.
+    first_is_vague, last_is_vague = (_MAX_CLASS_SHARE < _find_class_share(values[x]) < 1 for x in (0, last))
+    if _looks_like_classes(values, last) and not first_is_vague:
+        return last, True
+    stands_out = _differ(values[0], values[1])
+    has_rival = any(_looks_like_classes(values, position) for position in range(1, last + 1))
+    has_rival |= not stands_out and (last_is_vague or _differ(values[last], values[last - 1]))
+    if _are_integers(values[0]) and (not has_rival or (stands_out and values[0].all())):
         return 0, True
     raise _make_error(rows, "one column is no pixel, but the values do not show which")
 
@@ -166,7 +173,7 @@ def _find_class_share(column: NDArray[Any]) -> float:
     classes, counts = np.unique(column[np.isfinite(column)], return_counts=True)
     if not len(classes) or not _are_integers(classes):
         return 0.0
-    is_dense = classes[-1] - classes[0] < 2 * len(classes)
+    is_dense = classes[-1] - classes[0] < 3 * len(classes)
     are_few = len(classes) <= min(len(column) / 4, _MAX_SCATTERED_CLASSES)
     return float(counts.max() / counts.sum()) if is_dense or are_few else 0.0
 

@@ -69,7 +69,8 @@ def _read_arrays(rows: Rows) -> dict[str, StoredArray]:
         names = ", ".join(map(rows.describe_column, unused[:_MAX_LISTED_COLUMNS]))
         notes.append(f"{format_count(len(unused), 'column')} of {rows.path.name} without labels: {names}")
     is_guess = len(label_columns) == 1 and not means_labels(rows.get_heading(label_columns[0]))
-    if is_guess and (may_be_pixel or rows.headings or unused):
+    may_be_index = is_guess and len(set(rows.list_cells(label_columns[0]))) == len(pixels)
+    if is_guess and (may_be_pixel or may_be_index or rows.headings or unused):
         notes.append(
             f"{rows.describe_column(label_columns[0])} of {rows.path.name} from the pixels (it is taken for "
             "the labels; to be sure, name it label, index or split in a header)"
