@@ -17,6 +17,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
+from torch.nn.parameter import is_lazy
 
 from dance.batch_norm.finding import is_batch_norm, is_own_call, refuse_scripted_norms
 from dance.batch_norm.stub import Stub
@@ -32,6 +33,14 @@ class SampleNorms:
     def __init__(self, modules: Sequence[nn.Module]) -> None:
         self._parts = list(dict.fromkeys(part for module in modules for part in module.modules()))
         self._layers: list[_SampleLayer] | None = None
+        self._first_statistics: list[tuple[Tensor, Tensor]] = []  # buffers, and their values before the run
+
+    def begin_first_step(self) -> None:
+        """Keeps the running statistics. The layers are plain in this step, which shows the kind of noise."""
+        self.remove()
+        layers = [part for part in self._parts if is_batch_norm(part)]
+        buffers = [buffer for layer in layers for buffer in layer.buffers(recurse=False)]
+        self._first_statistics = [(buffer, buffer.clone()) for buffer in buffers if not is_lazy(buffer)]
 
     def begin_step(self, *, is_active: bool) -> None:
         """Is called before each batch of the script. The choice also holds for calls between the batches."""
@@ -44,8 +53,15 @@ class SampleNorms:
         for layer in self._layers or ():
             layer.is_in_step = True
 
-    def end_step(self) -> None:
-        """Moves the running statistics. Within a step, all calls of a network compute the same function."""
+    def end_step(self, *, will_be_active: bool = True) -> None:
+        """Moves the running statistics. Within a step, all calls of a network compute the same function.
+
+        If this object ``will_be_active``, the first step is undone in them, since it differs between sites.
+        """
+        if will_be_active:
+            for buffer, values in self._first_statistics:
+                buffer.data.copy_(values)
+        self._first_statistics = []
         for layer in self._layers or ():
             layer.end_step()
 

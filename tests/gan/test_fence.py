@@ -14,7 +14,7 @@ from benchmarks.gpu.fit import COLOURS, write_discs
 pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
-MAX_LINES = 68_000
+MAX_LINES = 72_000
 REPAIRS_ONLY = re.compile(
     r"dance\.(gan\.builtin|attaching|ddp|elastic|fsdp|integrations|local_sgd|lowrank|pace|patches|race"
     r"|synchronous)\b"

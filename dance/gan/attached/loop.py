@@ -193,10 +193,10 @@ class Loop:
 
     def _enter_body(self, batch: object) -> None:
         """Records that the script is about to train on ``batch``."""
-        # The first batch shows whether the noise is plain.
-        has_peers = len(self._role.sectors.weights) > 1
-        is_active = self._progress.step > 0 and has_peers and self._role.method.sample_norms
-        self._sample_norms.begin_step(is_active=is_active)
+        if self._progress.step == 0:
+            self._sample_norms.begin_first_step()
+        else:
+            self._sample_norms.begin_step(is_active=self._needs_sample_norms())
         self.in_body = True
         self.has_data = True
         if self._role.guard is not None:
@@ -207,9 +207,12 @@ class Loop:
     def _leave_body(self) -> None:
         """Records that the script has finished with its batch."""
         self.in_body = False
-        self._sample_norms.end_step()
+        self._sample_norms.end_step(will_be_active=self._needs_sample_norms())
         self._script.end_batch()
         self._watch.leave_body()
+
+    def _needs_sample_norms(self) -> bool:
+        return len(self._role.sectors.weights) > 1 and self._role.method.sample_norms
 
     def _leave_loop(self, *, is_sized: bool) -> None:
         """Saves, and tells the peers that the script has left its loop by ``break`` or an exception.

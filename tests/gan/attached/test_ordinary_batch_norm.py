@@ -42,7 +42,7 @@ def learn_clusters(rank, seed=0, **options):
 
 
 def test_a_gan_with_plain_noise_learns_the_clusters_of_both_sites():
-    """Each cluster has half of the data, and must get a sixth of the samples. With plain BatchNorm neither gets 1 %."""
+    """Each cluster must get a sixth of the samples. With plain BatchNorm neither gets 1 %."""
     for shares in run_ranks(learn_clusters, 2):
         assert min(shares) > 1 / 6
 

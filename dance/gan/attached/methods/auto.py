@@ -48,11 +48,12 @@ class Auto(MethodSpec):
         self.refuse_exact_batch_norm(options)
 
     def resolve(self, choice: Choice, history: History) -> Method:
-        if _needs_offsets(choice, history):
+        needs_one = _needs_one_discriminator(choice, history)
+        if needs_one and not choice.has_head_norms:  # offsets come too late before a head
             joined = replace(choice, batch_norm="all-sites", every=1)
             return self.resolve(joined, history)
-        sharing = _choose_sharing(choice, history)
-        every = choice.every or (1 if sharing == "gossip" else AVERAGE_EVERY)
+        sharing = "mean" if needs_one else _choose_sharing(choice, history)
+        every = choice.every or (1 if needs_one or sharing == "gossip" else AVERAGE_EVERY)
         corrects_steps = sharing == "local-sgd" and choice.every is None
         batch_norm = _choose_batch_norm(choice, sharing)
         may_spare = batch_norm == "all-sites" and _may_spare_discriminators(choice)
@@ -102,13 +103,13 @@ class Auto(MethodSpec):
         return Worker(setup.generators, setup.discriminators, setup.progress, setup.cluster, setup.options)
 
 
-def _needs_offsets(choice: Choice, history: History) -> bool:
-    """Returns whether the discriminators get offsets, and are averaged in every step.
+def _needs_one_discriminator(choice: Choice, history: History) -> bool:
+    """Returns whether the discriminators are averaged in every step.
 
-    With plain noise they must all judge by the data of all sites. Offsets come too late before a head.
+    With BatchNorm and plain noise they must all judge by the data of all sites.
     """
     is_default = choice.layout == "model-parallel" and choice.batch_norm == "auto" and choice.every is None
-    return is_default and history.sectors is None and choice.has_batch_norm and not choice.has_head_norms
+    return is_default and history.sectors is None and choice.has_batch_norm
 
 
 def _choose_sharing(choice: Choice, history: History) -> SharingKind:
