@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 _TIMEOUT = timedelta(minutes=5)
+_OWN_NAME_ADDRESS = "127.0.1.1"  # what `hostname -i` prints on Debian and Ubuntu
 # The names that mean loopback on every machine.
 _LOOPBACK_NAME = re.compile(r"(.+\.)?localhost[46]?(\.localdomain[46]?)?\.?|ip6-(localhost|loopback)", re.I)
 
@@ -64,7 +65,8 @@ def _resolve_for_peers(host: str, port: int) -> list[tuple[socket.AddressFamily,
     except socket.gaierror:  # they may still know the name
         return []
     is_on_loopback = any(ipaddress.ip_address(address[0]).is_loopback for *_, address in entries)
-    if is_on_loopback and not (_is_numeric(host) or _LOOPBACK_NAME.fullmatch(host)):
+    means_loopback = (_is_numeric(host) and host != _OWN_NAME_ADDRESS) or _LOOPBACK_NAME.fullmatch(host)
+    if is_on_loopback and not means_loopback:
         return []
     return [(family, address) for family, *_, address in entries]
 

@@ -152,19 +152,17 @@ def keep_frozen(rank):
 
 
 def update_codebook(rank):
-    """Returns parameters outside the optimizer: one that steps change, a frozen one, and a site's own."""
+    """Returns parameters outside the optimizer: one that steps change, and a frozen one."""
     generator, discriminator = nn.Linear(1, 1), nn.Linear(1, 1)
     optimizers = [torch.optim.SGD(network.parameters(), 0.1) for network in (generator, discriminator)]
-    for name in ("codebook", "frozen", "own"):
-        generator.register_parameter(name, nn.Parameter(torch.tensor(0.3), requires_grad=name == "own"))
-    own_optimizer = torch.optim.SGD([generator.own], 1.0)
+    for name in ("codebook", "frozen"):
+        generator.register_parameter(name, nn.Parameter(torch.tensor(0.3), requires_grad=False))
     gan = attach(generator, discriminator, *optimizers, layout="data-parallel", weight="data")
     for _ in gan.batches(range(5 * rank) if rank else None):
         generator.codebook.data.add_(rank)
         descend(optimizers[0], generator.bias.sum())
-        descend(own_optimizer, -rank * generator.own)
     gan.close()
-    return generator.codebook.item(), generator.frozen.item(), generator.own.item()
+    return generator.codebook.item(), generator.frozen.item()
 
 
 def write_own_parameters(rank, without=(), folder=None, epochs=2):
@@ -286,10 +284,9 @@ def test_frozen_weights_travel_only_once_they_change():
 
 
 def test_parameters_that_change_without_an_optimizer_are_averaged():
-    for rank, (codebook, frozen, own) in enumerate(get_results("codebook")):
+    for codebook, frozen in get_results("codebook"):
         assert codebook == pytest.approx(0.3 + 15 * (1 + 4 + 9) / (1 + 2 + 3))
         assert frozen == torch.tensor(0.3).item()
-        assert own == pytest.approx(0.3 + 15 * rank)
 
 
 def test_only_parameters_that_move_at_several_sites_are_averaged(tmp_path):

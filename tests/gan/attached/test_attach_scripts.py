@@ -75,7 +75,7 @@ def count_gossip(rank):
     counts = []
     for users, every in [((), None), ((1, 2, 3), 1), ((1, 2, 3), None), ((2,), None)]:
         networks = make_networks()
-        gan = attach(*networks, every=every)
+        gan = attach(*networks, every=every, batch_norm="local")
         randn = gan.randn if rank in users else torch.randn
         for _ in range(2):
             before = gan.stats()["messages_sent"]

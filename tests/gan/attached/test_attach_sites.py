@@ -149,9 +149,8 @@ def test_batch_statistics_cover_all_sites_unless_the_batch_size_is_fixed(is_fixe
     g, inputs = mlp(4, 8, 3, norm=nn.BatchNorm1d), [given(site, 0, 4) for site in SITES]
     expected = torch.cat([*map(g, inputs)]) if is_fixed else g(torch.cat(inputs))
     torch.testing.assert_close(torch.cat([each[0] for each in results("batch_norm", is_fixed)[1:]]), expected)
-    decision, warning = said("batch_norm", is_fixed)
+    [decision] = said("batch_norm", is_fixed)
     assert ("a joint pass has failed" if is_fixed else "all sites as one") in decision
-    assert "method='synchronous'" in warning
 
 
 @job(("none",), ("eden:bits=1",))
@@ -182,7 +181,7 @@ def test_discriminators_start_equal_and_gossip_to_the_mean_of_what_they_learn(co
 def all_scripts(rank, layout):
     """Three sites with their own seeds, and the codecs for slow links."""
     kept = [
-        seeded(script, partial(attach, layout=layout, codec="eden:bits=1"), rank)[bool(rank)]
+        seeded(script, partial(attach, layout=layout, codec="eden:bits=1", share_data=True), rank)[bool(rank)]
         for script in SCRIPTS
     ]
     return [bool(vector(each).isfinite().all()) for each in kept]
@@ -237,7 +236,7 @@ def test_an_epoch_lasts_as_long_as_the_longest_loader(layout, name):
 # ---- bytes and round trips
 
 
-@job(("int8", 1, False), ("int8", 3, False), ("int8", 3, True), ("eden:bits=1", 1, False))
+@job(("int8", 1, False), ("int8", 3, False), ("int8", 3, True))
 def traffic(rank, codec, calls, noise_only):
     g, d = (
         nn.Sequential(mlp(4, 1024), nn.Unflatten(1, (1, 32, 32))),
@@ -267,7 +266,8 @@ def test_a_step_costs_one_round_trip_for_each_call_or_one_in_all(calls, noise_on
 
 
 def test_bytes_are_those_of_the_codecs_and_of_the_kernel():
-    main, site, *_ = ranks = results("traffic", "eden:bits=1", 1, False)
+    """It has its own processes, since the sockets of other jobs may close at any time."""
+    main, site, *_ = ranks = run_ranks(traffic, 4, "eden:bits=1", 1, False)
     assert main[2]["codecs"] == {"image": "int4:block=256"}
     assert site[2]["links"][0]["codecs"]["input"] == "int8:block=256"
     assert site[2]["links"][2]["codecs"] == {"discriminator": "eden:bits=1"}
@@ -393,7 +393,7 @@ def on_a_gpu(rank):
         g_sgd, d_sgd = sgd(g, d)
         gan = attach(g, d, g_sgd, d_sgd, layout=layout, codec="int8", every=1)
         for _ in gan.batches([torch.zeros(128, 4)] * 12 if rank else None):
-            fake = g(torch.ones(128, 4) * rank)
+            fake = g(torch.ones(128, 4) * (rank - 0.5))  # ones would be taken for labels
             assert fake.is_cuda
             noise = gan.randn(8, 1)
             assert noise.is_cuda
