@@ -97,15 +97,15 @@ def test_most_nodes_return_at_once_and_take_the_model_of_the_only_survivor(
 
 def _die_while_donating(*_: Any) -> None:
     transfer = importlib.import_module("dance.distributed.recovery.transfer")
-    send_state, split = transfer.send_state, transfer._split
+    send_packed, split = transfer._send_packed, transfer._split
 
-    def send_first_chunk(group: Any, ranks: list[int], state: object) -> None:
-        assert len(transfer.compress_state(state)) > transfer._CHUNK_NBYTES
+    def send_first_chunk(group: Any, ranks: list[int], packed: bytearray) -> None:
+        assert len(packed) > transfer._CHUNK_NBYTES
         transfer._split = lambda data: split(data)[:1]
-        send_state(group, ranks, state)
+        send_packed(group, ranks, packed)
         os.kill(os.getpid(), SIGKILL)
 
-    transfer.send_state = send_first_chunk
+    transfer._send_packed = send_first_chunk
 
 
 def test_a_donor_dies_after_half_of_its_state(tmp_path: Path) -> None:

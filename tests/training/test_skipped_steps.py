@@ -308,7 +308,7 @@ def test_by_hand_it_is_the_same() -> None:
     with pytest.raises(ValueError, match="call begin_step before each"):
         feedback.forget_step()
     x = torch.randn(300, generator=torch.Generator().manual_seed(0))
-    for key in ("a", None):
+    for key in ("a", "b"):
         feedback.begin_step()
         feedback.encode(x, key)
     before = [each.clone() for each in (feedback.residual("a"), feedback.velocity("a"))]

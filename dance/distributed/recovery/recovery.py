@@ -139,7 +139,7 @@ class Recovery:
         return self._roster
 
     def enter(self, *, min_nodes: int | None = None) -> Roster:
-        """Waits for the first group of this node, of ``least`` nodes or more. Call it again for another one.
+        """Waits for the first group of this node, of ``min_nodes`` or more. Call it again for another one.
 
         Raises ValueError if a run with other settings is in progress.
         """

@@ -141,8 +141,8 @@ def test_what_the_launcher_has_read_reaches_its_processes(tmp_path: Path) -> Non
     fill(tmp_path / "Test", 7, seed=3)
     (tmp_path / "node-2" / "a.heic").touch()
     config = replace(CONFIG, data=str(tmp_path), simulate=False)
-    for partition in ("folders", "iid"):
-        file = write_data_file(run_data(replace(config, partition=partition)))
+    for partition, data in (("folders", tmp_path), ("iid", tmp_path / "node-1")):
+        file = write_data_file(run_data(replace(config, partition=partition, data=str(data))))
         got = read_data_file(f"/dev/fd/{file.fileno()}")
         if isinstance(got, Folders):
             assert got.public is not None
@@ -150,7 +150,7 @@ def test_what_the_launcher_has_read_reaches_its_processes(tmp_path: Path) -> Non
             assert torch.equal(got.nodes[2].images, load(tmp_path / "node-2").images)
             assert got.nodes[2].left_out == ("1 .heic (pip install pillow-heif)",)
         else:
-            assert torch.equal(got.images, load(tmp_path).images)
+            assert torch.equal(got.images, load(data).images)
         file.close()
 
 

@@ -119,10 +119,10 @@ def test_files_open_without_dance(labelled: Path) -> None:
 
 def test_a_folder_of_images_is_a_data_set(labelled: Path, tmp_path: Path) -> None:
     assert cli.main(["sample", str(labelled), "-n", "30", "--out", str(tmp_path / "drawn")]) == 0
-    picture = Image.open(tmp_path / "drawn" / "white-dog" / "0001.png")
+    picture = Image.open(tmp_path / "drawn" / "white dog" / "0001.png")
     assert (picture.size, picture.mode) == ((6, 4), "I;16")
     data = load(tmp_path / "drawn", Fit(value_range=(0, 4095)))
-    assert data.class_names == ("black-cat", "white-dog")
+    assert data.class_names == ("black cat", "white dog")
     assert data.shape == (1, 4, 6)
     drawn = load_generator(labelled).sample(30)
     assert (data.images - torch.cat([drawn[::2], drawn[1::2]])).abs().max() <= 1.01 / 4095
