@@ -140,7 +140,7 @@ def test_what_the_launcher_has_read_reaches_its_processes(tmp_path: Path) -> Non
     fill(tmp_path / "node-2", 6, seed=2)
     fill(tmp_path / "Test", 7, seed=3)
     (tmp_path / "node-2" / "a.heic").touch()
-    config = replace(CONFIG, data=str(tmp_path), simulate=False)
+    config = replace(CONFIG, batch_size=2, simulate=False)
     for partition, data in (("folders", tmp_path), ("iid", tmp_path / "node-1")):
         file = write_data_file(run_data(replace(config, partition=partition, data=str(data))))
         got = read_data_file(f"/dev/fd/{file.fileno()}")
