@@ -72,7 +72,7 @@ def test_packages_are_those_of_the_project_file() -> None:
                 "fit": {"dance-gan[gan,sites]", "transformers"},
             }.get(extra, set())
             shared |= {"torch"} - {extra}  # these are named by their own extras
-            assert told == names(requirements) - shared
+            assert told == {name.partition("[")[0] for name in names(requirements) - shared}
 
 
 def find_imports(path):

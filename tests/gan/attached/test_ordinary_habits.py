@@ -15,7 +15,7 @@ from torch.utils import data
 from dance.errors import PeerError
 from dance.gan import attach
 from dance.gan.attached.loader_sizes import count_samples
-from dance.gan.attached.methods.pipelined_ac_gan import generator, memory
+from dance.gan.attached.methods.pipelined_ac_gan import memory
 
 ROWS = torch.zeros(100, 2)
 
@@ -221,7 +221,6 @@ def a_large_buffer_belongs_to_its_pass(rank, *_):
 
 def a_setting_changes_between_epochs(rank, *_):
     config = SimpleNamespace(gain=1)
-    mock.patch.object(generator, "_SMALL_GRAPHS_NBYTES", -float("inf")).start()
 
     class Scheduled(nn.Linear):
         def forward(self, noise):

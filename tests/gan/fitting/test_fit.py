@@ -425,9 +425,8 @@ def _run_script(rank, code):
 
 
 def test_the_calls_in_the_manual_are_those_of_the_recipe():
-    page = (simulated_gpu.ROOT / "docs" / "fit.md").read_text()
-    section = page.split("## Change the recipe")[1].split("\n## ")[0]
-    calls = [code for code in re.findall(r"`(.*?)`", section) if "(" in code or "=" in code]
+    page = (simulated_gpu.ROOT / "docs" / "recipe.md").read_text()
+    calls = [code for code in re.findall(r"`(.*?)`", page) if "(" in code or "=" in code]
     assert calls
     assert [call for call in calls if call not in RECIPE] == []
 
