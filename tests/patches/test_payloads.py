@@ -135,7 +135,8 @@ def test_widely_spread_exponents_share_codes(num_exponents: int, kind: int) -> N
 @pytest.mark.parametrize("target", dance.info()["cpu_targets"])
 @pytest.mark.released
 def test_every_cpu_target_gives_the_golden_payloads(target: str) -> None:
-    paths = os.pathsep.join(str(path) for path in (Path(__file__).parent, GOLDEN.parent))
+    folders = (Path(__file__).parent, GOLDEN.parent, Path(__file__).parents[1] / "support")
+    paths = os.pathsep.join(map(str, folders))
     code = "import sys; sys.modules['torch'] = None; import json, test_payloads\n"
     code += "print(json.dumps(test_payloads.payloads()))"
     environment = {
