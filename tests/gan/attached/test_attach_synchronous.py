@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import warnings
 from copy import deepcopy
 from functools import partial
@@ -429,7 +430,8 @@ def test_the_weights_are_ahead_by_the_lag_of_the_momentum_up_to_one_update():
         assert lengths == pytest.approx({0.0: 0.0, 0.2: 0.25, 0.5: 1.0, 0.9: 1.0}, abs=2e-3)
 
 
-def read_batches_in_advance(rank):
+def read_batches_in_advance(rank, folder):
+    os.chdir(folder)  # the error saves the generator there
     game = Game(rank)
     gan = attach(game.g, game.d, game.g_adam, game.d_adam, method="synchronous")
     list(gan.batches(range(3)))
@@ -437,5 +439,5 @@ def read_batches_in_advance(rank):
         plain(game, 0)
 
 
-def test_a_step_outside_of_the_loop_is_refused():
-    run_ranks(read_batches_in_advance, 2)
+def test_a_step_outside_of_the_loop_is_refused(tmp_path):
+    run_ranks(read_batches_in_advance, 2, tmp_path)
