@@ -111,6 +111,7 @@ PAGES = {
 }
 """Today's whole programs in the manual: the page, words that only its block contains, and the ranks."""
 _SHORTER = ("rounds=2000", "rounds=4")  # the only edit of those blocks
+_SCRIPT_VARIABLES: dict[str, object] = {}
 _SHOWN = ("README.md", "PACKAGE.md", "docs/**/*.md", "docs/*.ipynb", "examples/*.py")
 
 
@@ -219,7 +220,9 @@ def _run_script(words: list[str], *, spawns: bool) -> None:
         os.execv(sys.executable, [sys.executable, *words])
     sys.argv = words
     sys.path.insert(0, os.path.dirname(words[0]))
-    runpy.run_path(words[0], run_name="__main__")
+    # As in the interpreter, the script's variables outlive the exit handlers. Freeing DDP right after its
+    # last call can join a thread of gloo that waits for the GIL.
+    _SCRIPT_VARIABLES.update(runpy.run_path(words[0], run_name="__main__"))
 
 
 def _write_gpt2() -> None:
