@@ -14,13 +14,13 @@ def find_instances(base: type[_T], *, with_frozen: bool = False) -> list[_T]:
     To see those that `gc.freeze` has hidden, ``with_frozen`` unfreezes all objects and freezes them again.
     """
     classes: list[type] = [base]
-    for each in classes:
-        classes.extend(type.__subclasses__(each))
+    for parent in classes:
+        classes.extend(type.__subclasses__(parent))
     must_unfreeze = with_frozen and gc.get_freeze_count() > 0
     if must_unfreeze:
         gc.collect()  # garbage must not be frozen
         gc.unfreeze()
-    instances = [cast(_T, each) for each in gc.get_referrers(*classes) if type(each) in classes]
+    instances = [cast(_T, referrer) for referrer in gc.get_referrers(*classes) if type(referrer) in classes]
     if must_unfreeze:
         gc.freeze()
     return instances

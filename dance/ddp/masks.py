@@ -99,9 +99,9 @@ class MaskedParameters:
             for future in futures:
                 future.wait()
             _wait_for_device(suspects[0])  # NCCL has only enqueued the reductions
-        for each in suspects:
-            for name in self._find_unanimous(each, group):
-                each.views[name].copy_(_average(each.copies[name], group))
+        for bucket_suspects in suspects:
+            for name in self._find_unanimous(bucket_suspects, group):
+                bucket_suspects.views[name].copy_(_average(bucket_suspects.copies[name], group))
                 new_names.add(name)
         if new_names:
             _wait_for_device(suspects[0])  # DDP waits only for the futures, which are complete

@@ -70,7 +70,7 @@ class GradientMessage:
 
     def has_script_hook(self) -> bool:
         """Returns whether the script has a hook on a gathered parameter, which acts before the reduction."""
-        gathered_params = [getattr(each, "_unsharded_param", None) for each in self.fsdp_params]
+        gathered_params = [getattr(param, "_unsharded_param", None) for param in self.fsdp_params]
         return any(param is not None and has_script_hook(param) for param in gathered_params)
 
     def list_pruned(self, shards: torch.Tensor | None = None) -> list[str]:

@@ -20,8 +20,10 @@ class GeneratorTurn:
     """``optimized`` are the parameters of the optimizers."""
 
     def __init__(self, generator: nn.Module, optimized: Sequence[Tensor]) -> None:
-        own = set(generator.parameters())
-        self._parameters = [each for each in optimized if each in own and each.is_floating_point()]
+        own_parameters = set(generator.parameters())
+        self._parameters = [
+            param for param in optimized if param in own_parameters and param.is_floating_point()
+        ]
         self._layers = list(generator.modules())
         self._trained = self._list_thawed() or self._parameters  # in the last backward pass
         self._training_layers: list[nn.Module] = []  # that the script has taken out of eval mode for it
