@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,10 +15,12 @@ MAX_TABLE_NBYTES = 500 * 10**6
 """Maximum size of a table: over 10^7 lines of a trace."""
 _MAX_DOCUMENT_NBYTES = 50 * 10**6
 _MAX_TOML_NBYTES = 10**6  # Python's decoder takes a minute for 50 MB
-# Windows' code pages for Western, Cyrillic, Greek, Turkish, Japanese, Chinese and Korean text. A few accented
-# names cannot tell the Central European one from the Western one: half of all French tables would be garbled.
-_CODE_PAGES = ("cp1252", "cp1251", "cp1253", "cp1254", "cp932", "gb18030", "cp949")
-_ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", *_CODE_PAGES)
+_UNICODE = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")
+# A fifth of short French tables would be taken for Central European or Baltic ones, so those are left out.
+_CODE_PAGES = ("cp1251", "cp1252", "cp1253", "cp1254", "cp1255", "cp1256", "cp932", "gb18030", "cp949")
+# Numbers and file names say nothing about a table's language, and would outweigh its few accented cells.
+_ASCII_CELLS = re.compile(rb"(?:^|[,;\t])[\t -~]*(?=[,;\t\r]|$)", re.MULTILINE)
+_LOG = logging.getLogger("dance")
 
 
 @contextmanager
@@ -42,7 +46,11 @@ def read_text(path: str | Path, max_nbytes: int = _MAX_DOCUMENT_NBYTES) -> str:
     except OSError as error:
         raise ValueError(f"{path}: cannot be read ({error.strerror or error})") from None
     _check_size(path, len(data), max_nbytes)  # The size of a pipe is not known before.
-    encoding = chardet.detect(data, max_bytes=max_nbytes, include_encodings=_ENCODINGS)["encoding"]
+    words = _ASCII_CELLS.sub(b"", data)
+    guess = chardet.detect(
+        words, max_bytes=max_nbytes, include_encodings=_UNICODE + _CODE_PAGES, compat_names=False
+    )
+    encoding = guess["encoding"]
     if encoding is None:
         raise ValueError(
             f"{path}: cannot be read (it is not a text file); unpack it, or save a workbook as CSV"
@@ -51,6 +59,10 @@ def read_text(path: str | Path, max_nbytes: int = _MAX_DOCUMENT_NBYTES) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         raise ValueError(f"{path}: cannot be read ({error}); save it as UTF-8") from None
+    if encoding in _CODE_PAGES and not text.isascii():
+        _LOG.warning(
+            "%s is not Unicode, so it was read as %s; if names look wrong, save it as UTF-8", path, encoding
+        )
     return text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\n")
 
 

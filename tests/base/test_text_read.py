@@ -89,3 +89,21 @@ def test_class_names_in_a_code_page_of_windows(tmp_path, encoding, names):
     text = "\n".join(f"{index}.png,{name}" for index, name in enumerate(names.split() * 5))
     (tmp_path / "a.csv").write_text(text, encoding)
     assert read_text(tmp_path / "a.csv") == text
+
+
+@pytest.mark.parametrize(
+    ("encoding", "name"),
+    [("cp1252", "bénin"), ("cp1252", "tête"), ("cp1252", "Größe"), ("cp1251", "опухоль")],
+)
+def test_rows_of_numbers_do_not_outweigh_a_name(tmp_path, encoding, name):
+    pixels = ",".join(str(index * 37 % 256) for index in range(784))
+    text = "\n".join(f"{label},{pixels}" for label in ["normal"] * 30 + [name])
+    (tmp_path / "a.csv").write_text(text, encoding)
+    assert read_text(tmp_path / "a.csv") == text
+
+
+@pytest.mark.parametrize("encoding", ["cp1250", "utf-8", "utf-16"])
+def test_a_guessed_code_page_is_named(tmp_path, caplog, encoding):
+    (tmp_path / "a.csv").write_text("a.png,łagodny\nb.png,złośliwy\n", encoding)
+    read_text(tmp_path / "a.csv")
+    assert ("a.csv is not Unicode" in caplog.text) == (encoding == "cp1250")
