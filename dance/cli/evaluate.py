@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @dataclass(frozen=True, kw_only=True)
 class EvaluateConfig:
     runs: tuple[str, ...]
-    """Folders of runs or of checkpoints, exported generators (.pt2), or generated images (a folder, .npz)."""
+    """Folders of runs or of checkpoints, or generated images (a folder, .npz)."""
     data: str | None = None
     """The training images, with held-out ones in DATA/test or DATA/val; None: those of the first run."""
     site: str | None = None
@@ -59,7 +59,7 @@ image, in pixels and in features (about 0.01 without copying). The row of real i
 examples:
   dance evaluate runs/first
   dance evaluate runs/first runs/second --data photos --sheet both.png
-  dance evaluate generator.pt2 --data photos --json"""
+  dance evaluate drawn.npz --data photos --json"""
     config = parse(EvaluateConfig, "dance evaluate", description, arguments)
     if config.sheet is not None and Path(config.sheet).suffix.lower() != ".png":
         raise ValueError(f"--sheet: expected the name of a .png file, got {config.sheet!r}")

@@ -235,7 +235,7 @@ def test_a_run_its_export_and_its_samples_have_the_same_figures(
     kept = json.loads(Path("a/evaluation.json").read_text())
     assert main(["sample", "a", "-n", "500", "--out", "a.npz"]) == 0
     capsys.readouterr()
-    sources = ["a", "a/generator.pt2", "a/checkpoints/round-00000002", "a.npz"]
+    sources = ["a", "a/checkpoints/round-00000002", "a.npz"]
     assert main(["evaluate", *sources, "--json", "--sheet", "sheet.png"]) == 0
     printed = json.loads(capsys.readouterr().out)
     assert printed["rows"] == dict.fromkeys(sources, kept["rows"]["a"])

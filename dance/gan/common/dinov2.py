@@ -42,7 +42,7 @@ def load_dinov2(folder: Path) -> nn.Module:
     logging.disable_progress_bar()
     try:
         network, loading_info = Dinov2Model.from_pretrained(
-            folder, dtype=torch.float32, local_files_only=True, output_loading_info=True
+            folder, dtype=torch.float32, local_files_only=True, use_safetensors=True, output_loading_info=True
         )
         if loading_info["missing_keys"]:  # transformers would leave them random
             raise ValueError(f"{len(loading_info['missing_keys'])} of its weights are missing")

@@ -3,7 +3,7 @@
     RUN/generator.pt2           torch.export.load("generator.pt2").module()(noise) gives images
     RUN/generator.safetensors   its parameters by name, for your own network
 
-Both embed the same description (`TrainedGenerator.about`).
+Both embed the same description (`TrainedGenerator.about`); the program's also has `torch_version`.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
     """Writes the generator into `folder`, as a program of torch.export and as its parameters.
 
     The program takes noise, (n, noise_size), and in a conditional run labels, (n,), for any n from 1. It
-    opens in the version of torch that writes it and in later ones.
+    opens in the version of torch that writes it, and usually in later ones.
     name: of the program's file; the parameters have the same one, ending in .safetensors.
     """
     export_parameters(generator, (folder / name).with_suffix(".safetensors"))
@@ -213,5 +213,6 @@ def export_program(
         for node in program.graph.nodes:  # places in this machine's source files, of no use elsewhere
             node.meta.pop("stack_trace", None)
         buffer = io.BytesIO()
-        torch.export.save(program, buffer, extra_files={ABOUT: json.dumps(about)})
+        description = {**about, "torch_version": torch.__version__}
+        torch.export.save(program, buffer, extra_files={ABOUT: json.dumps(description)})
     write_file(path, buffer.getvalue())

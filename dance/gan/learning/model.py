@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from zipfile import ZipFile
 
+import msgspec
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 from dance.data.common.reading import reading
 from dance.gan.common.trained import ABOUT, MAX_BATCH_SIZE, export_program
 from dance.gan.learning.colours import Colours
+from dance.gan.learning.exported import read_calls, read_part, read_weights
 from dance.gan.styled.students import Student, Symmetry
 
 _SIDES = (8, 1 << 15)  # of the images that a file takes
@@ -56,7 +58,16 @@ def save_model(model: SiteModel, about: About, path: Path) -> None:
 
 
 def load_model(path: Path) -> tuple[nn.Module, About]:
-    files = {ABOUT: ""}
-    with reading(path, "choose another --out to train a network"):
-        program = torch.export.load(path, extra_files=files)
-        return program.module(), About(**json.loads(files[ABOUT]))
+    """Builds the network anew from the file's weights. The file may be foreign, so its program never runs."""
+    with reading(path, "choose another --out to train a network"), ZipFile(path) as archive:
+        about = msgspec.json.decode(read_part(archive, f"/{ABOUT}"), type=About)
+        flips = [call["dims"].get("as_ints") for call in read_calls(archive, "aten.flip.default")]
+        symmetry = Symmetry(mirrors=[-1] in flips, turns=[-2] in flips)
+        [resizing] = read_calls(archive, "aten._upsample_bilinear2d_aa.vec")
+        side, _ = resizing["output_size"]["as_ints"]
+        channels = about.image_shape[0]
+        with torch.device("meta"):
+            student = Student(channels, len(about.class_names), segments=about.segments)
+            model = SiteModel(Colours(channels), student, symmetry, side)
+        model.load_state_dict(read_weights(archive), assign=True)
+    return model.requires_grad_(False).eval(), about

@@ -106,6 +106,7 @@ def test_files_open_without_dance(labelled: Path) -> None:
         "class_names": ["black cat", "white dog"],
         "value_range": [0.0, 4095.0],
         "round": 3,
+        "torch_version": torch.__version__,
     }
     weights = load_file(labelled / "generator.safetensors")
     layers = [(weights[f"layers.{k}.weight"], weights[f"layers.{k}.bias"]) for k in (0, 2)]

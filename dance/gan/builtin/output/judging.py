@@ -1,4 +1,4 @@
-"""`evaluate`: runs, exported generators and sets of images, scored by DINOv2 beside real images.
+"""`evaluate`: runs, generators and sets of images, scored by DINOv2 beside real images.
 
 A *source* is anything that gives generated images. With the partition "folders" every node has a folder
 node-N of its own, and the hub may have only the test images.
@@ -6,10 +6,8 @@ node-N of its own, and the hub may have only the test images.
 
 from __future__ import annotations
 
-import json
 import math
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -20,7 +18,6 @@ from torch import Tensor
 
 from dance.data import Fit, ImageData, load
 from dance.data.common.images import format_shape
-from dance.data.common.reading import reading
 from dance.data.common.value_range import UnclearRangeError
 from dance.data.sets.sources import BUILT_IN, list_dataset_names
 from dance.data.surveys import find_test_folder
@@ -30,12 +27,12 @@ from dance.gan.builtin.config.data_paths import make_placeholder
 from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.trained import load_trained
-from dance.gan.common.devices import check_device
+from dance.gan.common.devices import choose_device
 from dance.gan.common.judge import Judge, Judgement
 from dance.gan.common.pictures import are_points, rows_png
 from dance.gan.common.pretrained import DINOV2
 from dance.gan.common.torch_defaults import plain_torch
-from dance.gan.common.trained import ABOUT, PROGRAM, TrainedGenerator
+from dance.gan.common.trained import PROGRAM, TrainedGenerator
 from dance.gan.styled.runs import load_fitted, read_info
 from dance.gan.styled.site_images import find_folders, load_site_images
 
@@ -93,9 +90,8 @@ def evaluate(
     """Scores generators by KID, coverage and recall in DINOv2's features, and tests them for copies.
 
     Args:
-        sources: A source, or a list or dict of them: the folder of a run or of a checkpoint, an exported
-            generator.pt2, a folder or array file of generated images, a `TrainedGenerator`, or images
-            (n, c, h, w) in [-1, 1].
+        sources: A source, or a list or dict of them: the folder of a run or of a checkpoint, a folder or
+            array file of generated images, a `TrainedGenerator`, or images (n, c, h, w) in [-1, 1].
         data: The training images, with held-out ones as their test split; None: those of the first run.
             Files are resized to the generator's images.
         count: The maximum number of images per set.
@@ -121,13 +117,11 @@ def evaluate(
         judged = evaluate(["runs/first", "runs/second"], "photos")
         print(judged.rows["runs/first"].kid, judged.real.kid)
     """
-    check_device(device)
+    device = str(choose_device(device, None))
     _check_range("--image-range", image_range)
     _check_range("--data-range", data_range)
     if image_fit not in (None, "crop", "pad"):
         raise ValueError(f"--image-fit: expected crop or pad, got {image_fit!r}")
-    if device == "auto":
-        device = "cuda" if torch.cuda.is_available() else "cpu"
 
     fit = Fit(size=image_size, value_range=image_range, pad=image_fit == "pad")
     candidates: dict[str, TrainedGenerator | Tensor] = {}
@@ -238,34 +232,22 @@ def _open_source(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, R
         return source, None
     path = Path(source).expanduser()
     if not path.exists():
-        raise DanceError(f"{path} does not exist; give a run's folder, a {PROGRAM}, or generated images")
+        raise DanceError(f"{path} does not exist; give a run's folder, or generated images")
     round_folder = checkpoint.latest(path, 0) if path.is_dir() else None
     if round_folder is not None:
         generator = load_trained(path)
         return generator, checkpoint.config_of(round_folder, checkpoint.load(round_folder, 0))
-    program = path / PROGRAM if path.is_dir() else path.with_suffix(".pt2")
-    if program.is_file() and (path.is_dir() or path.suffix in (".pt2", ".safetensors")):
-        return _load_exported(program), None
+    if (path / PROGRAM).is_file() or (path.is_file() and path.suffix in (".pt2", ".safetensors")):
+        raise DanceError(
+            f"{path}: dance does not load an exported generator, because such a file could run any code; "
+            "give the folder of its run, with the checkpoints, or images from `dance sample --out FILE.npz`"
+        )
     if (path / "config.json").exists() or (path / "checkpoints").exists():
         return load_trained(path), None  # which says why the run has no generator
     try:
         return load(path, fit).images, None
     except UnclearRangeError as error:
         raise _with_option(error, "image_range") from None
-
-
-def _load_exported(file: Path) -> TrainedGenerator:
-    """Loads a generator.pt2 with the description that is embedded in it."""
-    extra_files = {ABOUT: ""}
-    with reading(file, "export it again with `dance sample RUN --out FILE.pt2`"), warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # torch warns about its own internals
-        module: Any = torch.export.load(file, extra_files=extra_files).module()
-        description = json.loads(extra_files[ABOUT])
-    module.noise_size = description["noise_size"]
-    value_range = tuple(description["value_range"]) if description["value_range"] else None
-    return TrainedGenerator(
-        module, description["image_shape"], class_names=description["class_names"], value_range=value_range
-    )
 
 
 def _image_shape(source: TrainedGenerator | Tensor) -> tuple[int, ...]:
