@@ -110,17 +110,34 @@ def _read_items(name: str, splits: Mapping[str, Any], fit: Fit, left_out: list[s
             left_out.extend(_warn_of_other_images(name, item))
         labels = labels_by_split[split_name]
         if label is not None:
-            labels.append(unwrap_label(label))
+            labels.append(as_array(label).copy() if _is_array(label) else label)  # it may reuse a buffer
         if labels and len(labels) != index + 1:
             raise ValueError(f"{origin}: every item must have a label, or none")
 
     _warn_of_random_transforms(name, splits[name], first_images, fit)
-    return collector.build_dataset(
-        name,
-        [labels if labels else None for labels in labels_by_split.values()],
-        class_names=find_class_names(splits[name]),
-        left_out=left_out,
-    )
+    try:
+        all_labels, class_names = _join_labels(splits, labels_by_split)
+    except ValueError as error:
+        return collector.build_dataset(name, [None] * len(splits), left_out=[*left_out, f"labels ({error})"])
+    return collector.build_dataset(name, all_labels, class_names=class_names, left_out=left_out)
+
+
+def _join_labels(
+    splits: Mapping[str, Any], labels_by_split: Mapping[str, list[object]]
+) -> tuple[list[list[object] | None], tuple[str, ...]]:
+    """Returns each split's labels, if it has any, and their names. Raises ValueError for ambiguous ones."""
+    from dance.data.sets.dataset_labels import LabelReader  # it needs torch
+
+    all_labels: list[list[object] | None] = []
+    class_names: tuple[str, ...] = ()
+    for split_name, split in splits.items():
+        reader = LabelReader(split, class_names)
+        labels = [reader.read(row, label) for row, label in enumerate(labels_by_split[split_name])]
+        if any(isinstance(label, str) for label in labels):
+            labels = list(map(reader.name, labels))
+        all_labels.append(labels or None)
+        class_names = reader.names
+    return all_labels, class_names
 
 
 def _warn_of_random_transforms(name: str, dataset: Any, first_images: list[NDArray[Any]], fit: Fit) -> None:
@@ -195,14 +212,6 @@ def looks_like_image(value: Any) -> bool:
 def _is_undecoded_image(image: object) -> bool:
     """Returns whether this is Hugging Face's undecoded form, a dict with the bytes of a file or its path."""
     return isinstance(image, Mapping) and ("bytes" in image or "path" in image)
-
-
-def unwrap_label(label: object) -> object:
-    """Returns the number or text in a tensor or array with one element. Other labels keep their values."""
-    if not _is_array(label):
-        return label
-    array = as_array(label)
-    return array.item() if array.size == 1 else array
 
 
 def _get_arrays(dataset: Any) -> object | None:
@@ -284,24 +293,3 @@ def _check_dataset(name: str, dataset: Any) -> None:
         )
     if not len(dataset):
         raise ValueError(f"{name}: the dataset is empty")
-
-
-def find_class_names(source: Any) -> tuple[str, ...]:
-    """Returns the names of the labels from torchvision's `classes` or Hugging Face's `features`, or ()."""
-    from torch.utils.data import ConcatDataset, Subset
-
-    if isinstance(source, Subset):
-        return find_class_names(source.dataset)
-    if isinstance(source, ConcatDataset):
-        names = {find_class_names(dataset) for dataset in source.datasets}
-        return names.pop() if len(names) == 1 else ()
-    if getattr(source, "target_transform", None) is not None:
-        return ()  # the transformed labels no longer match the names
-    classes = getattr(source, "classes", None)
-    features = getattr(source, "features", None)
-    if isinstance(features, Mapping):
-        classes = getattr(features.get(find_label_key(features)), "names", None)
-    if not isinstance(classes, (list, tuple)):
-        return ()
-    # ImageNet has a tuple of synonyms per class.
-    return tuple(", ".join(name) if isinstance(name, tuple) else str(name) for name in classes)

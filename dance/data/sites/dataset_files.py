@@ -14,7 +14,8 @@ from dance.base.files import explain_write_errors, write_file
 from dance.base.progress import track_progress
 from dance.data.common.picture import Fit, FittedImage, as_array, fit_image, import_pillow
 from dance.data.common.value_range import BYTES, PixelStats, infer_range, normalize
-from dance.data.sets.dataset import find_class_names, looks_like_image, split_image_and_label, unwrap_label
+from dance.data.sets.dataset import looks_like_image, split_image_and_label
+from dance.data.sets.dataset_labels import LabelReader
 from dance.data.sites.site_table import format_site_table
 from dance.data.sites.structures import Outline
 from dance.data.sites.table_rows import Row
@@ -45,10 +46,12 @@ class _Columns:
         return tuple(column[row] for column in self.columns)
 
 
-def write_dataset(name: str, source: Any, folder: Path, value_range: tuple[float, float] | None) -> bool:
+def write_dataset(
+    name: str, source: Any, folder: Path, value_range: tuple[float, float] | None, *, needs_labels: bool
+) -> bool:
     """Writes ``folder``/table.csv. Returns whether the files still need the range. Raises ValueError."""
     dataset = _open(name, source)
-    class_names = find_class_names(dataset) or ()
+    labels = LabelReader(dataset)
     if _read_item(name, dataset, 0).image.pixels.dtype != np.uint8 and value_range is None:
         stats = PixelStats()
         for item in _read_items(name, dataset, "measuring"):
@@ -77,13 +80,27 @@ def write_dataset(name: str, source: Any, folder: Path, value_range: tuple[float
         if item.mask is not None:
             masks = (Outline(f"{number:07d}-mask.png"),)  # type: ignore[assignment]
             _save(item.mask, folder / f"{number:07d}-mask.png", _PALETTE)
-        is_named = isinstance(item.label, int) and 0 <= item.label < len(class_names)
-        label = class_names[item.label] if is_named else item.label  # type: ignore[call-overload]
-        rows.append(
-            Row(path=file, class_name="" if label is None else str(label), patient=item.patient, masks=masks)
-        )
+        try:
+            class_name = _name_class(labels, number, item.label)
+        except ValueError as error:
+            if needs_labels:
+                raise ValueError(f"{name}, {error}") from error
+            class_name = ""
+        rows.append(Row(path=file, class_name=class_name, patient=item.patient, masks=masks))
     write_file(folder / "table.csv", format_site_table(rows))
     return needs_range
+
+
+def _name_class(labels: LabelReader, row: int, label: object) -> str:
+    """Returns "" for a label that is absent or empty. Raises ValueError for one that is not one class."""
+    value = labels.name(labels.read(row, label))
+    if value is None or (isinstance(value, np.ndarray) and not value.size):
+        return ""
+    if not isinstance(value, int | str):
+        raise ValueError(
+            f"item {row}: its label is {label!r:.40}; expected one class: a number, a one-hot row or a name"
+        )
+    return str(value)
 
 
 def _open(name: str, source: Any) -> Any:
@@ -117,13 +134,9 @@ def _read_item(name: str, dataset: Any, row: int) -> _Item:
         patient = ""
         if isinstance(item, Mapping):
             fields += [item[key] for key in _MASK_KEYS if key in item]
-            patient = str(unwrap_label(item.get("patient", "")))
+            patient = str(as_array(item.get("patient", "")).squeeze().tolist())
         mask = next(filter(looks_like_image, fields), None)
-        label = next((unwrap_label(field) for field in fields if not looks_like_image(field)), None)
-        if isinstance(label, float) and label.is_integer():
-            label = int(label)
-        if not isinstance(label, int | str | None):
-            raise ValueError(f"its label is {label!r:.40}; expected one number of a class, or a name")
+        label = next((field for field in fields if not looks_like_image(field)), None)
         return _Item(fit_image(image, Fit()), label, None if mask is None else _convert_mask(mask), patient)
     except Exception as error:  # a Dataset and its transforms may raise any exception
         cause = error if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"

@@ -30,12 +30,12 @@ def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
     if all(isinstance(site, str | os.PathLike) for site in sites):
         yield replace(config, folders=tuple(map(os.path.expanduser, sites)))
         return
-    from dance.data.sets.dataset import find_class_names  # most runs have only folders
+    from dance.data.sets.dataset_labels import LabelReader  # most runs have only folders
     from dance.data.sites.dataset_files import write_dataset
 
     replace(config, folders=("",) * len(sites)).check()
     if config.labels and not config.class_names:
-        config = replace(config, class_names=_join_orders(list(map(find_class_names, sites))))
+        config = replace(config, class_names=_join_orders([LabelReader(site).names for site in sites]))
     with ExitStack() as stack:
         paths = []
         needs_range = False
@@ -45,7 +45,9 @@ def open_sources(sources: object, config: FitConfig) -> Iterator[FitConfig]:
                 needs_range = True
             else:
                 folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dance-")))
-                needs_range |= write_dataset(name, site, folder, config.image_range)
+                needs_range |= write_dataset(
+                    name, site, folder, config.image_range, needs_labels=config.labels
+                )
                 paths.append(str(folder / "table.csv"))
         image_range = config.image_range if needs_range else None
         yield replace(config, folders=tuple(paths), site_names=names, image_range=image_range)

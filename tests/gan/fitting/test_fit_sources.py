@@ -61,7 +61,7 @@ def test_each_kind_of_source_gives_its_pixels_and_leaves_no_file(source, classes
         ({"a": DataLoader(IMAGES)}, {}, r"a: expected a folder, .*DataLoader; pass its \.dataset"),
         ({"a": (IMAGES, LABELS[:3])}, {}, r"lengths \[60, 3\]"),
         ({"a": (IMAGES, MASKS / 4)}, {}, "a, item 0: its mask has"),
-        ({"a": (IMAGES, np.eye(2)[LABELS])}, {}, "expected one number of a class"),
+        ({"a": (IMAGES, np.ones((60, 2)))}, {"labels": True}, "a, item 0: .*expected one class"),
         ({"a": IMAGES / 30 - 2}, {}, "black and white are ambiguous"),
         ({"a": []}, {}, "a: it has no images"),
         ({3: IMAGES}, {}, "a different name for each"),
