@@ -81,7 +81,7 @@ def test_other_contents_are_refused_and_the_remedy_helps(archive, tmp_path, caps
 
 def write_labs(folder):
     """Serves 18 cells of each class at each laboratory. The red of a picture tells its class."""
-    files = {source: {} for source in labs.CONTENT_SHA256}
+    files = {source: {"LICENSE": source.name} for source in labs.CONTENT_SHA256}
     bccd_rows, tecom_rows = ["Image,Category"], ["image ID,class"]
     box = "<xmin>100</xmin><xmax>200</xmax><ymin>100</ymin><ymax>200</ymax>"
     for number in range(90):
@@ -114,6 +114,8 @@ def test_the_small_labs_have_some_classes_only_in_their_test_folders(archive, tm
     assert main(["data", "fetch", "labs"]) == 0
     assert "Acevedo" in capsys.readouterr().out
     assert not list((tmp_path / "labs").glob("*.zip"))
+    assert (tmp_path / "labs/LICENSE-bccd.txt").read_text() == labs.BCCD.name
+    assert (tmp_path / "labs/LICENSE-tecom.txt").read_text() == labs.TECOM.name
     for site, trained_classes in labs.TRAINED_CLASSES.items():
         for label, name in enumerate(white_cells.CLASSES):
             train, test = (list((tmp_path / "labs" / site / x / name).glob("*")) for x in ("train", "test"))

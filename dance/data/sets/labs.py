@@ -35,9 +35,10 @@ CREDITS = """\
 Cropped from these collections, with the classes that they give:
   barcelona  PBC by Acevedo et al., labelled by clinical pathologists; CC BY 4.0
              https://doi.org/10.17632/snkd93bnjr.1
-  bccd       BCCD; MIT licence; https://github.com/Shenggan/BCCD_Dataset
+  bccd       BCCD; MIT licence (LICENSE-bccd.txt); https://github.com/Shenggan/BCCD_Dataset
              with the labels in https://github.com/apple2373/BCCD, which states no licence
-  tecom      Jiangxi Tecom's cells, by Zheng et al.; GPL-3.0; https://github.com/zxaoyou/segmentation_WBC
+  tecom      Jiangxi Tecom's cells, by Zheng et al.; GPL-3.0 (LICENSE-tecom.txt)
+             https://github.com/zxaoyou/segmentation_WBC
              No expert has checked its labels. Cite https://doi.org/10.1016/j.micron.2018.01.010
 bccd and tecom have their two commonest classes in train/, and their other ones only in test/.
 """
@@ -54,6 +55,8 @@ def fetch_labs(folder: Path, show_progress: bool) -> None:
     (folder / "CREDITS.txt").write_text(CREDITS)
     with ExitStack() as stack:
         files = {source: ArchiveFiles(stack.enter_context(ZipFile(path))) for source, path in paths.items()}
+        for site, source in (("bccd", BCCD), ("tecom", TECOM)):
+            (folder / f"LICENSE-{site}.txt").write_bytes(files[source].read("LICENSE"))
         cells = {
             "barcelona": white_cells.read_barcelona(files[BARCELONA]),
             "bccd": white_cells.read_bccd(files[BCCD], files[BCCD_LABELS]),
