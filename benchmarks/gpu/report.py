@@ -171,7 +171,7 @@ def main(arguments: Sequence[str]) -> int:
         largest = max(case.numel for case in bench.cases(config))
         torch_with_gpu("gpu_report")
     except (ValueError, dance.UnavailableError) as error:
-        parser.error(str(error).removesuffix(", or use --device cpu"))
+        parser.error(str(error).removesuffix("; or use --device cpu"))
     name = torch.cuda.get_device_name()
     given.out.mkdir(parents=True, exist_ok=True)
     path = given.out / f"gpu_{re.sub(r'[^A-Za-z0-9]+', '-', name)}.json"

@@ -12,7 +12,7 @@ import time
 import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
@@ -21,6 +21,7 @@ import numpy as np
 
 import dance
 from dance.errors import UnavailableError
+from dance.gan.common.devices import explain_missing_gpu
 
 REDUCED = 4  # packets in one `reduce`
 _CACHE_LINE_NBYTES = 64
@@ -310,20 +311,15 @@ class _ForeignStream:
 
 def torch_with_gpu(command: str) -> Any:
     """Returns torch if it and this build can use a GPU; else raises UnavailableError naming ``command``."""
-    with suppress(ImportError):
-        import torch  # first, because the reason depends on its build
-    reason = dance.info(launch=True)["cuda_problem"]
-    if reason:
-        raise UnavailableError(f"{command}: --device cuda: no GPU can be used: {reason}, or use --device cpu")
     try:
         import torch
-    except ImportError as error:
-        raise UnavailableError(f"{command}: --device cuda needs torch; pip install torch") from error
-    if not torch.cuda.is_available():
-        raise UnavailableError(
-            f"{command}: --device cuda: torch {torch.__version__} sees no GPU; "
-            "install a CUDA build of torch, or use --device cpu"
-        )
+
+        has_gpu = torch.cuda.is_available()
+    except ImportError:
+        has_gpu = False
+    reason = dance.info(launch=True)["cuda_problem"] if has_gpu else explain_missing_gpu()
+    if reason:
+        raise UnavailableError(f"{command}: --device cuda: {reason}; or use --device cpu")
     return torch
 
 

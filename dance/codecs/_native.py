@@ -86,7 +86,7 @@ PARALLEL_NUMEL = 1 << 17
 PARALLEL_SPARSE_NUMEL = 1 << 13
 
 _MAX_THREADS = 256  # csrc/cpu/parallel.h: kMaxThreads
-_MIN_DRIVERS = {"12": 525, "13": 580}  # by major version of CUDA
+MIN_DRIVERS = {"12": 525, "13": 580}  # by major version of CUDA
 _syncs_with_torch = True
 
 
@@ -239,5 +239,5 @@ def info(*, launch: bool = False) -> dict[str, Any]:
         "cuda_problem": problem,
         "cuda_architectures": list(_core.cuda_architectures()),
         "cuda_version": cuda_version,
-        "cuda_least_driver": _MIN_DRIVERS.get(cuda_major),
+        "cuda_least_driver": MIN_DRIVERS.get(cuda_major),
     }

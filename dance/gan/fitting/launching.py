@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dance.base.transcript import say
+from dance.gan.common.devices import check_device
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import name_sites, read_folders
 from dance.gan.fitting.logs import log_launcher
@@ -48,6 +49,7 @@ def fit(folders: object = (), **settings: Any) -> Path:
 
 def _run(config: FitConfig, flags: Collection[str]) -> Path:
     config.check()
+    check_device(config.device)
     config = replace(config, ct_window=(float(config.ct_window[0]), float(config.ct_window[1])))
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         raise ValueError("dance fit starts its own processes; run it without torchrun or dance join")

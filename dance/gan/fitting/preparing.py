@@ -13,7 +13,6 @@ from dance.data import FolderIndex
 from dance.data.common.class_names import match_spellings
 from dance.data.common.download import compute_sha256
 from dance.errors import UnavailableError
-from dance.gan.common.devices import check_device
 from dance.gan.common.dinov2 import check_judge, load_dinov2
 from dance.gan.common.pretrained import DIGESTS, DINOV2, RESNET18, locate, resnet18
 from dance.gan.common.pretrained import WEIGHTS as NETWORK_FILE
@@ -47,8 +46,7 @@ class Work:
 
 
 def prepare_machine(config: FitConfig) -> dict[str, str]:
-    """Returns the digests of its pretrained networks. Raises DanceError if one or the device is missing."""
-    check_device(config.device)
+    """Returns the digests of its pretrained networks. Raises DanceError if one is missing."""
     folders = {}
     if config.folders:
         resnet18()

@@ -187,7 +187,7 @@ def test_processes_take_the_gpus_in_turn() -> None:
 def test_a_gpu_that_is_not_there_is_refused_with_the_remedy() -> None:
     assert node_device(RunConfig(device="auto")) == torch.device("cpu")
     for device in ("cuda", "cuda:1"):
-        with pytest.raises(ValueError, match=f"--device: {device}: torch .*--device cpu"):
+        with pytest.raises(ValueError, match=f"--device: {device}: this machine has .*--device cpu"):
             validate(RunConfig(device=device))
     with pytest.raises(ValueError, match="unknown 'gpu'; choose from auto, cpu, cuda"):
         validate(RunConfig(device="gpu"))
