@@ -1,5 +1,5 @@
 # The commands of the project; each is a line or two of ordinary tools in the project's own virtual environment, .venv.
-# They work on a fresh clone with Python 3.11-3.13 (`demo`, `wheel` and `wheels` also with 3.10), a C++17 compiler and, optionally, nvcc.
+# They work on a fresh clone with Python 3.11-3.13 (`demo` also with 3.10, `wheel` and `wheels` with 3.10-3.15), a C++17 compiler and, optionally, nvcc.
 
 PYTHON ?= python3
 BIN := .venv/bin

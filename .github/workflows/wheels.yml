@@ -25,7 +25,6 @@ jobs:
       options: --init
     env:
       DEBIAN_FRONTEND: noninteractive
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v6
         with:

@@ -64,7 +64,7 @@ def test_a_positional_argument_may_stand_anywhere(line: str) -> None:
         (TrainConfig, "--round 3", "unknown option '--round'; did you mean '--rounds'?"),
         (TrainConfig, "--rounds 1e3", "--rounds: invalid int value: '1e3'"),
         (TrainConfig, "--rounds", "--rounds: expected one argument"),
-        (TrainConfig, "--layout adaptiv", "--layout: invalid choice: 'adaptiv' (choose from "),
+        (TrainConfig, "--layout adaptiv", "--layout: invalid choice: 'adaptiv'"),
         (TrainConfig, "--image-range 1", "--image-range: expected 2 values, got 1"),
         (TrainConfig, "--image-range None 1", "--image-range: expected None alone"),
         (TrainConfig, "--codecs int4", "--codecs: expected KIND=CODEC such as image=int4, got 'int4'"),

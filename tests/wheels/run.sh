@@ -3,13 +3,14 @@
 #   run.sh [KIND...]   cuda: into dist/; cpu, without CUDA: into dist/cpu/; arm, for aarch64 without CUDA, cross-compiled and tried
 #                      under qemu: into dist/; sdist: the source archive. All four without arguments.
 # PYTHONS names the versions of Python (found or fetched by uv), ARCHITECTURES those of GPUs. Kernels are compiled once for all,
-# by the nvcc 12.8 that cmake/nvcc.sh finds. Each wheel is tried beside NumPy alone (trial.py). Those for the version of PYTHON (python3)
-# are also tried with the torch of constraints.txt (uses.py, or snippet.py under qemu).
+# by the nvcc 12.8 that cmake/nvcc.sh finds. Each wheel is tried beside NumPy alone (trial.py), and its extra `fit` must resolve without
+# a source build. Those for the last of PYTHONS also run with the newest packages (uses.py and fit.py). Under qemu, that for the version
+# of PYTHON (python3) runs snippet.py.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD
 work=$root/build/wheels
-read -ra pythons <<<"${PYTHONS:-3.10 3.11 3.12 3.13 3.13t}"
+read -ra pythons <<<"${PYTHONS:-3.10 3.11 3.12 3.13 3.14 3.15}"
 [ $# -gt 0 ] || set -- cuda cpu arm sdist
 if [[ " $* " == *" arm "* ]]; then
   for tool in aarch64-linux-gnu-g++ qemu-aarch64 micromamba; do
@@ -74,11 +75,14 @@ publish() {
   echo "${made#"$root"/}: $(stat -c %s "$made") bytes"
 }
 
-# try_uses WHEEL: installs it with pip into an empty environment outside the checkout, as a user does, and runs the main uses.
+# try_uses PYTHON WHEEL: installs it with pip into an empty environment outside the checkout, as a user does, and runs the main uses.
 try_uses() {
-  "$host" -m venv --clear "$outside/venv"
-  "$outside/venv/bin/pip" install --quiet --no-compile --constraint constraints.txt "${1}[torch]"
+  local install=("$outside/venv/bin/pip" install --quiet --no-compile --only-binary :all:)
+  "$1" -m venv --clear "$outside/venv"
+  "${install[@]}" "${2}[torch]"
   "$outside/venv/bin/python" tests/wheels/uses.py
+  "${install[@]}" "${2}[fit]"
+  "$outside/venv/bin/python" tests/wheels/fit.py
 }
 
 # wheel KIND ENVIRONMENT: builds a wheel for this machine and tries it.
@@ -87,10 +91,11 @@ wheel() {
   if [ "$kind" = cpu ]; then out=$root/dist/cpu cuda=OFF; else CUDACXX=$(cmake/nvcc.sh); export CUDACXX; fi
   build "$kind" "$python" DANCE_CUDA=$cuda DANCE_CUDA_ARCHITECTURES="${ARCHITECTURES:-all}"
   publish "$kind" "$out"
+  uv pip install --quiet --python "$python" --only-binary :all: --dry-run "${made}[fit]"
   uv pip install --quiet --python "$python" --only-binary :all: numpy
   uv pip install --quiet --python "$python" --no-deps "$made"
   (cd "$work/new" && "$python" "$root/tests/wheels/trial.py" "$cuda" "${ARCHITECTURES:-all}")
-  [ "$(version_of "$python")" != "$host_version" ] || try_uses "$made"
+  [ "$2" != "$last_environment" ] || try_uses "$python" "$made"
 }
 
 # arm_wheel ENVIRONMENT: cross-compiles for the same version of Python on aarch64, and tries the wheel under qemu.
@@ -106,6 +111,7 @@ arm_wheel() {
   # Bytecode is compiled here, ten times as fast as under qemu. The platform refuses a wheel that needs a newer glibc.
   local install=(uv pip install --quiet --python "$python" --python-platform aarch64-manylinux_2_28 --only-binary :all:
     --compile-bytecode --target "$arm/site")
+  "${install[@]}" --dry-run "${made}[fit]"
   "${install[@]}" --reinstall-package dance-gan "$made"
   (cd "$work/new" && "$arm/python" "$root/tests/wheels/trial.py" OFF)
   [ "$version" = "$host_version" ] || return 0
@@ -114,6 +120,7 @@ arm_wheel() {
 }
 
 host_version=$(version_of "$host")
+last_environment=$work/python-$(basename "${pythons[-1]}")
 for kind in "$@"; do
   if [ "$kind" = sdist ]; then
     rm -rf "$work/sdist" && mkdir -p dist
