@@ -35,8 +35,8 @@ class PatchConfig:
 
 
 def diff(arguments: list[str]) -> int:
-    description = """Write a lossless patch from one checkpoint to another. Tensors are matched also across
-shards and renames; the other files of a folder are included, except .git. Memory use is bounded.
+    description = """Write a lossless patch from one checkpoint to another. Tensors are matched by name,
+also across shards; the other files of a folder are included, except .git. Memory use is bounded.
 
 examples:
   dance diff step-100.safetensors step-101.safetensors -o 101.patch

@@ -1,13 +1,14 @@
 """Lossless patches between two states of a model, for tensors of PyTorch or NumPy (docs/patches.md).
 
-    patch, encoding, decoding, writer   `Patch`, `diff`, `apply`, and a patch streamed into a file
+    patch, encoding, decoding           `Patch`, `diff` and `apply`
     elements, jobs, cuda                dtypes and views, the calls of the core, and tensors on a GPU
-    files, segments, bases              patches between checkpoints, and the old tensor of each new one
-    publisher, follower, peers          the two ends of a series of versions, also over a process group
+    files, segments, streams            patches between checkpoints, which are read piece by piece
+    publisher, follower                 the two ends of a series of versions
     layout, records, index              the batches, the published files, and the list of versions
     weights, models, matching           a model's tensors, their published dtypes, and a follower's match
     stores, locations, storage_errors   versions in a folder or at a URL
-    downloads, spool                    a follower's transfers
+    peers                               versions in a process group
+    downloads                           a follower's transfers
     target, shards                      the writing of a version into weights, also sharded ones
 
 Terms:
@@ -38,17 +39,15 @@ from dance.patches.encoding import diff, digest
 from dance.patches.files import diff_files, patch_files
 from dance.patches.follower import Follower
 from dance.patches.models import checkpoint_views
-from dance.patches.patch import Entry, Patch, PatchError, TensorInfo, WrongBaseError
+from dance.patches.patch import Patch, PatchError, WrongBaseError
 from dance.patches.publisher import Publisher
 
 __all__ = [
     "DTYPES",
-    "Entry",
     "Follower",
     "Patch",
     "PatchError",
     "Publisher",
-    "TensorInfo",
     "WrongBaseError",
     "apply",
     "changes",

@@ -8,8 +8,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
-from importlib import import_module
-from typing import Any, Literal, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,8 +22,6 @@ from dance.patches.jobs import Job, decode_on_cpu, get_address, make_job
 from dance.patches.patch import (
     Entry,
     Patch,
-    PatchError,
-    TensorInfo,
     WrongBaseError,
     digest_infos,
     have_same_type,
@@ -35,16 +32,8 @@ from dance.patches.patch import (
 
 Indices: TypeAlias = NDArray[np.intp]
 
-_READ_BUDGET_DIVISOR = 16  # payloads that are read from a file may take 1/16 of the tensors' memory
 
-
-def apply(
-    tensors: Mapping[str, Any],
-    patch: Patch | Any,
-    *,
-    strict: bool = True,
-    like: Literal["torch", "numpy"] | None = None,
-) -> None:
+def apply(tensors: Mapping[str, Any], patch: Patch | Any) -> None:
     """Applies a patch in place, atomically: if it raises, nothing is changed.
 
     Nothing else may use the tensors meanwhile. A tensor that is added, changes its shape or dtype, or is no
@@ -54,8 +43,6 @@ def apply(
         tensors: The base of the patch. A full version takes any mapping, overwrites the tensors that fit and
             leaves other names alone.
         patch: A `Patch`, or its bytes.
-        strict: If False, names that are not in the patch are ignored even if it has a base.
-        like: The library of new tensors. By default that of ``tensors`` or, if it is empty, the patch's.
 
     Raises:
         WrongBaseError: The tensors are not the base, for example because the patch has been applied.
@@ -68,32 +55,21 @@ def apply(
     """
     if not isinstance(patch, Patch):
         patch = Patch.from_bytes(patch)
-    checks_all_names = strict and not patch.full
-    views = make_views(tensors, names=None if checks_all_names else patch.entries)
+    views = make_views(tensors, names=patch.entries if patch.full else None)
     if not isinstance(tensors, dict):
         _check_no_copies(tensors, views)
     _native.sync_threads_with_torch()
     try:
-        _check_names_and_types(patch, views, strict)
-        transaction = _Transaction(tensors, views, patch, _wants_torch(like, views, patch))
+        _check_names_and_types(patch, views)
+        if any(entry.old is not None and not entry.relative for entry in patch.entries.values()):
+            _check_base(patch, views)  # decoding does not read the tensors that are removed or replaced
+        transaction = _Transaction(tensors, views, patch)
         transaction.prepare()
         with defer_interrupt():
             transaction.commit()
     except WrongBaseError:
-        _check_base(patch, views, strict)  # this reads all tensors, to say what is wrong
-        _check_encodings(patch, views)
-        raise PatchError("the patch is damaged: it does not fit its own base; make it again") from None
-
-
-def _check_encodings(patch: Patch, base_views: Mapping[str, View]) -> None:
-    """Raises UnknownEncodingError if the decoder refuses a payload although it has the right base."""
-    for name, entry in patch.entries.items():
-        if entry.new is None:
-            continue
-        try:
-            _decode(name, entry, base_views[name] if entry.relative else None, out=None)
-        except WrongBaseError:
-            raise make_encoding_error(f"the encoding of {name}") from None
+        _check_base(patch, views)  # this reads all tensors, to say what is wrong
+        raise make_encoding_error("an encoding in it") from None
 
 
 class _Transaction:
@@ -106,19 +82,16 @@ class _Transaction:
     - Staged: `prepare` decodes into new memory, if the tensor is new, changes its type or overlaps another.
     """
 
-    def __init__(
-        self, tensors: Mapping[str, Tensor], views: Mapping[str, View], patch: Patch, is_torch: bool
-    ) -> None:
+    def __init__(self, tensors: Mapping[str, Tensor], views: Mapping[str, View], patch: Patch) -> None:
         self._tensors = tensors
         self._views = views
         self._entries = patch.entries
-        self._is_torch = is_torch  # the library of added tensors
+        self._is_torch = _wants_torch(views, patch)
         self._targets: dict[str, View] = {}  # the tensors that have the new dtype and shape already
         for name, entry in patch.entries.items():
             if name in views and entry.new is not None and have_same_type(views[name], entry.new):
                 self._targets[name] = views[name]
         self._aliases, self._overlapping_names = _find_shared_memory(self._targets, patch.entries)
-        self._read_budget = sum(view.nbytes for view in self._targets.values()) // _READ_BUDGET_DIVISOR
         self._in_place_jobs: list[Job] = []
         self._job_payloads: list[ByteArray] = []  # keeps alive the memory that the jobs point to
         self._dry_run_names: list[str] = []
@@ -130,7 +103,6 @@ class _Transaction:
         may_change_mapping = bool(self._overlapping_names) or len(self._targets) < len(self._entries)
         if may_change_mapping and not isinstance(self._tensors, MutableMapping):
             raise ValueError("apply: the patch adds, removes or replaces tensors; pass a dict")
-        self._check_discarded_tensors()
         for name, entry in self._entries.items():
             if entry.new is None or name in self._aliases:
                 continue
@@ -138,16 +110,6 @@ class _Transaction:
                 self._prepare_overwrite(name, entry)
             else:
                 self._stage_new_tensor(name, entry)
-
-    def _check_discarded_tensors(self) -> None:
-        """Raises WrongBaseError unless the tensors that are removed or replaced belong to the base."""
-        views = {}
-        for name, entry in self._entries.items():
-            if entry.old is not None and name not in self._targets:
-                views[name] = self._views[name]
-        for name, info in compute_infos(views).items():
-            if info != self._entries[name].old:
-                raise WrongBaseError
 
     def _stage_new_tensor(self, name: str, entry: Entry) -> None:
         key = id(entry.payloads)
@@ -166,18 +128,7 @@ class _Transaction:
         if name in self._overlapping_names:
             self._staged_views[name] = _decode_to_new_tensor(name, entry, view, view.is_torch)
             return
-        file_nbytes = 0
-        for payload in entry.payloads:
-            if not isinstance(payload.source, np.ndarray):
-                file_nbytes += payload.nbytes
-        if (
-            view.address
-            and is_writable
-            and entry.relative
-            and entry.payloads
-            and file_nbytes <= self._read_budget
-        ):
-            self._read_budget -= file_nbytes
+        if view.address and is_writable and entry.relative and entry.payloads:
             self._add_in_place_jobs(view, entry)
             return
         _decode(name, entry, view, out=None)
@@ -192,9 +143,9 @@ class _Transaction:
             data = payload.read()
             start = number * PIECE
             address = get_address(view, start)
-            old_digest = entry.old.digest if number == 0 else 0
-            new_digest = entry.new.digest if number == 0 else 0
-            job = make_job(view.dtype, view.numel, start, address, address, data, old_digest, new_digest)
+            job = make_job(view.dtype, view.numel, start, address, address, data)
+            if number == 0:
+                job = job._replace(old_digest=entry.old.digest, new_digest=entry.new.digest)
             self._in_place_jobs.append(job)
             self._job_payloads.append(data)
 
@@ -256,8 +207,8 @@ def changes(old: Mapping[str, Any], patch: Patch | Any) -> Iterator[tuple[str, A
     if not isinstance(patch, Patch):
         patch = Patch.from_bytes(patch)
     views = make_views(old, names=patch.entries)
-    _check_base(patch, views, strict=False)
-    is_torch = _wants_torch(None, views, patch)
+    _check_base(patch, views)
+    is_torch = _wants_torch(views, patch)
     changed_entries = {}
     for name, entry in patch.entries.items():
         if entry.new is not None and entry.old != entry.new:
@@ -326,15 +277,8 @@ def _decode(name: str, entry: Entry, old: View | None, out: View | None) -> None
     verify_digests(name, entry, reports)
 
 
-def _wants_torch(like: str | None, views: Mapping[str, View], patch: Patch) -> bool:
-    """Returns whether added tensors should be torch tensors; see ``like`` in `apply`."""
-    if like == "torch":
-        import_module("torch")
-        return True
-    if like == "numpy":
-        return False
-    if like is not None:
-        raise ValueError(f"apply: expected like='torch' or 'numpy', got {like!r}")
+def _wants_torch(views: Mapping[str, View], patch: Patch) -> bool:
+    """Returns whether added tensors should be torch tensors: like the others, or else like the patch's."""
     if views:
         return any(view.is_torch for view in views.values())
     return patch.is_torch and sys.modules.get("torch") is not None
@@ -384,28 +328,20 @@ def _check_no_copies(tensors: Mapping[str, Tensor], views: Mapping[str, View]) -
             raise ValueError(f"apply: {type(tensors).__name__} returns a copy of {name}; pass dict(tensors)")
 
 
-def _check_names_and_types(patch: Patch, views: Mapping[str, View], strict: bool) -> None:
+def _check_names_and_types(patch: Patch, views: Mapping[str, View]) -> None:
     """Raises WrongBaseError unless names, dtypes and shapes are those of the base. It reads no values."""
-    num_base_tensors = 0
-    for name, entry in patch.entries.items():
-        if entry.old is None:
-            continue
-        if name not in views or not have_same_type(entry.old, views[name]):
-            raise WrongBaseError
-        num_base_tensors += 1
-    if strict and not patch.full and len(views) != num_base_tensors:
+    base_types = {name: entry.old[:2] for name, entry in patch.entries.items() if entry.old is not None}
+    if base_types and base_types != {name: (view.dtype, view.shape) for name, view in views.items()}:
         raise WrongBaseError
 
 
-def _check_base(patch: Patch, views: Mapping[str, View], strict: bool) -> None:
+def _check_base(patch: Patch, views: Mapping[str, View]) -> None:
     """Raises WrongBaseError with the reason, unless the tensors are the base."""
     if patch.full:
         return
     infos = compute_infos(views)
     base_infos = {name: entry.old for name, entry in patch.entries.items() if entry.old is not None}
-    wrong_names = [name for name in base_infos if infos.get(name) != base_infos[name]]
-    if strict:
-        wrong_names += [name for name in infos if name not in base_infos]
+    wrong_names = [name for name in base_infos | infos if infos.get(name) != base_infos.get(name)]
     if not wrong_names:
         return
     if digest_infos(infos) == patch.result:
@@ -413,18 +349,7 @@ def _check_base(patch: Patch, views: Mapping[str, View], strict: bool) -> None:
     name = wrong_names[0]
     if "files" in patch.metadata and name.isdecimal():
         raise WrongBaseError("the patch is from `dance diff`; apply it with `dance patch` or patch_files")
-    mismatch = _describe_mismatch(infos.get(name), base_infos.get(name))
     raise WrongBaseError(
-        f"the tensors are not the patch's base {patch.base}: {name} {mismatch}, and {len(wrong_names)} of "
-        f"{len(infos | base_infos)} differ; apply the patches before it, or a full version"
+        f"the tensors are not the patch's base {patch.base}: {len(wrong_names)} of {len(infos | base_infos)} "
+        f"are missing, extra or different, such as {name}; apply the patches before it, or a full version"
     )
-
-
-def _describe_mismatch(info: TensorInfo | None, base_info: TensorInfo | None) -> str:
-    if info is None:
-        return "is missing"
-    if base_info is None:
-        return "is not in it (strict=False ignores that)"
-    if have_same_type(info, base_info):
-        return "has other values"
-    return f"is {(info.dtype, info.shape)} instead of {(base_info.dtype, base_info.shape)}"

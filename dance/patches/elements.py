@@ -122,14 +122,12 @@ class View:
         return self.tensor
 
     def assign(self, source: View) -> None:
-        """Overwrites the tensor with the values of ``source``."""
+        """Overwrites the tensor with the values of ``source``, which has the same dtype."""
         if self.is_torch:
             with sys.modules["torch"].inference_mode():
                 self.tensor.detach().copy_(source.tensor)
-        elif source.dtype == self.dtype:  # NumPy may have two dtypes for one name; see `_to_numpy_dtype`
+        else:  # NumPy may have two dtypes for one name; see `_to_numpy_dtype`
             self.tensor[...] = source.tensor.view(self.tensor.dtype)
-        else:
-            self.tensor[...] = source.tensor
 
     def as_bytes(self) -> ByteArray:
         """Returns the tensor's memory as a flat array. Call `to_host` first."""

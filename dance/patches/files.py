@@ -6,39 +6,28 @@ the patch's metadata lists the entries of each file by their bases: [file, offse
 
 from __future__ import annotations
 
-import glob
 import json
 import os
 import re
-import secrets
 import shutil
+import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
-from itertools import count
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 import msgspec
 
-from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
-from dance.patches.bases import explain_large_patch, find_bases
 from dance.patches.elements import ByteArray, itemsize
-from dance.patches.patch import LOG, Count, Entry, Patch, PatchError, WrongBaseError
-from dance.patches.segments import Segment, list_segments, read_pieces
-from dance.patches.writer import Writer
+from dance.patches.patch import HEAD, LOG, Count, Entry, Patch, PatchError, WrongBaseError, serialize_index
+from dance.patches.segments import Segment, find_bases, list_segments, read_pieces
+from dance.patches.streams import decode_pieces, encode_pieces
 
 Progress = Callable[[int, int], None]
-_StoredBase = tuple[str, Count] | None
-
-
-@dataclass(frozen=True)
-class _ManifestEntry:
-    """A new segment: its name in the patch, its size, and its base."""
-
-    name: str
-    nbytes: int
-    base: Segment | None
+_Base = tuple[str, Count] | None  # the old file and the offset in it
+_MAX_SILENT_SHARE = 0.1  # of the new checkpoint: if more has no base, the log says so
 
 
 @dataclass
@@ -68,8 +57,8 @@ def diff_files(
 ) -> int:
     """Writes the patch from one safetensors file or Hugging Face folder to another, in bounded memory.
 
-    Tensors are matched by name, also across shards and prefixes, and renamed ones by their values. A folder's
-    other files are included, except `.git`. If the patch saves little, the log `dance.patches` says why.
+    Tensors are matched by name, dtype and size, also across shards; the log `dance.patches` warns if many
+    have no match. A folder's other files are included, except `.git`.
 
     Args:
         old: The file or folder that the receiver has.
@@ -95,28 +84,30 @@ def diff_files(
         raise ValueError(f"{out} is one of the two checkpoints; choose another output")
     old_segments = list_segments(old)
     new_segments = list_segments(new)
-    bases = find_bases(old, old_segments, new, new_segments)
+    bases = find_bases(old_segments, new_segments)
     counter = _ByteCounter(progress, total_nbytes=sum(segment.nbytes for segment in new_segments))
+    unmatched = [segment for segment in new_segments if segment not in bases]
+    if sum(segment.nbytes for segment in unmatched) > _MAX_SILENT_SHARE * counter.total_nbytes:
+        largest = max(unmatched, key=lambda segment: segment.nbytes)
+        LOG.warning(
+            "the patch will be large: tensors or files such as %r have no match by name, dtype and size in "
+            "the old checkpoint; is it the right base?",
+            largest.tensor or largest.file,
+        )
 
-    manifest: dict[str, list[_StoredBase]] = {segment.file: [] for segment in new_segments}
-    patch_nbytes = {}
-    entry_numbers = count()
+    manifest: dict[str, list[_Base]] = {segment.file: [] for segment in new_segments}
+    entries: dict[str, Entry] = {}
     with _create_atomically(out, force) as temp_path, open(temp_path, "wb") as file:
-        writer = Writer(file)
+        file.write(HEAD)
         for segment in new_segments:
-            start = file.tell()
-            for base, part in _pair_with_base(segment, bases.get(segment)):
-                shape = (part.nbytes // itemsize(part.dtype),)
-                old_stream = None if base is None else (part.dtype, shape, read_pieces(old, base))
-                new_stream = (part.dtype, shape, counter.track(read_pieces(new, part)))
-                writer.add(str(next(entry_numbers)), old_stream, new_stream)
-                manifest[part.file].append(None if base is None else (base.file, base.start))
-            patch_nbytes[segment] = file.tell() - start
-        writer.close(metadata={"files": json.dumps(manifest, separators=(",", ":"))})
-
-    explanation = explain_large_patch(patch_nbytes, bases)
-    if explanation is not None:
-        LOG.warning("%s", escape_invisible(explanation))
+            base = bases.get(segment)
+            numel = segment.nbytes // itemsize(segment.dtype)
+            old_pieces = None if base is None else read_pieces(old, base)
+            new_pieces = counter.track(read_pieces(new, segment))
+            entries[str(len(entries))] = encode_pieces(file, segment.dtype, numel, old_pieces, new_pieces)
+            manifest[segment.file].append(None if base is None else (base.file, base.start))
+        metadata = {"files": json.dumps(manifest, separators=(",", ":"))}
+        file.write(serialize_index(Patch(entries, metadata, is_torch=False)))
     return counter.total_nbytes
 
 
@@ -156,9 +147,9 @@ def patch_files(
     with open(patch_path, "rb") as patch_file:
         parsed_patch = Patch.from_file(patch_file)
         manifest = _parse_manifest(parsed_patch, patch_path)
-        total_nbytes = 0
-        for entries in manifest.values():
-            total_nbytes += sum(entry.nbytes for entry in entries)
+        infos = [entry.new for entry in parsed_patch.entries.values() if entry.new is not None]
+        total_nbytes = sum(info.shape[0] * itemsize(info.dtype) for info in infos)
+        entries = iter(parsed_patch.entries.items())  # in the order of the manifest
         counter = _ByteCounter(progress, total_nbytes)
         is_folder = "" not in manifest  # a single file has the empty name
 
@@ -168,76 +159,47 @@ def patch_files(
                 raise DanceError(
                     f"{out} needs {total_nbytes:,} bytes, but its disk has {free_nbytes:,}; free some space"
                 )
-            for name in manifest:  # before any write: a folder that another process removes must stay missing
-                (temp_path / name).parent.mkdir(parents=True, exist_ok=True)
-            for name, entries in manifest.items():
-                with open(temp_path / name, "wb") as file:
-                    for piece in counter.track(_decode_file(parsed_patch, patch_path, entries, old)):
-                        file.write(piece.data)
+            for file_name, bases in manifest.items():
+                (temp_path / file_name).parent.mkdir(parents=True, exist_ok=True)
+                with open(temp_path / file_name, "wb") as file:
+                    for base, (name, entry) in zip(bases, entries, strict=False):
+                        for piece in counter.track(_decode_segment(name, entry, base, old)):
+                            file.write(piece.data)
     return total_nbytes
 
 
-def _decode_file(
-    patch: Patch, patch_path: Path, entries: list[_ManifestEntry], old_root: Path
-) -> Iterator[ByteArray]:
-    """Yields the contents of the new file that consists of ``entries``."""
-    for entry in entries:
-        old_pieces = None if entry.base is None else read_pieces(old_root, entry.base)
-        try:
-            yield from patch.pieces(entry.name, old_pieces)
-        except WrongBaseError as error:
-            base_path = old_root if entry.base is None else old_root / entry.base.file
-            raise WrongBaseError(
-                f"{patch_path} was not made from {old_root}: {base_path} is missing or differs; pass the OLD "
-                "that `dance diff` was given or, if this is it, upgrade dance"
-            ) from error
-
-
-def _pair_with_base(segment: Segment, base: Segment | None) -> Iterator[tuple[Segment | None, Segment]]:
-    """Yields (base, segment) pairs of equal size. The rest of a segment that has grown gets no base."""
-    common_nbytes = 0
-    if base is not None and base.dtype == segment.dtype:
-        common_nbytes = min(base.nbytes, segment.nbytes)
-        if common_nbytes:
-            yield replace(base, nbytes=common_nbytes), replace(segment, nbytes=common_nbytes)
-    if common_nbytes < segment.nbytes:
-        yield (
-            None,
-            replace(segment, start=segment.start + common_nbytes, nbytes=segment.nbytes - common_nbytes),
-        )
-
-
-def _parse_manifest(patch: Patch, patch_path: Path) -> dict[str, list[_ManifestEntry]]:
-    """Returns the entries of each new file. The patch has them in the order of the manifest."""
-    manifest: dict[str, list[_ManifestEntry]] = {}
-    entries = iter(patch.entries.items())
+def _decode_segment(name: str, entry: Entry, base: _Base, old_root: Path) -> Iterator[ByteArray]:
+    if base is None or entry.new is None:
+        yield from decode_pieces(name, entry, old=())
+        return
+    dtype, (numel,), _ = entry.new
+    segment = Segment(*base, numel * itemsize(dtype), dtype)
     try:
-        bases_by_file = msgspec.convert(json.loads(patch.metadata["files"]), dict[str, list[_StoredBase]])
-        for file_name, bases in bases_by_file.items():
-            _check_file_name(file_name, patch_path, allow_empty=len(bases_by_file) == 1)
-            manifest[file_name] = []
-            for base in bases:
-                name, entry = next(entries)
-                manifest[file_name].append(_parse_manifest_entry(name, entry, base, patch_path))
-    except PatchError:
-        raise
-    except (ValueError, LookupError, StopIteration):
+        yield from decode_pieces(name, entry, read_pieces(old_root, segment))
+    except WrongBaseError as error:
+        raise WrongBaseError(
+            f"the patch was not made from {old_root}: {old_root / segment.file} is missing or differs; pass "
+            "the OLD that `dance diff` was given or, if this is it, upgrade dance"
+        ) from error
+
+
+def _parse_manifest(patch: Patch, patch_path: Path) -> dict[str, list[_Base]]:
+    """Returns the bases of each new file's entries, after checking that they fit the patch."""
+    try:
+        manifest = msgspec.convert(json.loads(patch.metadata["files"]), dict[str, list[_Base]])
+        bases = list(chain.from_iterable(manifest.values()))
+        for base, entry in zip(bases, patch.entries.values(), strict=True):
+            if entry.new is None or len(entry.new.shape) != 1 or (base is not None) != entry.relative:
+                raise ValueError("the manifest does not fit the entries")
+    except (ValueError, KeyError):
         raise PatchError(
             f"{patch_path} is not from `dance diff`; apply it with dance.patches.apply"
         ) from None
+    for file_name in manifest:
+        _check_file_name(file_name, patch_path, allow_empty=len(manifest) == 1)
+    for file_name, _ in filter(None, bases):
+        _check_file_name(file_name, patch_path, allow_empty=True)
     return manifest
-
-
-def _parse_manifest_entry(name: str, entry: Entry, base: _StoredBase, patch_path: Path) -> _ManifestEntry:
-    """Combines an entry of the patch with its ``base`` in the manifest."""
-    if entry.new is None or (base is None) != (entry.old is None):
-        raise ValueError("the manifest does not fit the entries")
-    nbytes = entry.new.shape[0] * itemsize(entry.new.dtype)
-    if base is None:
-        return _ManifestEntry(name, nbytes, base=None)
-    base_file, base_offset = base
-    _check_file_name(base_file, patch_path, allow_empty=True)
-    return _ManifestEntry(name, nbytes, Segment(base_file, base_offset, nbytes, entry.new.dtype))
 
 
 def _check_file_name(name: str, patch_path: Path, *, allow_empty: bool) -> None:
@@ -256,26 +218,20 @@ def _create_atomically(out: Path, force: bool, is_folder: bool = False) -> Itera
     _check_output(out, force, is_folder)
     target = out.resolve()
     target.parent.mkdir(parents=True, exist_ok=True)
-    temp_path = target.with_name(f".{target.name}.{secrets.randbelow(10**9)}.partial")
-    _delete_leftovers(target, temp_path)
-    try:
-        if is_folder:
-            temp_path.mkdir()
-        yield temp_path
-        paths = list(temp_path.rglob("*")) if is_folder else [temp_path]
-        for path in paths:
-            fd = os.open(path, os.O_RDONLY)
-            os.fsync(fd)
-            os.close(fd)
+    with tempfile.TemporaryDirectory(".partial", f"{target.name}.", target.parent) as folder:
+        temp_path = Path(folder, "output")
+        try:
+            if is_folder:
+                temp_path.mkdir()
+            yield temp_path
+            for path in Path(folder).rglob("*"):
+                fd = os.open(path, os.O_RDONLY)
+                os.fsync(fd)
+                os.close(fd)
+        except OSError as error:
+            error.filename = error.filename or str(out)
+            raise
         temp_path.replace(target)
-    except OSError as error:
-        if isinstance(error, FileNotFoundError) and str(error.filename).startswith(str(temp_path)):
-            raise DanceError(f"another process also writes {out}; let only one write it") from error
-        if not error.filename:
-            error.filename = str(out)
-        raise
-    finally:
-        _delete(temp_path)
 
 
 def _check_output(out: Path, force: bool, is_folder: bool) -> None:
@@ -293,22 +249,5 @@ def _check_output(out: Path, force: bool, is_folder: bool) -> None:
         raise ValueError(f"{out} exists; choose another output, or replace it with --force")
 
 
-def _delete_leftovers(target: Path, temp_path: Path) -> None:
-    """Deletes the temporary outputs for ``target`` that killed processes have left."""
-    prefix = f".{target.name}."
-    for leftover in target.parent.glob(f"{glob.escape(prefix)}*.partial"):
-        if leftover.name.removeprefix(prefix).removesuffix(".partial").isdecimal():
-            with suppress(FileNotFoundError):
-                leftover.rename(temp_path)  # if its process still runs, it cannot publish a part of it
-                _delete(temp_path)
-
-
 def _is_in_hugging_face_cache(path: Path) -> bool:
     return bool(re.search(r"/(models|datasets|spaces)--[^/]+/(blobs|snapshots)/", path.as_posix()))
-
-
-def _delete(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Literal, NamedTuple
 
@@ -19,7 +19,6 @@ _DEFAULT_KEEP = 2
 _MAX_LASTING_PERIOD = 1000  # versions between two lasting ones; this bounds the index if patches are tiny
 
 Kind = Literal["patch", "full", "same"]  # "same": the weights equal the version already, so it needs no data
-STORED_KINDS: tuple[Kind, ...] = ("patch", "full")
 
 
 class Fingerprint(NamedTuple):
@@ -59,12 +58,8 @@ class Version:
     @property
     def sizes(self) -> dict[Kind, int]:
         """The bytes of each form that is stored."""
-        sizes: dict[Kind, int] = {}
-        if self.patch is not None:
-            sizes["patch"] = self.patch
-        if self.full is not None:
-            sizes["full"] = self.full
-        return sizes
+        sizes: dict[Kind, int | None] = {"patch": self.patch, "full": self.full}
+        return {kind: size for kind, size in sizes.items() if size is not None}
 
 
 class Step(NamedTuple):
@@ -79,14 +74,6 @@ class Step(NamedTuple):
 
 
 Route = list[Step]
-
-
-class _Cost(NamedTuple):
-    """Orders routes. Earlier fields matter more."""
-
-    ignores_preference: bool
-    nbytes: int
-    needs_full: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,16 +125,7 @@ class Index:
     @property
     def forms(self) -> set[Form]:
         """All forms that are stored."""
-        forms: set[Form] = set()
-        for version in self.versions:
-            forms.update(Form(version.name, kind) for kind in version.sizes)
-        return forms
-
-    def precedes(self, other: Index) -> bool:
-        """Returns whether this index is older than ``other``, as one from a cache may be."""
-        if self.written_s and other.written_s:
-            return self.written_s < other.written_s
-        return any(version.name == self.versions[-1].name for version in other.versions[:-1])
+        return {Form(version.name, kind) for version in self.versions for kind in version.sizes}
 
     def drop_forms(self, forms: Collection[Form]) -> Index:
         """Returns a copy in which ``forms`` are not stored. Their versions stay listed."""
@@ -161,15 +139,6 @@ class Index:
         full_numbers = {version.number for version in versions if version.full is not None}
         lasting = tuple(number for number in self.lasting if number in full_numbers)
         return replace(self, versions=tuple(versions), lasting=lasting)
-
-    def needs_full(self, full_every: int) -> bool:
-        """Returns whether the next version must be a full one: it is due, or a late follower has no route."""
-        for version in reversed(self.versions):
-            if version.full is not None:
-                return self.newest_number + 1 - version.number >= full_every
-            if version.patch is None:
-                break
-        return True
 
     def add_version(self, new_version: Version, keep: int | None) -> Index:
         """Returns a copy with a new version, the last ``keep`` full ones, and the patches since the oldest.
@@ -210,36 +179,22 @@ class Index:
             return (last_number, new_version.number)
         return self.lasting
 
-    def find_route(
-        self,
-        start: Fingerprint | None,
-        downloaded_nbytes: Mapping[Form, int] = {},
-        preferred_forms: Collection[Form] = (),
-    ) -> Route | None:
-        """Returns the route from the weights ``start`` with the fewest bytes left to download, or None.
+    def find_route(self, start: Fingerprint | None, only_lasting: bool = False) -> Route:
+        """Returns the route with the fewest bytes from the weights ``start`` to the newest version, or [].
 
-        A full version that is not among ``preferred_forms`` is taken only if none of those will do. The route
-        is empty if the weights equal the newest version.
+        With ``only_lasting``, it takes no full version but the one that will be kept longest.
         """
-        routes: dict[_Cost, Route] = {}
+        routes: dict[int, Route] = {}  # by their bytes
         patches: Route = []  # from the newest version back to the one after `version`
         patches_nbytes = 0
         for version in reversed(self.versions):
             if version.fingerprint == start:
-                cost = _Cost(ignores_preference=False, nbytes=patches_nbytes, needs_full=False)
-                routes[cost] = list(reversed(patches))
+                routes[patches_nbytes] = patches[::-1] or [Step(version, "same")]
                 break
-            if version.full is not None:
-                step = Step(version, "full")
-                cost = _Cost(
-                    ignores_preference=bool(preferred_forms) and step.form not in preferred_forms,
-                    nbytes=patches_nbytes + version.full - downloaded_nbytes.get(step.form, 0),
-                    needs_full=True,
-                )
-                routes.setdefault(cost, [step, *reversed(patches)])
+            if version.full is not None and (not only_lasting or version.number in self.lasting[-1:]):
+                routes.setdefault(patches_nbytes + version.full, [Step(version, "full"), *reversed(patches)])
             if version.patch is None:
                 break
-            step = Step(version, "patch")
-            patches.append(step)
-            patches_nbytes += version.patch - downloaded_nbytes.get(step.form, 0)
-        return routes[min(routes)] if routes else None
+            patches.append(Step(version, "patch"))
+            patches_nbytes += version.patch
+        return routes[min(routes)] if routes else []

@@ -46,8 +46,6 @@ def make_job(
     old_address: int,
     new_address: int,
     payload: ByteArray | None = None,
-    old_digest: int = 0,
-    new_digest: int = 0,
 ) -> Job:
     """Returns the job for the piece that begins at element ``start`` of a tensor with ``numel`` elements.
 
@@ -56,20 +54,8 @@ def make_job(
     word_nbytes, exponent_bits, words_per_element = DTYPES[dtype]
     num_words = min(PIECE, numel - start) * words_per_element
     first_word = start * words_per_element
-    if payload is None:
-        return Job(old_address, new_address, num_words, first_word, word_nbytes, exponent_bits)
-    return Job(
-        old_address,
-        new_address,
-        num_words,
-        first_word,
-        word_nbytes,
-        exponent_bits,
-        _native.address(payload),
-        payload.size,
-        old_digest,
-        new_digest,
-    )
+    payload_fields = () if payload is None else (_native.address(payload), payload.size)
+    return Job(old_address, new_address, num_words, first_word, word_nbytes, exponent_bits, *payload_fields)
 
 
 def get_address(view: View | None, start: int) -> int:

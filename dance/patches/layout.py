@@ -9,11 +9,12 @@ import hashlib
 import json
 import math
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
 from functools import cached_property
 
-from dance.patches.weights import Batch, Box, get_box_shape
+from dance.patches.elements import itemsize
+from dance.patches.weights import Batch, Box, get_box_shape, parse_description
 
 BATCH_NUMEL = 1 << 22
 
@@ -30,7 +31,7 @@ class Layout:
     Attributes:
         tensors: The dtype and shape of each tensor, such as "bfloat16[768, 3]".
         tied: For each tensor that is the same memory as an earlier one, the name of that one.
-        parts: The batches of each publishing rank.
+        parts: The batches of each of a form's files. A publisher writes one part, and followers read all.
     """
 
     tensors: dict[str, str]
@@ -38,21 +39,28 @@ class Layout:
     parts: list[list[Batch]]
 
     @classmethod
-    def from_shards(
-        cls, tensors: dict[str, str], ties: dict[str, str], shards_by_rank: Sequence[Mapping[str, Box]]
-    ) -> Layout:
-        """Returns the layout for ranks that hold these shards; the first replica of a shard sends it."""
-        assigned_shards = set()
-        parts = []
-        for shards in shards_by_rank:
-            shards_to_send = {}
-            for name, box in shards.items():
-                key = (name, str(box))
-                if name not in ties and key not in assigned_shards:
-                    assigned_shards.add(key)
-                    shards_to_send[name] = box
-            parts.append(_fill_batches(shards_to_send))
-        return cls(tensors=tensors, tied=ties, parts=parts)
+    def from_tensors(cls, tensors: dict[str, str], tied: dict[str, str]) -> Layout:
+        """Packs the tensors into batches in their order, and splits those that are too large for one."""
+        batches: list[Batch] = []
+        free_numel = 0
+        for name, description in tensors.items():
+            if name in tied:
+                continue
+            _, shape = parse_description(description)
+            for box in _split_box([[0, size] for size in shape]):
+                numel = _count_elements(box)
+                if numel > free_numel:
+                    batches.append([])
+                    free_numel = BATCH_NUMEL
+                batches[-1].append((name, box))
+                free_numel -= numel
+        return cls(tensors=tensors, tied=tied, parts=[batches])
+
+    @cached_property
+    def nbytes(self) -> int:
+        """The size of all tensors in memory."""
+        types = [parse_description(text) for name, text in self.tensors.items() if name not in self.tied]
+        return sum(itemsize(dtype) * math.prod(shape) for dtype, shape in types)
 
     @cached_property
     def text(self) -> str:
@@ -68,21 +76,6 @@ class Layout:
     def name(self) -> str:
         """The digest by which versions refer to this layout."""
         return hash_texts([self.text])
-
-
-def _fill_batches(shards: Mapping[str, Box]) -> list[Batch]:
-    """Packs shards into batches in their order, and splits those that are too large for one."""
-    batches: list[Batch] = []
-    free_numel = 0
-    for name, shard_box in shards.items():
-        for box in _split_box(shard_box):
-            numel = _count_elements(box)
-            if numel > free_numel:
-                batches.append([])
-                free_numel = BATCH_NUMEL
-            batches[-1].append((name, box))
-            free_numel -= numel
-    return batches
 
 
 def _count_elements(box: Box) -> int:

@@ -18,10 +18,9 @@ import os
 import struct
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from hashlib import blake2b
-from itertools import zip_longest
 from typing import IO, Annotated, Any, NamedTuple, TypeAlias
 
 import msgspec
@@ -31,7 +30,7 @@ from dance.codecs import _native
 from dance.codecs.lossless import CHUNK, payload_bound
 from dance.errors import DanceError
 from dance.patches.elements import DTYPES, PIECE, ByteArray, View, itemsize
-from dance.patches.jobs import Job, Report, decode_on_cpu, make_job, sum_reports
+from dance.patches.jobs import Job, Report, sum_reports
 
 LOG = logging.getLogger("dance.patches")
 _MAGIC = b"DNCP"
@@ -73,7 +72,7 @@ class TensorInfo(NamedTuple):
 class Payload(NamedTuple):
     """The location of a piece's payload in a uint8 array or a file."""
 
-    source: Source | None  # None once `Writer` has written the payload out
+    source: Source | None  # None once the payload is written out
     offset: int
     nbytes: int
     checksum: int
@@ -98,11 +97,6 @@ class Entry(NamedTuple):
     new: TensorInfo | None
     changed: int
     payloads: list[Payload]
-
-    @property
-    def nbytes(self) -> int:
-        """Bytes of its payloads."""
-        return sum(payload.nbytes for payload in self.payloads)
 
     @property
     def relative(self) -> bool:
@@ -169,12 +163,8 @@ class Patch:
 
     def to_bytes(self) -> bytes:
         """Returns the patch as it goes into a file or over a link."""
-        return b"".join(self._iter_parts())
-
-    def write(self, file: IO[bytes]) -> None:
-        """Writes `to_bytes` to a buffered binary file, without a copy in memory."""
-        for part in self._iter_parts():
-            file.write(part)
+        payloads = [payload.read().data for payload in _list_payloads(self)]
+        return b"".join([HEAD, *payloads, serialize_index(self)])
 
     @classmethod
     def from_bytes(cls, data: Any) -> Patch:
@@ -208,48 +198,6 @@ class Patch:
         """Like `from_bytes`, for a seekable file, which must stay open: pieces are read on demand."""
         size = file.seek(0, os.SEEK_END)
         return _parse(file, size)
-
-    def pieces(self, name: str, old: Iterable[Any] | None = None) -> Iterator[Any]:
-        """Yields a new tensor as uint8 arrays of `PIECE` elements, in bounded memory.
-
-        Args:
-            name: The name of an entry with a new tensor.
-            old: The bytes of the old tensor, cut in the same way. Only read if the entry is ``relative``.
-
-        Raises:
-            PatchError: The patch is damaged or the base is wrong. That may show only after the last piece.
-        """
-        entry = self.entries[name]
-        if entry.new is None:
-            raise ValueError(f"pieces: {name} is removed")
-        dtype = entry.new.dtype
-        numel = math.prod(entry.new.shape)
-        old_pieces: Iterable[ByteArray] = ()
-        if entry.relative:
-            if old is None:
-                raise ValueError(f"pieces: {name} needs its old pieces")
-            old_pieces = validate_pieces(name, dtype, numel, old)
-
-        reports = []
-        _native.sync_threads_with_torch()
-        for start, payload, old_piece in zip_longest(range(0, numel, PIECE), entry.payloads, old_pieces):
-            data = payload.read()
-            new_piece = np.empty(min(PIECE, numel - start) * itemsize(dtype), np.uint8)
-            old_address = 0 if old_piece is None else _native.address(old_piece)
-            job = make_job(dtype, numel, start, old_address, _native.address(new_piece), data)
-            report = decode_on_cpu(job)
-            if report is None:
-                raise make_decode_error(name, entry)
-            reports.append(report)
-            yield new_piece
-        verify_digests(name, entry, reports)
-
-    def _iter_parts(self) -> Iterator[bytes | memoryview]:
-        """Yields the contents of the file, without copying the payloads."""
-        yield HEAD
-        for payload in _list_payloads(self):
-            yield payload.read().data
-        yield serialize_index(self)
 
     def __reduce__(self) -> tuple[Callable[[bytes], Patch], tuple[bytes]]:
         return Patch.from_bytes, (self.to_bytes(),)
@@ -305,22 +253,6 @@ def verify_digests(name: str, entry: Entry, reports: Sequence[Report]) -> None:
         )
     if entry.new is not None and total.new_digest != entry.new.digest:
         raise _make_damage_error(f"the decoded {name} does not match its digest")
-
-
-def validate_pieces(name: str, dtype: str, numel: int, pieces: Iterable[Any]) -> Iterator[ByteArray]:
-    """Yields a tensor's pieces as aligned arrays. Raises ValueError if their number or sizes are wrong."""
-    element_nbytes = itemsize(dtype)
-    for start, piece in zip_longest(range(0, numel, PIECE), pieces):
-        nbytes = 0 if start is None else min(PIECE, numel - start) * element_nbytes
-        if isinstance(piece, np.ndarray):
-            data = View(name, piece).to_host().as_bytes()
-        else:
-            data = np.frombuffer(b"" if piece is None else piece, np.uint8)
-        if data.size != nbytes:
-            raise ValueError(f"patches: expected a piece of {nbytes} bytes of {name}, got {data.size}")
-        if nbytes:
-            is_aligned = _native.address(data) % DTYPES[dtype].word_nbytes == 0
-            yield data if is_aligned else data.copy()
 
 
 def _list_payloads(patch: Patch) -> list[Payload]:

@@ -1,52 +1,38 @@
-"""Publishing over a process group: followers request from the publishers the data that a folder would hold.
+"""A process group as a location: followers request from the publisher the files that a folder would hold.
 
-For each version, the first publishing rank sends an *announcement*: the publishing ranks, a line break, and
-the index of versions. A follower then sends requests, [kind, batch number] as JSON, for the "layout" of the
-tensors, the "patch", or one batch of the "full" version. Each is answered by records. An empty message ends
-an answer, and also a follower's requests.
+A follower sends the name of a file, and the publisher answers with its blocks. An empty message ends an
+answer, and also a follower's requests for this version.
 
 Messages are point to point, so a follower that needs a full version, or has died, affects no other.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterable, Iterator
+import warnings
+from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import count
-from typing import Any
+from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh
 
 from dance.distributed.connections import watch_connections
-from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.errors import PeerError
-from dance.patches.index import Index, Version
+from dance.patches.index import INDEX_FILE, Index, Kind, Version
 from dance.patches.layout import Layout
-from dance.patches.records import MAX_RECORD_NBYTES, parse_layout
+from dance.patches.records import MAX_RECORD_NBYTES, Spool, format_file_name, frame_records
 
 _TAG = 0x70617463  # keeps these messages apart from the program's own
+_BLOCK_NBYTES = 1 << 22
 
 
-def gather_json(value: object, mesh: DeviceMesh) -> list[Any]:
-    """Returns the JSON values of all ranks of a device mesh, in the order of their ranks."""
-    values_by_rank = {str(dist.get_rank()): value}
-    for dim in range(mesh.ndim):
-        gather = GroupGather(mesh.get_group(dim), torch.device(mesh.device_type))
-        peer_values = gather_settings(values_by_rank, gather)
-        if peer_values is not None:  # None: the group has no other rank
-            for values in peer_values:
-                values_by_rank.update(values)
-    return [values_by_rank[rank] for rank in sorted(values_by_rank, key=int)]
+class _Peers:
+    """One rank's end of a process group; ranks are global ones."""
 
-
-class Peers:
-    """One rank's end of a process group; ranks are global ones. ``src``: a follower's first publisher."""
-
-    def __init__(self, group: object, src: int = 0) -> None:
+    def __init__(self, group: object) -> None:
         if not isinstance(group, dist.ProcessGroup):
             raise ValueError(f"expected a path, a URL or a process group with this rank, got {group!r}")
         if "cpu" not in dist.get_backend_config(group):
@@ -56,59 +42,7 @@ class Peers:
             )
         watch_connections(group)
         self._group = group
-        self.rank = dist.get_rank()
-        self.ranks = dist.get_process_group_ranks(group)
-        self._publishers = [src]
-        self._waiting_publishers: list[int] = []
-
-    def serve(
-        self, follower: int, announcement: bytes | None, answer: Callable[[str, int], Iterable[bytes]]
-    ) -> None:
-        """Sends the announcement, if this rank has it, and answers a follower's requests until it is done."""
-        if announcement is not None:
-            self._send(follower, announcement)
-        while request := self._receive(follower):
-            kind, batch_number = json.loads(request)
-            for record in answer(kind, batch_number):
-                self._send(follower, record)
-            self._send(follower, b"")
-
-    def receive_index(self) -> Index:
-        """Waits for the next version. Returns an index with it and the previous one. `finish` must follow."""
-        announcement = self._receive(self._publishers[0])
-        ranks_text, _, index_text = announcement.partition(b"\n")
-        self._publishers = json.loads(ranks_text)
-        self._waiting_publishers = self._publishers
-        return Index.parse(index_text, f"the message of rank {self._publishers[0]}")
-
-    def request_layout(self, version: Version) -> Layout:
-        data = b"".join(self._request(self._publishers[0], "layout"))
-        return parse_layout(data, version)
-
-    def request_records(self, part: int, kind: str) -> Iterator[bytes]:
-        """Yields the record of each batch of the publisher at position ``part``."""
-        publisher = self._publishers[part]
-        if kind == "patch":
-            yield from self._request(publisher, kind)
-            return
-        for batch_number in count():  # one at a time: an error while loading leaves no message in flight
-            records = list(self._request(publisher, kind, batch_number))
-            if not records:
-                return
-            yield records.pop()
-
-    def finish(self) -> None:
-        """Tells the publishers that this follower has finished, which unblocks them."""
-        ranks = self._waiting_publishers
-        self._waiting_publishers = []
-        for rank in ranks:
-            with suppress(PeerError):
-                self._send(rank, b"")
-
-    def _request(self, publisher: int, kind: str, batch_number: int = 0) -> Iterator[bytes]:
-        self._send(publisher, json.dumps([kind, batch_number]).encode())
-        while record := self._receive(publisher):
-            yield record
+        self._other_ranks = [rank for rank in dist.get_process_group_ranks(group) if rank != dist.get_rank()]
 
     def _send(self, rank: int, data: bytes) -> None:
         self._transfer(dist.send, rank, torch.tensor([len(data)], device="cpu"))
@@ -136,3 +70,95 @@ class Peers:
                 f"rank {rank} has ended or did not answer within the group's timeout; to reconnect, make a "
                 "new process group, Publisher and Follower"
             ) from error
+
+
+class GroupLocation(_Peers):
+    """A follower's end, with the reading methods of `Location`. Requests wait until ``src`` publishes."""
+
+    def __init__(self, group: object, src: int) -> None:
+        super().__init__(group)
+        if src not in self._other_ranks:
+            raise ValueError(
+                f"Follower: src={src!r} is not among the group's other ranks {self._other_ranks}; pass the "
+                "global rank that runs the Publisher as src"
+            )
+        self._src = src
+        self.display_url = f"rank {src}"
+
+    def read(self, name: str) -> bytes:
+        return b"".join(self.stream(name))
+
+    def stream(self, name: str) -> Generator[bytes, None, None]:
+        self._send(self._src, name.encode())
+        blocks = iter(partial(self._receive, self._src), b"")
+        try:
+            yield from blocks
+        except GeneratorExit:
+            for _ in blocks:  # they must not be taken for the next answer
+                pass
+
+    def local_path(self, name: str) -> None:
+        return None
+
+    def release(self) -> None:
+        """Ends the requests for this version, which unblocks the publisher."""
+        with suppress(PeerError):
+            self._send(self._src, b"")
+
+
+class GroupStore(_Peers):
+    """The publisher's end, with the methods of `Store`. It keeps only the newest patch."""
+
+    def __init__(self, group: object, layout: Layout) -> None:
+        super().__init__(group)
+        self._layout = layout
+        self._previous_versions: tuple[Version, ...] = ()  # at most one, without files
+        self._patch_spool = Spool()
+
+    def begin(self) -> int:
+        return Index(versions=self._previous_versions).newest_number + 1
+
+    def write(self, version: Version, kind: Kind, records: Iterable[bytes]) -> int:
+        return self._patch_spool.write(frame_records(records))
+
+    def commit(self, version: Version, encode_full: Callable[[], Iterable[bytes]]) -> int:
+        """Serves each follower in a thread, and drops those that do not answer. Returns the bytes sent."""
+        # A full version is made on request, so the size of the weights stands for its own.
+        index = Index(versions=(*self._previous_versions, replace(version, full=self._layout.nbytes)))
+        self._previous_versions = (replace(version, patch=None),)
+        small_files = {
+            INDEX_FILE: index.to_bytes(),
+            f"{self._layout.name}.layout": self._layout.compressed_text,
+        }
+        sizes = []
+
+        def read_form(name: str) -> Iterator[bytes]:
+            if name == format_file_name(version, "full"):
+                yield from frame_records(encode_full())
+                return
+            for start in range(0, version.sizes["patch"], _BLOCK_NBYTES):
+                yield self._patch_spool.read(start, _BLOCK_NBYTES)
+
+        def serve(rank: int) -> bool:
+            with suppress(PeerError):
+                while name := self._receive(rank).decode():
+                    if name in small_files:
+                        self._send(rank, small_files[name])
+                    else:
+                        for block in read_form(name):
+                            self._send(rank, block)
+                            sizes.append(len(block))
+                    self._send(rank, b"")
+                return True
+            return False
+
+        ranks = self._other_ranks
+        with ThreadPoolExecutor(max(1, len(ranks))) as pool:
+            successes = list(pool.map(serve, ranks))
+        lost_ranks = [rank for rank, success in zip(ranks, successes, strict=True) if not success]
+        if lost_ranks:
+            self._other_ranks = [rank for rank in ranks if rank not in lost_ranks]
+            warnings.warn(
+                f"publish: ranks {lost_ranks} do not answer and receive no more versions", stacklevel=3
+            )
+        return sum(sizes)

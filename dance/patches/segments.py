@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -115,6 +115,25 @@ def _make_format_error(path: Path, head: bytes) -> ValueError:
     if head.startswith(b"PK\3\4"):
         return ValueError(f"{path} is a zip archive, as from torch.save; convert it to safetensors")
     return ValueError(f"{path} is not a safetensors file, or damaged")
+
+
+def find_bases(old_segments: Sequence[Segment], new_segments: Sequence[Segment]) -> dict[Segment, Segment]:
+    """Returns the old segment of the same name, dtype and size for each new one that has such a base.
+
+    A tensor is looked for in the same file, and then in the other files of its folder.
+    """
+    # `hf download` writes the time into .cache, so the receiver's differs.
+    old_segments = [old for old in old_segments if ".cache" not in old.file.split("/")]
+    old_by_file = {(old.file, old.tensor): old for old in old_segments}
+    old_by_folder = {(os.path.dirname(old.file), old.tensor): old for old in reversed(old_segments)}
+    bases = {}
+    for new in new_segments:
+        base = old_by_file.get((new.file, new.tensor))
+        if base is None and new.tensor is not None:
+            base = old_by_folder.get((os.path.dirname(new.file), new.tensor))
+        if base is not None and (base.dtype, base.nbytes) == (new.dtype, new.nbytes):
+            bases[new] = base
+    return bases
 
 
 def read_pieces(root: Path, segment: Segment) -> Iterator[ByteArray]:

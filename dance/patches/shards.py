@@ -14,10 +14,11 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from dance.errors import DanceError, PeerError
 from dance.patches.patch import PatchError
+from dance.patches.records import TruncatedError
 from dance.patches.weights import Batch, get_box_shape, slice_shard
 
-# The tag of a message is the position of an error's type in this tuple, or one of the two that follow.
-_ERROR_TYPES = (FileNotFoundError, PeerError, PatchError, OSError, DanceError)
+# The tag of a message is the position of an error's first type in this tuple, or one of the two that follow.
+_ERROR_TYPES = (FileNotFoundError, TruncatedError, PeerError, PatchError, OSError, DanceError)
 _RECORD_TAG = len(_ERROR_TYPES)
 _END_TAG = len(_ERROR_TYPES) + 1
 _ALIGNMENT = 16  # bytes of the largest element
@@ -35,46 +36,31 @@ def broadcast_records(read: Callable[[], Iterable[bytes]], mesh: DeviceMesh) -> 
 def _send_records(read: Callable[[], Iterable[bytes]], mesh: DeviceMesh) -> Iterator[bytes]:
     try:
         for record in read():
-            _send_message(_RECORD_TAG, record, mesh)
+            _share_message(mesh, _RECORD_TAG, record)
             yield record
     except Exception as error:
-        _send_message(_choose_error_tag(error), str(error).encode(), mesh)
+        tags = [tag for tag, error_type in enumerate(_ERROR_TYPES) if isinstance(error, error_type)]
+        _share_message(mesh, min(tags, default=_ERROR_TYPES.index(DanceError)), str(error).encode())
         raise
-    _send_message(_END_TAG, b"", mesh)
+    _share_message(mesh, _END_TAG)
 
 
 def _receive_records(mesh: DeviceMesh) -> Iterator[bytes]:
     while True:
-        tag, data = _receive_message(mesh)
+        tag, data = _share_message(mesh)
         if tag == _END_TAG:
             return
         if tag != _RECORD_TAG:
-            raise _ERROR_TYPES[tag](data.decode())
-        yield data
+            raise _ERROR_TYPES[tag](data.numpy().tobytes().decode())
+        yield data.numpy().tobytes()
 
 
-def _choose_error_tag(error: Exception) -> int:
-    """Returns the tag of the type that the other ranks raise: the first that matches, or DanceError."""
-    for tag, error_type in enumerate(_ERROR_TYPES):
-        if isinstance(error, error_type):
-            return tag
-    return _ERROR_TYPES.index(DanceError)
-
-
-def _send_message(tag: int, data: bytes, mesh: DeviceMesh) -> None:
-    _broadcast(torch.tensor([tag, len(data)], device="cpu"), mesh)
-    if data:
-        _broadcast(torch.frombuffer(bytearray(data), dtype=torch.uint8), mesh)
-
-
-def _receive_message(mesh: DeviceMesh) -> tuple[int, bytes]:
-    """Returns the tag and the data that the first rank passes to `_send_message`."""
-    header = _broadcast(torch.zeros(2, dtype=torch.int64, device="cpu"), mesh)
-    tag, nbytes = header.tolist()
+def _share_message(mesh: DeviceMesh, tag: int = 0, data: bytes = b"") -> tuple[int, torch.Tensor]:
+    """Returns the tag and the data that the first rank passes."""
+    tag, nbytes = _broadcast(torch.tensor([tag, len(data)], device="cpu"), mesh).tolist()
     if nbytes == 0:
-        return tag, b""
-    data = _broadcast(torch.zeros(nbytes, dtype=torch.uint8, device="cpu"), mesh)
-    return tag, data.numpy().tobytes()
+        return tag, torch.empty(0, dtype=torch.uint8, device="cpu")
+    return tag, _broadcast(torch.frombuffer(bytearray(data or nbytes), dtype=torch.uint8), mesh)
 
 
 def _broadcast(tensor: torch.Tensor, mesh: DeviceMesh) -> torch.Tensor:

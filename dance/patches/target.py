@@ -19,8 +19,8 @@ from dance.patches.encoding import digest
 from dance.patches.index import Fingerprint, Route
 from dance.patches.jobs import compute_digests
 from dance.patches.layout import Layout, hash_texts
-from dance.patches.matching import Match, Matcher
-from dance.patches.patch import Patch, PatchError, WrongBaseError
+from dance.patches.matching import Match, match_tensors
+from dance.patches.patch import Patch, WrongBaseError
 from dance.patches.weights import (
     Batch,
     Box,
@@ -56,12 +56,12 @@ class Target:
             raise ValueError(f"Follower: padded: the weights have no tensor {min(unknown_names)!r}")
         self._weights = weights
         self._mesh = mesh
-        self._matcher = Matcher(is_sharded=mesh is not None, allows_subset=subset, padded_names=padded_names)
+        self._match = partial(match_tensors, allows_subset=subset, padded_names=padded_names)
         self._has_unfinished_write = False
 
     def adopt_layout(self, layout: Layout) -> Fingerprint:
         """Checks that the weights fit ``layout``. Returns its name with the digest of the weights."""
-        matches = self._matcher.match(collect_tensors(self._weights), layout)
+        matches = self._match(collect_tensors(self._weights), layout)
         self.layout = layout
         return Fingerprint(layout.name, self._compute_digest(matches))
 
@@ -71,7 +71,7 @@ class Target:
         ``records`` has the serialized patch of each step for the first batch, then for the second, and so on.
         """
         tensors = collect_tensors(self._weights)
-        matches = self._matcher.match(tensors, self.layout)
+        matches = self._match(tensors, self.layout)
         version = route[-1].version
         num_steps = len([step for step in route if step.kind != "same"])  # "same" has no records
         if num_steps == 0 and self._compute_digest(matches) not in (UNKNOWN_DIGEST, version.digest):
@@ -84,12 +84,10 @@ class Target:
         if num_steps > 0:
             for batch in self._iter_batches():
                 patches = [Patch.from_bytes(record) for record in islice(records, num_steps)]
-                if len(patches) < num_steps:
-                    raise PatchError(f"version {version.number} is truncated; call update again")
                 local_batch, patches = _restrict_to_names(batch, patches, matches)
                 if local_batch:
                     changed_names += self._patch_batch(local_batch, patches, matches, is_retry, on_change)
-        for _ in records:  # their end is checked, and shared between the ranks
+        for _ in records:  # their end is shared between the ranks
             pass
         self._check_update_is_visible(tensors)
         self._has_unfinished_write = False
@@ -109,7 +107,7 @@ class Target:
                 )
 
     def _iter_batches(self) -> Iterator[Batch]:
-        """Yields the batches of all publishing ranks."""
+        """Yields the batches of all parts."""
         return chain.from_iterable(self.layout.parts)
 
     def _compute_digest(self, matches: Mapping[str, Match]) -> str:
@@ -121,7 +119,7 @@ class Target:
 
     def _read_batch(self, batch: Batch, matches: Mapping[str, Match]) -> dict[str, Tensor]:
         """Returns the values of each box: views of the weights, or gathered copies if those are sharded."""
-        bases = {name: matches[name].base for name, _ in batch}
+        bases = {name: matches[name].tensors[0] for name, _ in batch}
         if self._mesh is None:
             return slice_batch(bases, batch)
         from dance.patches.shards import gather_batch  # it needs torch, which is optional
@@ -138,16 +136,13 @@ class Target:
     ) -> list[str]:
         """Applies consecutive patches to a batch, and returns the local names that have changed.
 
-        On a retry after an error, the batch may have some of the patches already. All of it then counts as
-        changed, since the user may not have been told.
+        On a retry after an error all of it counts as changed, since the user may not have been told.
         """
         values = self._read_batch(batch, matches)
         views = [View(key, tensor) for key, tensor in values.items()]
         is_changed = _predict_changes(views, patches)
         old_copies = None
-        if is_retry:
-            patches = _skip_applied_patches(values, patches)
-        elif on_change is not None:
+        if on_change is not None and not is_retry:
             old_copies = [view.copy_to_host() for view in views]
         for patch in patches:
             apply(values, patch)
@@ -155,7 +150,8 @@ class Target:
         changed_names = []
         for position, (name, box) in enumerate(batch):
             match = matches[name]
-            for mirror in match.mirrors:
+            mirrors = match.tensors[1:] if self._mesh is None else match.tensors  # not patched in place
+            for mirror in mirrors:
                 local_part, slices = slice_shard(mirror, box)
                 View(name, local_part).assign(View(name, views[position].tensor[slices]))
             if not is_retry and not is_changed[position]:
@@ -183,15 +179,6 @@ def _predict_changes(views: list[View], patches: list[Patch]) -> list[bool]:
     for old_digest, entry in zip(old_digests, patches[-1].entries.values(), strict=True):
         is_changed.append(entry.new is not None and entry.new.digest != old_digest)
     return is_changed
-
-
-def _skip_applied_patches(values: Mapping[str, Tensor], patches: list[Patch]) -> list[Patch]:
-    """Returns the patches after the one whose result is ``values``; all of them if there is none."""
-    current_digest = digest(values)
-    for position, patch in enumerate(patches):
-        if patch.result == current_digest:
-            return patches[position + 1 :]
-    return patches
 
 
 def _restrict_to_names(

@@ -67,6 +67,7 @@ def test_packages_are_those_of_the_project_file() -> None:
         if extra not in ("bench", "test", "dev", "docs", "cupy12", "cupy13"):
             told = {package for package, its in errors.PACKAGES.values() if its == extra}
             shared = {
+                "gan": {"filelock"},
                 "transformers": {"accelerate"},
                 "sites": {"cryptography"},
                 "fit": {"dance-gan[gan,sites]", "transformers"},

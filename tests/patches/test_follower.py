@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import copy
+import errno
 import json
 import os
+import resource
+import shutil
 import signal
 import threading
 import time
@@ -26,9 +29,10 @@ import torch.distributed as dist
 from processes import forkserver, run_ranks
 
 from dance.errors import DanceError, PeerError
-from dance.patches import Follower, PatchError, Publisher, apply, diff, layout
+from dance.patches import Follower, PatchError, Publisher, apply, layout
 from dance.patches.index import Index
 from dance.patches.locations import Location
+from dance.patches.records import Spool
 
 Weights = dict[str, Any]
 
@@ -147,11 +151,11 @@ def test_pruning_keeps_what_the_index_names_and_foreign_files(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("restart", [False, True])
-@pytest.mark.parametrize("moment", range(5))
+@pytest.mark.parametrize("moment", range(6))
 def test_a_publisher_that_stops_at_any_write(
     moment: int, restart: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writes of a version are its patch, its full form and the index; the last stop is in pruning."""
+    """The writes of a version are its patch, layout, full form and index; the last stops are in pruning."""
     own, publisher = published(tmp_path, 2, full_every=1, keep=1)
     before, other = bits(own), weights(1)
     calls = iter(range(100))
@@ -334,6 +338,7 @@ def test_other_models_are_refused_unchanged(tmp_path: Path) -> None:
             model(1, tied=False).bfloat16(),
             r"'0.weight' is bfloat16\[301, 40\] here, but published as float32",
         ),
+        ({f"model.{name}": each for name, each in state.items()}, "'model.0.weight' is not published"),
         ({**state, "more": torch.ones(1)}, "'more' is not published"),
         (dict(list(state.items())[1:]), "'0.weight' is published but missing here"),
     ]:
@@ -355,13 +360,11 @@ def test_other_models_are_refused_unchanged(tmp_path: Path) -> None:
 
 
 def test_tensors_that_would_be_left_out_or_miscast_are_refused(tmp_path: Path) -> None:
-    net, records = model(0), {}
-    apply(records, diff({}, {"w": torch.ones(2).bfloat16()}), like="numpy")
+    net, records = model(0), {"w": np.ones(2, [("bfloat16", "u2")])}  # as without ml_dtypes
     for inner in (net, net.state_dict(), tuple(net.parameters())):
         with pytest.raises(ValueError, match=r"tensors in 'inner', a \w+, would be left out"):
             Publisher({"inner": inner, "step": torch.tensor(1)}, tmp_path)
     Publisher({"w": torch.ones(1), "names": ["a"], "0._extra_state": {"x": torch.ones(1)}}, tmp_path)
-    records["w"] = records["w"].view([("bfloat16", "u2")])  # as without ml_dtypes
     for own, dtype in ((net, np.float16), (weights(0), torch.bfloat16), (records, np.float32)):
         with pytest.raises(ValueError, match="cannot cast"):
             Publisher(own, tmp_path, dtype=dtype)
@@ -387,49 +390,78 @@ def test_a_follower_that_cannot_write_its_weights_says_so(tmp_path: Path) -> Non
         Follower({"step": np.int64(0)}, tmp_path).update()
 
 
-def _sharded(rank: int, folder: str) -> Any:
-    """Ranks 0 and 1 train and publish; rank 2 follows, through the group and through the folder."""
-    from torch.distributed.device_mesh import DeviceMesh
-    from torch.distributed.fsdp import fully_shard
-    from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+@pytest.mark.parametrize("places", ["folder", "http"], indirect=True)
+def test_stored_versions_in_two_parts_are_followed_and_continued(places: tuple[Any, Any]) -> None:
+    """Two ranks have each written their shards of these three versions."""
 
-    layout.BATCH_NUMEL = 5000
-    mesh, places = DeviceMesh("cpu", [0, 1]), (dist.group.WORLD, folder)
-    others = [{**model(1).state_dict(), "columns": torch.zeros(9, 7), "all": torch.zeros(3)} for _ in places]
-    seen = []
-    if rank == 2:
-        followers = [Follower(other, place) for other, place in zip(others, places, strict=True)]
-        for _ in range(3):
-            for follower in followers:
-                assert follower.update(timeout=600)
-            assert bits(others[0]) == bits(others[1])
-            seen.append(bits(others[0]))
-        return seen, followers[1].bytes_received
-    net = fully_shard(model(0), mesh=mesh)
-    own = dict(net.state_dict())
-    own["columns"] = distribute_tensor(torch.randn(9, 7), mesh, [Shard(1)])
-    own["all"] = distribute_tensor(torch.randn(3), mesh, [Replicate()])
-    publishers = [Publisher(own, place) for place in places]
-    for _ in range(3):
-        step(net)
-        own["columns"] += 1
-        for publisher in publishers:
-            publisher.publish()
-        seen.append(bits({k: v.full_tensor() if hasattr(v, "full_tensor") else v for k, v in own.items()}))
-    if rank == 1:
-        own["more"] = torch.ones(1)
-    with pytest.raises(ValueError if rank else DanceError, match="'more' was added"):
-        publishers[1].publish()
-    return seen, publishers[1].bytes_sent
+    def at(version: int) -> Weights:
+        values = np.arange(63, dtype=np.float32).reshape(9, 7)
+        values += version * (values % 5 == 0)
+        return {"rows": values, "columns": -values}
+
+    to, source = places
+    shutil.copytree(Path(__file__).parents[1] / "golden" / "two_parts", to, dirs_exist_ok=True)
+    followers = [(own, Follower(own, source)) for own in (at(0), at(2))]
+    for version in (3, 4):
+        if version == 4:
+            Publisher(at(4), to, keep=1).publish()
+        for own, follower in followers:
+            assert follower.update()
+            assert (follower.version, bits(own)) == (version, bits(at(version)))
+    assert [path.name[:8] for path in to.glob("0000*")] == ["00000004"]
+
+
+def _without_room(rank: int, folder: Path) -> None:
+    own, publisher = published(folder, 1)
+    follower = Follower(other := weights(0), folder)
+    follower.update()
+    advance(own, publisher)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100, limits[1]))
+    try:
+        with pytest.raises(OSError, match="set TMPDIR"):
+            follower.update()
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert (follower.version, bits(other)) == (1, bits(weights(0)))
+    assert follower.update()
+    assert bits(other) == bits(own)
 
 
 @pytest.mark.processes
-def test_fsdp2_ranks_publish_their_own_shards(tmp_path: Path) -> None:
-    (first, sent_0), (_, sent_1), (followed, received) = run_ranks(_sharded, 3, str(tmp_path))
-    assert followed == first
-    assert first[0] != first[2]
-    assert 0.4 < sent_0 / received < 0.6
-    assert 0.4 < sent_1 / received < 0.6
+def test_a_follower_without_room_for_a_download_keeps_its_version(tmp_path: Path) -> None:
+    run_ranks(_without_room, 1, tmp_path)
+
+
+def _through_a_group(rank: int) -> None:
+    """The follower's weights change once, and its disk is full once."""
+    own = weights(rank)
+    if rank == 0:
+        publisher = Publisher(own, dist.group.WORLD)
+        publisher.publish()
+        advance(own, publisher, 4)
+        return
+    follower, expected = Follower(own, dist.group.WORLD), weights(0)
+
+    def fail(_: Any, blocks: Any) -> None:
+        next(blocks)
+        raise OSError(errno.ENOSPC, "No space")
+
+    for version in range(1, 6):
+        own["special"][1] += version == 2
+        if version == 3:
+            with mock.patch.object(Spool, "write", fail), pytest.raises(OSError, match="No space"):
+                follower.update()
+            assert follower.version == 2
+        else:
+            assert follower.update()
+            assert (follower.version, bits(own)) == (version, bits(expected))
+        train(expected, version)
+
+
+@pytest.mark.processes
+def test_a_follower_in_a_group_recovers_with_the_next_version() -> None:
+    run_ranks(_through_a_group, 2)
 
 
 def _sharded_followers(rank: int, folder: Path) -> None:
@@ -492,16 +524,20 @@ def test_followers_are_sharded_in_their_own_way(tmp_path: Path) -> None:
     run_ranks(_sharded_followers, 3, tmp_path)
 
 
-def _wrong_src(rank: int, *_: Any) -> None:
-    with pytest.raises(ValueError, match="src=0 is this follower's own rank; pass the global rank"):
-        Follower(weights(0), dist.group.WORLD)
-    with pytest.raises(ValueError, match=r"src=3 is not among the group's ranks \[0\]; pass the global rank"):
-        Follower(weights(0), dist.group.WORLD, src=3)
+def _refusals(rank: int, *_: Any) -> None:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+
+    for src in (0, 3):
+        with pytest.raises(ValueError, match=rf"src={src} is not among the group's other ranks \[\]; pass"):
+            Follower(weights(0), dist.group.WORLD, src=src)
+    with pytest.raises(ValueError, match="sharded; before each version, gather them"):
+        Publisher(fully_shard(model(0), mesh=DeviceMesh("cpu", [0])), dist.group.WORLD)
 
 
 @pytest.mark.processes
-def test_a_wrong_src_is_explained() -> None:
-    run_ranks(_wrong_src, 1)
+def test_a_wrong_src_and_a_sharded_publisher_are_explained() -> None:
+    run_ranks(_refusals, 1)
 
 
 def _killed(rank: int, path: Path, results: Any) -> None:
@@ -515,7 +551,7 @@ def _killed(rank: int, path: Path, results: Any) -> None:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             advance(own, publisher, 3)
-        results.put((rank, (bits(own), publisher.followers, [str(each.message) for each in caught])))
+        results.put((rank, (bits(own), [str(each.message) for each in caught])))
     else:
         follower = Follower(own, dist.group.WORLD, src=1)
         for _ in range(4 if rank else 2):
@@ -537,8 +573,7 @@ def test_either_side_of_a_process_group_is_killed(tmp_path: Path) -> None:
     found = dict(results.get() for _ in workers)
     for worker in workers:
         worker.join()
-    last, followers, (warning,) = found[1]
-    assert followers == [2]
+    last, (warning,) = found[1]
     assert "ranks [0] do not answer" in warning
     assert found[2][:2] == (last, 4)
     assert found[0][1] == 2

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 from functools import partial
 from pathlib import Path
@@ -13,7 +12,6 @@ import numpy as np
 import pytest
 
 from dance import cli
-from dance.errors import DanceError
 from dance.patches import PatchError, apply, diff, diff_files, patch_files
 from dance.patches.elements import PIECE
 
@@ -24,7 +22,8 @@ save_file = pytest.importorskip("safetensors.torch").save_file
 def state(step: int) -> dict[str, Any]:
     torch.manual_seed(0)
     tensors = {f"layers.{i}": torch.randn(200, 500).bfloat16() for i in range(4)}
-    tensors["embedding"] = torch.randn(1000, 100)[: 990 + 10 * step].half()
+    tensors["embedding"] = torch.randn(1000, 100).half()
+    tensors["grown"] = torch.ones(5 + step)
     for kind in (torch.float8_e4m3fn, torch.float64, torch.int64, torch.bool, torch.complex64):
         tensors[str(kind)] = (torch.arange(7) + step).to(kind)
     tensors |= {"empty": torch.zeros(0, 2), "scalar": torch.tensor(-0.0), f"../only in {step}": torch.ones(3)}
@@ -138,7 +137,6 @@ def test_names_stay_inside_their_folder(name: str, side: str, tmp_path: Path) ->
 @pytest.mark.parametrize("command", [diff_files, patch_files])
 def test_ctrl_c_leaves_nothing(command: Any, pair: tuple[Path, ...], tmp_path: Path) -> None:
     old, new, patch = pair
-    (tmp_path / ".out.123.partial").mkdir()  # of a process that was killed
 
     def stop(done: int, total: int) -> None:
         assert not (tmp_path / "out").exists()
@@ -210,22 +208,18 @@ def test_paths_may_begin_with_a_tilde(pair: tuple[Path, ...], monkeypatch: pytes
     assert content(home / "out") == content(pair[1])
 
 
-def test_a_second_writer_never_leaves_a_part_of_a_folder(pair: tuple[Path, ...], tmp_path: Path) -> None:
-    old, _, patch = pair
-    seen = []
-
-    def stop(done: int, total: int) -> None:
-        raise KeyboardInterrupt
+def test_of_two_writers_of_a_folder_the_later_fails(pair: tuple[Path, ...], tmp_path: Path) -> None:
+    old, new, patch = pair
+    out = tmp_path / "out"
 
     def start_another(done: int, total: int) -> None:
-        seen.append(done)
-        if len(seen) == 3:
-            with pytest.raises(KeyboardInterrupt):
-                patch_files(old, patch, tmp_path / "out", progress=stop)
+        if not out.exists():
+            patch_files(old, patch, out)
 
-    with pytest.raises(DanceError, match="another process also writes"):
-        patch_files(old, patch, tmp_path / "out", progress=start_another)
-    assert set(tmp_path.iterdir()) == set(pair)
+    with pytest.raises(OSError, match="not empty"):
+        patch_files(old, patch, out, progress=start_another)
+    assert content(out) == content(new)
+    assert set(tmp_path.iterdir()) == {*pair, out}
 
 
 def test_mistaken_arguments_are_named(tmp_path: Path) -> None:
@@ -238,44 +232,34 @@ def test_mistaken_arguments_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "renamed",
+    ("changed", "unmatched"),
     [
-        lambda name: f"transformer.{name}",
-        lambda name: name.removeprefix("model."),
-        lambda name: f"language_model.{3 - int(name[-1])}.gamma",
+        (lambda w: {"w": w + 1}, None),
+        (lambda w: {"w": w.half()}, "'w'"),
+        (lambda w: {"model.w": w}, "'model.w'"),
+        (lambda w: {"w": w[1:]}, "'w'"),
     ],
 )
-def test_renamed_tensors_find_their_base(
-    renamed: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_tensors_without_a_base_are_named_and_restored(
+    changed: Any, unmatched: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     old, new, patch, out = (tmp_path / name for name in ("old", "new", "patch", "out"))
-    tensors = {f"model.layers.{i}": torch.randn(100, 500).bfloat16() for i in range(4)}
-    save_file(tensors, old)
-    for each in tensors.values():
-        each[::10] *= 1.01
-    save_file({renamed(name): each for name, each in tensors.items()}, new)
-    assert diff_files(old, new, patch) > 10 * patch.stat().st_size  # without a base, 1.5 times
+    save_file({"w": (values := torch.randn(100, 100))}, old)
+    save_file(changed(values), new)
+    diff_files(old, new, patch)
+    assert f"such as {unmatched} have no match" in caplog.text if unmatched else not caplog.text
     patch_files(old, patch, out)
-    assert (content(out), caplog.text) == (content(new), "")
+    assert content(out) == content(new)
 
 
-@pytest.mark.parametrize(
-    ("changed", "said"),
-    [
-        (lambda w: {"w": w.float()}, None),
-        (lambda w: {"w": w.half()}, "the dtype went from float32 to float16 in 1 tensor, such as 'w'"),
-        (lambda w: {"v": torch.randn_like(w)}, "no match by name or values for 1 tensor, such as 'v'"),
-        (lambda w: {"w": w[:, 1:].contiguous()}, "the size has changed"),
-        (lambda w: {"w": w + 1e-2 * torch.randn_like(w)}, "most values have changed.*bfloat16"),
-    ],
-)
-def test_a_patch_that_saves_little_says_why(
-    changed: Any, said: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    save_file({"w": (values := torch.randn(100, 100))}, tmp_path / "old")
-    save_file(changed(values), tmp_path / "new")
-    diff_files(tmp_path / "old", tmp_path / "new", tmp_path / "patch")
-    assert re.search(said, caplog.text) if said else not caplog.text
+def test_a_grown_tensor_may_be_an_entry_with_a_base_and_one_without(tmp_path: Path) -> None:
+    """Stored patches have that form."""
+    (tmp_path / "old").write_bytes(b"abc")
+    old = {"0": np.frombuffer(b"abc", np.uint8)}
+    new = {"0": np.frombuffer(b"abd", np.uint8), "1": np.frombuffer(b"ef", np.uint8)}
+    (tmp_path / "patch").write_bytes(diff(old, new, metadata={"files": '{"":[["",0],null]}'}).to_bytes())
+    assert patch_files(tmp_path / "old", tmp_path / "patch", tmp_path / "out") == 5
+    assert content(tmp_path / "out") == b"abdef"
 
 
 def test_nothing_writes_into_the_cache_of_hugging_face(tmp_path: Path) -> None:

@@ -20,10 +20,12 @@ import torch
 from dance import patches
 from dance.codecs import _native
 from dance.patches import Patch, PatchError, WrongBaseError, apply, diff, digest
-from dance.patches.elements import PIECE
-from dance.patches.writer import Writer
 
 State = dict[str, torch.Tensor]
+
+
+def payloads_nbytes(patch: Patch, name: str) -> int:
+    return sum(payload.nbytes for payload in patch.entries[name].payloads)
 
 
 def raw(x: torch.Tensor) -> bytes:
@@ -81,7 +83,7 @@ def test_tensors_come_go_and_change_their_shape_or_dtype() -> None:
     del new["c"]
     patch = Patch.from_bytes(diff(old, new, metadata={"step": "7"}).to_bytes())
     assert (patch.base, patch.result, patch.metadata) == (digest(old), digest(new), {"step": "7"})
-    assert patch.entries["a"].nbytes < new["a"].nbytes / 20
+    assert payloads_nbytes(patch, "a") < new["a"].nbytes / 20
     assert patch.nbytes == len(pickle.loads(pickle.dumps(patch)).to_bytes())
     with pytest.raises(ValueError, match="pass a dict"):
         apply(MappingProxyType(old), patch)
@@ -117,7 +119,7 @@ def test_tied_tensors_at_either_side(ties: int, rate: float) -> None:
     patch = diff(sent, wanted)
     apply(receiver, patch.to_bytes())
     assert frozen(receiver) == frozen(wanted)
-    assert (patch.nbytes < 1.5 * patch.entries["x"].nbytes) == (ties & 3 == 3)
+    assert (patch.nbytes < 1.5 * payloads_nbytes(patch, "x")) == (ties & 3 == 3)
     assert (receiver["x"].data_ptr() == receiver["y"].data_ptr()) == (ties & 6 == 6)
 
 
@@ -160,21 +162,28 @@ def test_a_wrong_base_raises_and_changes_nothing(rate: float) -> None:
     data = diff(old, new).to_bytes()
     wrong = {
         "already been applied": cloned(new),
-        "b is missing": {name: x for name, x in cloned(old).items() if name != "b"},
-        "z is not in it": {**cloned(old), "z": torch.ones(1)},
-        r"e is \('float32'": {**cloned(old), "e": old["e"].float()},
-        "a has other values": {**cloned(old), "a": old["a"] * 3},
+        "such as b;": {name: x for name, x in cloned(old).items() if name != "b"},
+        "such as z;": {**cloned(old), "z": torch.ones(1)},
+        "such as e;": {**cloned(old), "e": old["e"].float()},
+        "such as a;": {**cloned(old), "a": old["a"] * 3},
     }
     for name in "abce":
-        wrong[f"{name} has other values, and 1 of 5"] = state = cloned(old)
+        wrong[f"1 of 5 .* such as {name};"] = state = cloned(old)
         state[name].view(-1).view(torch.int16)[-1] ^= 1
     for message, state in wrong.items():
         before = frozen(state)
         with pytest.raises(WrongBaseError, match=message):
             apply(state, data)
         assert frozen(state) == before
-    apply(state := wrong["z is not in it"], data, strict=False)
-    assert frozen(state) == frozen({**new, "z": torch.ones(1)})
+
+
+def test_a_tensor_that_is_removed_or_replaced_belongs_to_the_base() -> None:
+    old = {"kept": np.zeros(3), "gone": np.zeros(3), "cast": np.zeros(3)}
+    patch = diff(old, {"kept": np.ones(3), "cast": np.ones(3, np.float32)})
+    for name in ("gone", "cast"):
+        with pytest.raises(WrongBaseError, match=f"such as {name};"):
+            apply(state := {**old, name: np.ones(3)}, patch)
+        assert (state.keys(), state["kept"].tolist()) == (old.keys(), [0, 0, 0])
 
 
 def test_any_damage_raises_and_changes_nothing() -> None:
@@ -215,7 +224,7 @@ def test_an_index_that_lies_is_refused_before_anything_is_allocated() -> None:
     def index(*rows: Any) -> Any:
         return {"metadata": {}, "torch": False, "entries": list(zip(*rows, strict=True))}
 
-    assert Patch.from_bytes(with_index(index(row))).entries["w"].nbytes == 3
+    assert payloads_nbytes(Patch.from_bytes(with_index(index(row))), "w") == 3
     shapes = [[1 << 60], [1 << 24], [-5], [5.0], [1 << 62, 1 << 62, 0], "5", [1] * 99, None]
     changes = [(2, ["uint8", shape]) for shape in shapes] + [
         (2, [7, [5]]),
@@ -258,7 +267,7 @@ def test_a_full_version_overwrites_any_mapping() -> None:
     apply(state, diff({}, new).to_bytes())
     assert state["a"] is old["a"]
     assert frozen(state) == frozen({**new, "other": torch.ones(1)})
-    apply(arrays := {}, diff({}, new), like="numpy")
+    apply(arrays := {"b": np.zeros(1)}, diff({}, new))
     assert isinstance(arrays["a"], np.ndarray)
     assert digest(arrays) == digest(new)
 
@@ -274,29 +283,6 @@ def test_changes_are_indices_and_values() -> None:
     assert (frozen(state), frozen(old)) == (frozen(new), before)
     with pytest.raises(WrongBaseError):
         next(patches.changes(new, patch))
-
-
-def test_streams_give_the_same_patch() -> None:
-    old = np.resize(np.arange(1000, dtype=np.uint8), PIECE + 5)
-    new = old.copy()
-    new[::100_003] += 1
-    new[-1] = 0
-    file = io.BytesIO()
-    writer = Writer(file)
-    writer.add("w", *(("uint8", x.shape, [x[:PIECE], x[PIECE:].tobytes()]) for x in (old, new)))
-    writer.add("added", new=("int64", (1,), [np.array([7])]))
-    writer.add("removed", old=("uint8", (1,), [b"x"]))
-    with pytest.raises(ValueError, match="a piece of 2 bytes of short"):
-        writer.add("short", new=("uint8", (2,), [b"x"]))
-    states = {"w": old, "removed": np.array([120], np.uint8)}, {"w": new, "added": np.array([7])}
-    assert writer.close() == tuple(map(digest, states))
-    assert file.getvalue() == diff(*states).to_bytes()
-    patch = Patch.from_file(file)
-    assert np.array_equal(np.concatenate(list(patch.pieces("w", [old[:PIECE], old[PIECE:]]))), new)
-    with pytest.raises(WrongBaseError):
-        list(patch.pieces("w", [old[:PIECE], new[PIECE:]]))
-    apply(states[0], patch)
-    assert np.array_equal(old, new)
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def on_a_gpu() -> None:
         address,
         True,
     )
-    with pytest.raises(WrongBaseError, match="other values"):
+    with pytest.raises(WrongBaseError, match="different, such as w"):
         apply({"w": after["large"]}, diff({"w": old["large"]}, {"w": -old["large"]}))
     assert digest(after) == digest(new)
     apply(after, diff({}, old))

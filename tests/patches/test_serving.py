@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from processes import HANGS_S
@@ -65,7 +64,7 @@ def test_changes_keep_an_engine_equal_and_are_no_more_than_changed(names: Any, t
     assert follower.changed == []
 
 
-def test_after_an_error_in_the_callback_nothing_is_downloaded_again_or_left_out(tmp_path: Path) -> None:
+def test_after_an_error_in_the_callback_nothing_is_left_out(tmp_path: Path) -> None:
     own, held, engine = weights(0), weights(0), weights(0)
     publisher, follower = Publisher(own, tmp_path), Follower(held, tmp_path)
     publisher.publish()
@@ -82,8 +81,6 @@ def test_after_an_error_in_the_callback_nothing_is_downloaded_again_or_left_out(
     with pytest.raises(KeyboardInterrupt):
         follower.update(on_change=on_change)
     failed = True
-    for path in tmp_path.glob("0*"):
-        path.unlink()
     assert follower.update(on_change=on_change)
     assert_equal(engine, own)
 
@@ -125,64 +122,19 @@ def test_views_into_fused_transposed_and_padded_tensors(tmp_path: Path) -> None:
             Follower(given, tmp_path).update()
 
 
-def test_a_prefix_is_matched_unless_two_would_fit(tmp_path: Path) -> None:
-    def under(prefix: str, tensors: Weights) -> Weights:
-        return {name if name == "head" else prefix + name: each for name, each in tensors.items()}
-
-    for number, (theirs, ours) in enumerate([("transformer.", ""), ("", "transformer.")]):
-        Publisher(under(theirs, weights(0)), tmp_path / str(number)).publish()
-        held = weights(1)
-        assert Follower(under(ours, held), tmp_path / str(number)).update()
-        assert_equal(held, weights(0))
-    Publisher({"student.q": torch.ones(2), "teacher.q": torch.ones(2)}, tmp_path).publish()
-    with pytest.raises(ValueError, match="'q' is not published"):
-        Follower({"q": torch.zeros(2)}, tmp_path, subset=True).update()
-
-
-@pytest.mark.parametrize("rest", [torch.float32, torch.bfloat16])
-def test_dtype_leaves_alone_float8_its_scales_and_what_is_kept(rest: torch.dtype, tmp_path: Path) -> None:
-    """In a model of bfloat16 the router stays by itself; in one of float32 the refusal says how."""
-    own = {"a.weight": torch.randn(8).to(torch.float8_e4m3fn), "a.weight_scale_inv": torch.randn(1)}
-    own |= {"b.weight": torch.randn(900).to(rest), "router.bias": torch.randn(8)}
+def test_dtype_leaves_alone_float8_and_what_is_kept(tmp_path: Path) -> None:
+    own = {"a.weight": torch.randn(8).to(torch.float8_e4m3fn), "a.scale": torch.randn(1)}
+    own |= {"b.weight": torch.randn(900), "router.bias": torch.randn(8)}
     expected = {**own, "b.weight": own["b.weight"].bfloat16()}
     held = {name: torch.zeros_like(each) for name, each in expected.items()}
     Publisher(own, tmp_path, dtype=torch.bfloat16).publish()
-    if rest == torch.float32:
-        with pytest.raises(ValueError, match=r"pass keep_dtype=\['router.bias'\]"):
-            Follower(held, tmp_path).update()
-        with pytest.raises(ValueError, match="no tensor has 'rout'"):
-            Publisher(own, tmp_path, dtype=torch.bfloat16, keep_dtype=["rout"])
-        Publisher(own, tmp_path, dtype=torch.bfloat16, keep_dtype=["router"]).publish()
+    with pytest.raises(ValueError, match=r"keep_dtype=\['a.scale'\]"):
+        Follower(held, tmp_path).update()
+    with pytest.raises(ValueError, match="no tensor has 'rout'"):
+        Publisher(own, tmp_path, dtype=torch.bfloat16, keep_dtype=["rout"])
+    Publisher(own, tmp_path, dtype=torch.bfloat16, keep_dtype=["router", "scale"]).publish()
     Follower(held, tmp_path).update()
     assert_equal(held, expected)
-
-
-@pytest.mark.parametrize("library", ["torch", "numpy"])
-def test_a_follower_that_casts_everything_rounds_for_itself(
-    library: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    own = {"w": np.ones(9, np.float32), "router": np.full(4, 0.1, np.float32)}
-    held = {name: np.zeros(each.shape, np.float16) for name, each in own.items()}
-    given = {name: torch.from_numpy(each) for name, each in held.items()} if library == "torch" else held
-    publisher = Publisher(own, tmp_path, dtype=np.float16, keep_dtype=["router"])
-    follower = Follower(given, tmp_path)
-    for _ in range(3):
-        own["router"] += 0.01
-        publisher.publish()
-        follower.update()
-        assert held["router"].tolist() == own["router"].astype(np.float16).tolist()
-    assert caplog.text.count("is rounded") == 1
-
-
-def test_a_publisher_says_once_why_its_patches_are_large(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(layout, "BATCH_NUMEL", 1 << 22)
-    publisher = Publisher(own := {"w": torch.randn(1 << 19)}, tmp_path)
-    for _ in range(3):
-        own["w"] += 1e-2 * torch.randn(1 << 19)
-        publisher.publish()
-    assert caplog.text.count("if followers use bfloat16") == 1
 
 
 @pytest.mark.medium
@@ -207,7 +159,8 @@ def test_a_model_with_fused_experts_and_a_float32_router_meets_its_checkpoint(tm
     assert any(".experts.3." in name for name in files)
     publishers = {"own": model, "checkpoint": checkpoint_views(model)}
     publishers = {
-        name: Publisher(each, tmp_path / name, dtype=torch.bfloat16) for name, each in publishers.items()
+        name: Publisher(each, tmp_path / name, dtype=torch.bfloat16, keep_dtype=["gate"])
+        for name, each in publishers.items()
     }
     for tensor in model.state_dict().values():
         tensor += 10 + torch.rand_like(tensor)

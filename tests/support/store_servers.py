@@ -39,7 +39,7 @@ class Server(ThreadingHTTPServer):
 
     def __init__(self, folder: Path | None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.folder, self.has_ranges = folder, True
+        self.folder = folder
         self.faults: dict[str, list[str]] = {}
         self.denied: set[str] = set()
         self.sent: Counter[str] = Counter()
@@ -90,11 +90,7 @@ class _Handler(BaseHTTPRequestHandler):
             return _refusal(401)
         if not (file := Path(f"{self.server.folder}{unquote(path)}")).is_file():
             return _refusal(404)
-        data, start = file.read_bytes(), int(self.headers.get("Range", "bytes=0-")[6:-1])
-        if not (start and self.server.has_ranges):
-            return 200, {}, data
-        whole = {"Content-Range": f"bytes {start}-{len(data) - 1}/{len(data)}"}
-        return (206, whole, data[start:]) if start < len(data) else _refusal(416)
+        return 200, {}, file.read_bytes()
 
     def _s3(self, path: str, query: str, body: bytes) -> Answer:
         from werkzeug.test import EnvironBuilder, run_wsgi_app
