@@ -37,8 +37,8 @@ class Publisher:
         to: A folder, an fsspec URL, or a gloo process group whose other ranks are followers. After a restart
             on a folder or URL, numbering continues, beginning with a full version.
         dtype: Publish floating-point tensors in this dtype, such as ``torch.bfloat16`` for float32 weights.
-            It leaves float8 tensors alone.
-        keep_dtype: Names of tensors or modules that ``dtype`` leaves alone, such as ``["router"]``.
+            It leaves float8 tensors and their scales alone, and what the model keeps in float32 on purpose.
+        keep_dtype: Names of further tensors or modules that ``dtype`` leaves alone, such as ``["router"]``.
         full_every: Interval of full versions in a folder or at a URL, for followers that join late.
         keep: How many full versions are kept, with all patches since the oldest of them. By default these are
             the last two, and up to two more, so that a follower on a slow link can catch up.
@@ -82,8 +82,8 @@ class Publisher:
                 "into a dict, and publish that dict at one rank"
             )
         self._weights = weights
-        names_to_cast = select_names_to_cast(tensors, keep_dtype)
-        self._cast_dtypes = {} if dtype is None else dict.fromkeys(names_to_cast, dtype)
+        names_to_cast = select_names_to_cast(weights, dtype, keep_dtype)
+        self._cast_dtypes = dict.fromkeys(names_to_cast, dtype)
         self._layout = Layout.from_tensors(self._describe(tensors), find_ties(tensors))
         [self._batches] = self._layout.parts
 

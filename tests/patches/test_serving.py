@@ -122,17 +122,20 @@ def test_views_into_fused_transposed_and_padded_tensors(tmp_path: Path) -> None:
             Follower(given, tmp_path).update()
 
 
-def test_dtype_leaves_alone_float8_and_what_is_kept(tmp_path: Path) -> None:
-    own = {"a.weight": torch.randn(8).to(torch.float8_e4m3fn), "a.scale": torch.randn(1)}
-    own |= {"b.weight": torch.randn(900), "router.bias": torch.randn(8)}
+@pytest.mark.parametrize("rest", [torch.float32, torch.bfloat16])
+def test_dtype_leaves_alone_float8_its_scales_and_what_is_kept(rest: torch.dtype, tmp_path: Path) -> None:
+    """In a model of bfloat16 the router stays by itself; in one of float32 the refusal says how."""
+    own = {"a.weight": torch.randn(8).to(torch.float8_e4m3fn), "a.weight_scale_inv": torch.randn(1)}
+    own |= {"b.weight": torch.randn(900).to(rest), "router.bias": torch.randn(8)}
     expected = {**own, "b.weight": own["b.weight"].bfloat16()}
     held = {name: torch.zeros_like(each) for name, each in expected.items()}
     Publisher(own, tmp_path, dtype=torch.bfloat16).publish()
-    with pytest.raises(ValueError, match=r"keep_dtype=\['a.scale'\]"):
-        Follower(held, tmp_path).update()
-    with pytest.raises(ValueError, match="no tensor has 'rout'"):
-        Publisher(own, tmp_path, dtype=torch.bfloat16, keep_dtype=["rout"])
-    Publisher(own, tmp_path, dtype=torch.bfloat16, keep_dtype=["router", "scale"]).publish()
+    if rest == torch.float32:
+        with pytest.raises(ValueError, match=r"keep_dtype=\['router.bias'\]"):
+            Follower(held, tmp_path).update()
+        with pytest.raises(ValueError, match="no tensor has 'rout'"):
+            Publisher(own, tmp_path, dtype=torch.bfloat16, keep_dtype=["rout"])
+        Publisher(own, tmp_path, dtype=torch.bfloat16, keep_dtype=["router"]).publish()
     Follower(held, tmp_path).update()
     assert_equal(held, expected)
 
@@ -159,8 +162,7 @@ def test_a_model_with_fused_experts_and_a_float32_router_meets_its_checkpoint(tm
     assert any(".experts.3." in name for name in files)
     publishers = {"own": model, "checkpoint": checkpoint_views(model)}
     publishers = {
-        name: Publisher(each, tmp_path / name, dtype=torch.bfloat16, keep_dtype=["gate"])
-        for name, each in publishers.items()
+        name: Publisher(each, tmp_path / name, dtype=torch.bfloat16) for name, each in publishers.items()
     }
     for tensor in model.state_dict().values():
         tensor += 10 + torch.rand_like(tensor)
