@@ -91,7 +91,6 @@ PACKAGES = {
     "huggingface_hub": ("huggingface-hub", "gan"),
     "pydicom": ("pydicom", "fit"),
     "nibabel": ("nibabel", "fit"),
-    "highdicom": ("highdicom", "fit"),
     "pycocotools": ("pycocotools", "fit"),
     "transformers": ("transformers", "transformers"),
     "accelerate": ("accelerate", "accelerate"),

@@ -26,7 +26,8 @@ __all__ = ["Survey", "find_test_folder", "guess_set_table", "index_folder"]
 class Survey:
     """A site's folder or table, whose files are checked once. It makes indexes with and without labels.
 
-    With ``wants_masks``, a folder without other masks is searched for SEG, RTSTRUCT and COCO.
+    With ``wants_masks``, a folder is searched for SEG, RTSTRUCT and COCO too, and its annotations that lie
+    on no image give the index a ``refusal``. Those of a table always do.
 
     Attributes:
         root: The folder, or that of the table.
@@ -45,6 +46,7 @@ class Survey:
         origin = os.fspath(Path(path).expanduser().absolute())
         self.files = SiteFiles(origin, value_range, layout)
         self._guesses = None
+        self._wants_masks = wants_masks or layout.structures is not None or is_table(path)
         if is_table(path):
             _refuse_folder_options(path, layout)
             self.root = os.path.dirname(os.path.abspath(origin))
@@ -53,7 +55,7 @@ class Survey:
             self.root = origin
             self.table = SiteTable([])
             with allow_large_images(), ignore_flaws():
-                self._guesses = FolderSurvey(self.files, wants_masks=wants_masks)
+                self._guesses = FolderSurvey(self.files, wants_masks=self._wants_masks)
 
     def make_index(
         self, has_labels: bool, known_classes: Collection[str] = (), *, screens: bool = True
@@ -66,10 +68,15 @@ class Survey:
             if self._guesses is not None:
                 self.table = self._guesses.guess_table(has_labels, known_classes, screens=screens)
             index = index_table(self.table, self.files, has_labels=has_labels, screens=screens)
+        if not self._wants_masks:
+            index = replace(index, unplaced={}, refusal="")
         return replace(index, is_table=self._guesses is None)
 
-    def describe_unread_masks(self) -> list[str]:
-        return self._guesses.describe_unread_masks() if self._guesses else ["name them in the column `masks`"]
+    def describe_unread_masks(self, index: FolderIndex) -> list[str]:
+        hints = (
+            self._guesses.describe_unread_masks() if self._guesses else ["name them in the column `masks`"]
+        )
+        return [*index.left_out, *hints]
 
 
 def _refuse_folder_options(path: str | Path, layout: Layout) -> None:
@@ -99,7 +106,7 @@ def index_folder(
         layout: Where classes, patients and masks are, if the names leave that open.
 
     Returns:
-        The lists of images, for `FolderDataset`.
+        The lists of images, for `FolderDataset`. Unlike a run, it only reports ``unplaced`` annotations.
 
     Raises:
         DanceError: The folder has no readable image, lacks the labels, or is ambiguous.

@@ -336,7 +336,7 @@ def test_a_mask_of_a_whole_series_is_left_out_with_a_remedy(tmp_path, name):
         write_nifti(tmp_path / name, masks.T)
     index = index_folder(tmp_path)
     assert (len(index.train), index.masks) == (COUNT, {})
-    assert ("--masks" if name == "a.dcm" else "dcm2niix") in index.left_out[0]
+    assert {"a.dcm": "--masks", "masks/a.dcm": "cannot be read"}.get(name, "dcm2niix") in index.left_out[0]
 
 
 def test_unnamed_masks_in_the_folders_of_cases_are_refused(tmp_path):

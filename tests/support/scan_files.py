@@ -51,10 +51,10 @@ def make_texture(seed, white=255, shape=(32, 32)):
     return np.rint(values * white).astype(np.uint8 if white <= 255 else np.uint16)
 
 
-def index_folder(path, *, labels=False, value_range=None, layout=None):
+def index_folder(path, *, labels=False, value_range=None, layout=None, masks=False):
     """As that of `dance.data`. It also asserts that the folder's unedited table gives the same."""
     layout = layout or Layout()
-    survey = Survey(path, value_range, layout)
+    survey = Survey(path, value_range, layout, wants_masks=masks)
     index = survey.make_index(labels)
     with tempfile.TemporaryDirectory() as folder:
         table = Path(folder, "site.csv")
@@ -62,6 +62,7 @@ def index_folder(path, *, labels=False, value_range=None, layout=None):
         options = Layout(structures=layout.structures if index.outlines else None)
         again = dance.data.index_folder(table, labels=labels, value_range=value_range, layout=options)
     assert _describe(again) == _describe(index)
+    assert (again.unplaced.keys(), again.unoutlined) == (index.unplaced.keys(), index.unoutlined)
     return index
 
 

@@ -13,13 +13,14 @@ from dance.data.guesses.folder_layout import leave_out_masks
 from dance.data.guesses.mask_files import MaskFinder
 from dance.data.guesses.outline_files import (
     describe_unread_formats,
+    list_json_files,
     name_organs,
-    pair_coco,
-    pair_dicom_structures,
+    names_structures,
+    pair_structures,
     read_declared_names,
 )
-from dance.data.guesses.patients import name_patients_by_folders
-from dance.data.guesses.scan_files import choose_scans, find_patients
+from dance.data.guesses.patients import find_patient_folders, name_patients_by_folders
+from dance.data.guesses.scan_files import UNNAMED_MASK, choose_scans, find_patients
 from dance.data.guesses.side_files import count_stacked_pages, find_icons, find_overlays, find_previews
 from dance.data.guesses.site_layout import arrange_site
 from dance.data.scans.formats import is_volume
@@ -30,13 +31,24 @@ from dance.data.sites.mask_survey import MaskFiles
 from dance.data.sites.notes import TABLE, Notes
 from dance.data.sites.site_files import SiteFiles
 from dance.data.sites.structures import Outline
-from dance.data.sites.table_rows import ASIDE, SKIP, TEST, Row, SiteTable, find_runs, separate_patients
+from dance.data.sites.table_rows import (
+    ASIDE,
+    SKIP,
+    TEST,
+    UNPLACED,
+    Row,
+    SiteTable,
+    find_runs,
+    separate_patients,
+)
 from dance.errors import DanceError
 
 _MANY_PICTURES = 10  # fewer among scans are screenshots
 _TAKE_IN = f"to take one in, change its split in {TABLE}"
 _BURNED_IN = f"with burned-in text by its tag BurnedInAnnotation, which a generator can learn; {_TAKE_IN}"
 _PHASE_MAP = f"with a phase map; {_TAKE_IN}"
+_OTHER_KIND = "with outlines, beside masks that are pictures or volumes; a site takes one of these kinds"
+_UNCHOSEN = "with a mask that --mask-files does not name"
 _UNEXPLAINED = "it is taken for a mask, or lies outside of the classes"
 
 
@@ -51,7 +63,7 @@ class FolderSurvey:
         self._files = files
         self._layout = files.layout
         self._notes = files.notes
-        self._wants_masks = wants_masks or files.layout.structures is not None
+        self._wants_masks = wants_masks
         self._list_files(scan_folder(root))
 
     def guess_table(self, has_labels: bool, known_classes: Collection[str], *, screens: bool) -> SiteTable:
@@ -65,7 +77,7 @@ class FolderSurvey:
             raise DanceError(f"{notes.root}: no image can be read; {self._notes.damaged[0]}")
         rows += self._list_rows(files.test, TEST)
         masks = self._check_masks([row.path for row in rows])
-        patients = _join_contrasts(patients, masks, notes)
+        patients = _join_contrasts(rows, patients, masks, notes)
         rows = [
             replace(row, patient=patients.get(row.path, ""), masks=masks.get(row.path, ())) for row in rows
         ]
@@ -104,7 +116,15 @@ class FolderSurvey:
         """Returns the masks that fit their images; none if their background is ambiguous."""
         survey = self._files.masks
         masks = {image: self._masks[image] for image in images if image in self._masks}
+        if any(survey.names_structures(files[0].path) for files in masks.values()):
+            return masks  # the index places them
         failures = survey.check(masks)
+        for image, failure in failures.items():
+            paths = [file.path for file in masks[image]]
+            if self._unplaced.isdisjoint(paths):
+                self._notes.reject(paths[0], f"{paths[0]}: not a mask of its image ({failure})")
+            self._notes.explanations |= dict.fromkeys(paths, f"not a mask of its image ({failure})")
+            self._unplaced.update(paths)
         masks = {image: files for image, files in masks.items() if image not in failures}
         if survey.have_values(masks):
             survey.infer(masks)
@@ -139,10 +159,11 @@ class FolderSurvey:
         used = {row.path for row in rows}.union(file.path for row in rows for file in row.masks)
         reasons = self._notes.explanations | notes.explanations
         others = [path for path in self._all_paths if path not in used]
-        return [Row(path=path, split=SKIP, note=reasons.get(path, _UNEXPLAINED)) for path in others]
+        splits = dict.fromkeys(self._unplaced if self._wants_masks else (), UNPLACED)
+        return [Row(path=x, split=splits.get(x, SKIP), note=reasons.get(x, _UNEXPLAINED)) for x in others]
 
     def describe_unread_masks(self) -> list[str]:
-        texts = [*self._notes.list_left_out(), *(x for x in self._notes.warnings if "mask" in x)]
+        texts = [text for text in self._notes.warnings if "mask" in text]
         return [*texts, *self._unread_formats, f"--mask-files names masks, and so does {TABLE}"]
 
     def _list_files(self, tree: Folder) -> None:
@@ -150,8 +171,10 @@ class FolderSurvey:
         paths = sorted([*tree.iterate_images(), *scans])
         self._all_paths = paths
         self._unread_formats = describe_unread_formats(tree)
+        json_files = list(list_json_files(tree))
+        skipped = []
         if self._layout.skip_files is not None:
-            skipped = match_files("--skip-files", self._layout.skip_files, paths, self._notes)
+            skipped = match_files("--skip-files", self._layout.skip_files, [*json_files, *paths], self._notes)
             paths = self._leave_out(paths, skipped, "that --skip-files names")
         companions = _find_companions(tree, paths)
         self._finder = MaskFinder(self._notes, self._layout.mask_files, scans)
@@ -176,24 +199,43 @@ class FolderSurvey:
         if not images:
             self._refuse_empty_folder()
         self._candidates = others
-        self._masks = self._pair_masks(tree, images, masks, scans.intersection(paths).difference(images))
+        self._find_annotations(images, masks, {*scans, *json_files}.difference(images, skipped), skipped)
+
+    def _find_annotations(
+        self, images: Sequence[str], all_masks: Sequence[str], others: Collection[str], skipped: Sequence[str]
+    ) -> None:
+        """Pairs the annotations, and keeps those that have no image. ``others`` are scans and JSON files."""
+        masks = self._finder.choose(all_masks)
+        self._leave_out((), sorted(set(all_masks).difference(masks)), _UNCHOSEN)
+        if not self._wants_masks or self._layout.mask_files is not None:
+            others = set(masks).intersection(others)
+        structure_files = sorted(filter(names_structures, others))
+        masks = sorted(set(masks).difference(structure_files))
+        self._masks = self._pair_masks(images, masks, structure_files)
+        unnamed_masks = [x for x in others if self._notes.explanations.get(x, "").endswith(UNNAMED_MASK)]
+        self._unplaced = {
+            *self._finder.drop_masks_of(skipped, images, masks),
+            *structure_files,
+            *unnamed_masks,
+        }
+        self._unplaced -= {file.path for files in self._masks.values() for file in files}
+        self._all_paths = sorted({*self._all_paths, *structure_files, *skipped})
 
     def _pair_masks(
-        self, tree: Folder, images: Sequence[str], masks: Sequence[str], other_scans: Collection[str]
+        self, images: Sequence[str], masks: Sequence[str], structure_files: Sequence[str]
     ) -> MaskFiles:
         choice = self._layout.structures
-        masks_by_image = self._finder.match(images, masks)
-        outlines: MaskFiles = {}
-        if choice is not None and any(len(files) > 1 for files in masks_by_image.values()):
+        masks_by_image = self._finder.match(images, masks, has_organs=choice is not None)
+        if choice is not None and self._finder.are_organs(masks_by_image):
             outlines = name_organs(masks_by_image, choice)
-        elif self._wants_masks and not masks_by_image and self._layout.mask_files != NO_MASKS:
-            outlines = (
-                pair_dicom_structures(images, other_scans) if self._files.scans else pair_coco(images, tree)
-            )
-        if not outlines:
-            pairs = self._finder.pair(images, masks, masks_by_image)
-            return {image: (Outline(mask),) for image, mask in pairs.items()}
-        self._notes.take_back({file.path for files in outlines.values() for file in files})
+        else:
+            outlines = {image: (Outline(mask),) for image, mask in self._finder.pair(masks_by_image).items()}
+        unpaired = set(masks).difference(file.path for files in outlines.values() for file in files)
+        self._finder.note_unpaired(sorted(unpaired), images[0], masks_by_image)
+        self._notes.take_back(set(structure_files))
+        if not masks_by_image:
+            return pair_structures(structure_files, images, self._notes)
+        self._leave_out((), structure_files, _OTHER_KIND)
         return outlines
 
     def _leave_out(self, paths: Sequence[str], skipped: Sequence[str], reason: str) -> list[str]:
@@ -244,7 +286,9 @@ def _find_companions(tree: Folder, paths: Sequence[str]) -> set[str]:
     return set(paths).difference(images.iterate_images())
 
 
-def _join_contrasts(patients: Mapping[str, str], files: MaskFiles, notes: Notes) -> Mapping[str, str]:
+def _join_contrasts(
+    rows: Sequence[Row], patients: Mapping[str, str], files: MaskFiles, notes: Notes
+) -> Mapping[str, str]:
     """Volumes that share a mask show one patient."""
     masks = {image: outlines[0].path for image, outlines in files.items()}
     counts = Counter(masks.values())
@@ -256,7 +300,7 @@ def _join_contrasts(patients: Mapping[str, str], files: MaskFiles, notes: Notes)
         f"one, leave the others out with --skip-files, or in {TABLE}"
     )
     folders = {os.path.dirname(mask) for mask in counts}
-    if patients or len(folders) == len(counts):  # or their folders tell
+    if patients or (len(folders) == len(counts) and find_patient_folders(rows)):
         return patients
     return {path: notes.shorten(masks[path]) for path in contrasts}
 

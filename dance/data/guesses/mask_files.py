@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -32,7 +33,11 @@ _NEUTRAL_WORD = re.compile(
     r"|binary|jpe?g|png"
 )
 _DRAWING = re.compile(r"sketch|drawing|line.?art|\bedges?\b|silhouette|(train|test)[ab]/", re.IGNORECASE)
-_PAIRING_REMEDY = "name it like its image, or choose it with --mask-files"
+_SIGNS = re.compile(r"([+\u2212]|(?<=[^\W_])-(?![^\W_]))")  # as in HER2+ and HER2-
+_PAIRING_REMEDY = "name it like its image, or choose it with --mask-files, or an organ with --structures"
+_CHOOSING_REMEDY = (
+    "choose with --mask-files, or if each is an organ, pass --structures with their names or with '*'"
+)
 _MAX_JUDGED_GROUPS = 30
 _JUDGED_FILES = 3
 _TRIED_FILES = 30  # many masks are blank
@@ -99,11 +104,13 @@ class MaskFinder:
         groups = [group for group in paths_by_name.values() if len(group) >= _MIN_GROUP_FILES]
         return [group for group in groups[:_MAX_JUDGED_GROUPS] if len(groups) > 1 and self._judge(group)]
 
-    def match(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, list[str]]:
+    def choose(self, masks: Sequence[str]) -> Sequence[str]:
+        return self._match_pattern(masks) or masks
+
+    def match(self, images: Sequence[str], masks: Sequence[str], *, has_organs: bool) -> dict[str, list[str]]:
         """Returns the masks that are named like each image."""
-        chosen = self._match_pattern(masks) or masks
-        masks_by_image, is_loose = self._match_names(images, chosen)
-        if self._count_from_zero_alone(images, chosen, masks_by_image):
+        masks_by_image, is_loose = self._match_names(images, masks, has_organs=has_organs)
+        if self._count_from_zero_alone(images, masks, masks_by_image):
             self._notes.warnings.append(
                 "masks count from 0, and images from 1, so none is taken; rename them"
             )
@@ -114,25 +121,43 @@ class MaskFinder:
             self._notes.warnings.append(f"masks are paired only by their numbers or folders, as {example}")
         return masks_by_image
 
-    def pair(
-        self, images: Sequence[str], masks: Sequence[str], masks_by_image: Mapping[str, Sequence[str]]
-    ) -> dict[str, str]:
-        """Returns the mask of each image that has exactly one, and notes the others."""
-        pairs = {image: own[0] for image, own in masks_by_image.items() if len(own) == 1}
+    def are_organs(self, masks_by_image: Mapping[str, Sequence[str]]) -> bool:
+        """Returns whether an image has several masks, or all masks have words that their images lack."""
+        if any(masks[1:] for masks in masks_by_image.values()):
+            return True
+        return all(
+            set(filter(str.isalpha, self._reduce_name(mask, has_channel=False).stem)).difference(
+                _join_words(self._reduce_name(image, has_channel=False))
+            )
+            for image, [mask] in masks_by_image.items()
+        )
+
+    def pair(self, masks_by_image: Mapping[str, Sequence[str]]) -> dict[str, str]:
+        """Returns the mask of each image that has exactly one."""
         ambiguous = [image for image, own in masks_by_image.items() if len(own) > 1]
         if ambiguous:
-            text = (
-                "several masks fit, so none is taken; choose with --mask-files, or if each is an organ, pass "
-                "--structures with their names or with '*'"
-            )
+            text = f"several masks fit, so none is taken; {_CHOOSING_REMEDY}"
             self._notes.warnings.append(f"{self._notes.name_files(ambiguous)}: {text}")
-        paired_masks = set(pairs.values())
-        has_series = not masks_by_image and images[0] in self._scans and not is_volume(images[0])
+        return {image: own[0] for image, own in masks_by_image.items() if len(own) == 1}
+
+    def note_unpaired(
+        self, masks: Iterable[str], image: str, masks_by_image: Mapping[str, Sequence[str]]
+    ) -> None:
+        """``image`` is any one of the folder's."""
+        rivals = {mask for own in masks_by_image.values() if own[1:] for mask in own}
+        has_series = not masks_by_image and image in self._scans and not is_volume(image)
         for mask in masks:
-            if mask not in paired_masks:
-                remedy = SERIES_MASK_REMEDY if has_series and mask in self._scans else _PAIRING_REMEDY
-                self._notes.skip(mask, f"with a mask that is paired with no image; {remedy}")
-        return pairs
+            remedy = SERIES_MASK_REMEDY if has_series and mask in self._scans else _PAIRING_REMEDY
+            remedy = _CHOOSING_REMEDY if mask in rivals else remedy
+            self._notes.skip(mask, f"with a mask that is paired with no image; {remedy}")
+
+    def drop_masks_of(self, skipped: Sequence[str], images: Sequence[str], masks: Sequence[str]) -> list[str]:
+        """Returns the masks but those that are named exactly like a skipped file, and like no image."""
+        if not skipped:
+            return list(masks)
+        reduce_name = partial(self._reduce_name, has_channel=False)
+        names = set(map(reduce_name, skipped)).difference(map(reduce_name, images))
+        return [mask for mask in masks if reduce_name(mask) not in names]
 
     def _match_pattern(self, paths: Sequence[str]) -> list[str]:
         if self._pattern is None or self._pattern == NO_MASKS:
@@ -204,7 +229,9 @@ class MaskFinder:
         tried = thin_out(list(pairs.items()), _JUDGED_FILES)
         return any(image in self._scans or lies_over(mask, image) for mask, image in tried)
 
-    def _match_names(self, images: Sequence[str], masks: Sequence[str]) -> tuple[dict[str, list[str]], bool]:
+    def _match_names(
+        self, images: Sequence[str], masks: Sequence[str], *, has_organs: bool = False
+    ) -> tuple[dict[str, list[str]], bool]:
         """Takes the strictest rule that pairs about as many as any. Also returns whether it ignores words."""
         channels = find_channels(images)
         image_names = {path: self._reduce_name(path, has_channel=path in channels) for path in images}
@@ -212,6 +239,8 @@ class MaskFinder:
         results = [_match_by_key(make_key, image_names, mask_names) for make_key in _KEYS]
         results.insert(1, _match_sequences(image_names, mask_names))
         least = _NEARLY_ALL * max(map(len, results))
+        if has_organs and len(organs := _match_organs(image_names, mask_names)) >= least:
+            return organs, False
         rule = next(rule for rule, result in enumerate(results) if len(result) >= least)
         return results[rule], rule >= _STRICT_RULES
 
@@ -220,8 +249,11 @@ class MaskFinder:
     ) -> bool:
         """Returns whether the mask 0 and an image are left over, so that all pairs are off by one."""
         left_masks = set(masks).difference(*masks_by_image.values())
-        has_zero = any(self._reduce_name(mask, has_channel=False).stem[-1:] == ("0",) for mask in left_masks)
+        has_zero = any(map(self._ends_with_zero, left_masks)) and not any(map(self._ends_with_zero, images))
         return has_zero and len(masks_by_image) < len(images) <= len(masks)
+
+    def _ends_with_zero(self, path: str) -> bool:
+        return self._reduce_name(path, has_channel=False).stem[-1:] == ("0",)
 
     def _reduce_name(self, path: str, *, has_channel: bool) -> _Name:
         *folders, name = self._notes.shorten(path).split(os.sep)
@@ -235,7 +267,8 @@ class MaskFinder:
     def _keep_words(self, text: str) -> tuple[str, ...]:
         return tuple(
             word.lstrip("0") or "0"
-            for word in split_words(text)
+            for part in _SIGNS.split(text)
+            for word in ([part] if part in ("+", "-", "\u2212") else split_words(part))
             if not (
                 _MASK_WORD.fullmatch(word) or _NEUTRAL_WORD.fullmatch(word) or word in self._pattern_words
             )
@@ -251,7 +284,7 @@ _KEYS: tuple[Callable[[_Name], Hashable], ...] = (
     lambda name: (name.folders[-1:], name.stem),
     lambda name: name.stem,
     lambda name: (name.folders, _list_numbers(name.stem)),
-    lambda name: _list_numbers((*" ".join(name.folders).split(), *name.stem)),
+    lambda name: _list_numbers(_join_words(name)),
     lambda name: (name.folders[:1], _list_numbers(name.stem)[:1]),
     lambda name: (_list_numbers(" ".join(name.folders).split()), _list_numbers(name.stem)[:1]),
     lambda name: _list_numbers(name.stem)[:1],
@@ -282,6 +315,23 @@ def _match_sequences(images: Mapping[str, _Name], masks: Mapping[str, _Name]) ->
             if prefix in masks_by_name:
                 masks_by_image[path] = masks_by_name[prefix]
     return masks_by_image
+
+
+def _match_organs(images: Mapping[str, _Name], masks: Mapping[str, _Name]) -> dict[str, list[str]]:
+    """An organ's own words and numbers follow those of its image, or of a folder that has only that."""
+    owners = _group_by(lambda name: _join_words(name._replace(stem=())), images)
+    owners |= _group_by(_join_words, images)
+    masks_by_image = defaultdict(list)
+    for path, name in masks.items():
+        words = _join_words(name)
+        starts = (words[:length] for length in range(len(words), 0, -1))
+        for image in next((owners[start] for start in starts if len(owners.get(start, ())) == 1), ()):
+            masks_by_image[image].append(path)
+    return dict(masks_by_image)
+
+
+def _join_words(name: _Name) -> tuple[str, ...]:
+    return (*" ".join(name.folders).split(), *name.stem)
 
 
 def _group_by(make_key: Callable[[_Name], Hashable], names: Mapping[str, _Name]) -> dict[Hashable, list[str]]:

@@ -4,23 +4,32 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 
 from dance.base.read_text import read_text
 from dance.data.common.case_files import remove_extension
 from dance.data.common.class_names import clean_class_name, match_spellings
 from dance.data.common.folder_tree import Folder
-from dance.data.common.reading import reading
 from dance.data.scans.formats import is_volume
 from dance.data.sites.mask_classes import BACKGROUND
-from dance.data.sites.structures import ALL, Outline, find_format, has_structures
+from dance.data.sites.notes import Notes
+from dance.data.sites.structures import (
+    ALL,
+    Format,
+    ImagesByKey,
+    Outline,
+    find_format,
+    group_images,
+    has_structures,
+)
 
 _PROBED_NBYTES = 1 << 16  # of each end of a JSON file
 _COCO_KEYS = (b'"categories"', b'"file_name"', b'"category_id"')
+_NO_IMAGES = "with outlines of images that are missing, left out or outlined nearby, or that fit several"
 # The formats of masks that are not read, by their endings.
 _OTHER_FORMATS = {
     ".json": "LabelMe's polygons, which its scripts export to COCO",
@@ -39,58 +48,57 @@ _Outlines = dict[str, tuple[Outline, ...]]
 
 
 def name_organs(masks_by_image: Mapping[str, Sequence[str]], choice: str) -> _Outlines:
-    """An organ's file is named like it, or ends with an underscore and its name."""
+    """An organ's file is named like it, or ends with an underscore and its name; or else its folder is."""
     wanted = list(map(clean_class_name, choice.split("|")))
 
-    def name(path: str) -> str:
-        words = remove_extension(os.path.basename(path)).split("_")
+    def name(path: str, image: str) -> str:
+        case, stem = (remove_extension(os.path.basename(x)) for x in (image, path))
+        stem = re.sub(rf"^{re.escape(case)}([-_ .]+|$)", "", stem) or os.path.basename(os.path.dirname(path))
+        words = stem.split("_")
         ends = ["_".join(words[start:]) for start in range(len(words))]
         spellings = {} if choice == ALL else match_spellings(ends, wanted)
         return clean_class_name(next(iter(spellings), ends[0]))
 
     outlines = {
-        image: tuple(Outline(mask, name(mask)) for mask in masks if is_volume(mask) == is_volume(image))
+        image: tuple(
+            Outline(mask, name(mask, image)) for mask in masks if is_volume(mask) == is_volume(image)
+        )
         for image, masks in masks_by_image.items()
     }
     return {image: files for image, files in outlines.items() if files}
 
 
-def pair_dicom_structures(images: Sequence[str], others: Collection[str]) -> _Outlines:
-    """``others`` are the scans that are no images."""
-    paths = [path for path in sorted(others) if not is_volume(path) and has_structures(path)]
-    if not paths:
-        return {}
-    reader = import_module("dance.data.scans.dicom_structures")
-    paths_by_target = defaultdict(list)
+def names_structures(path: str) -> bool:
+    return _looks_like_coco(path) if path.lower().endswith(".json") else has_structures(path)
+
+
+def pair_structures(paths: Sequence[str], images: Sequence[str], notes: Notes) -> _Outlines:
+    """Gives SEG, RTSTRUCT and COCO files to their images, and notes those that have none."""
+    images_by_format: dict[Format, ImagesByKey] = {}
+    paths_by_image = defaultdict(list)
+    reasons = {}
     for path in paths:
-        with reading(path, "export it again, or leave it out with --skip-files"):
-            for target in reader.list_targets(path):
-                paths_by_target[target].append(path)
-    outlines = {}
-    for image in images:
-        identifiers = [] if is_volume(image) else reader.list_identifiers(image)
-        outlines[image] = tuple(
-            map(Outline, sorted({x for key in identifiers for x in paths_by_target[key]}))
-        )
-    return {image: files for image, files in outlines.items() if files}
-
-
-def pair_coco(images: Sequence[str], tree: Folder) -> _Outlines:
-    """Splits may number their pictures alike, so an image takes the nearest file that lists it."""
-    outlines: _Outlines = {}
-    nearness: dict[str, int] = {}
-    for path in filter(_looks_like_coco, _list_json_files(tree)):
-        find_format(path)  # names a missing library
-        reader = import_module("dance.data.sites.coco")
-        with reading(path, "export it again, or move it out of the folder"):
-            listed = [image for image in images if reader.find_image(path, image)]
-        for image in listed:
-            length = len(os.path.commonpath([path, image]))
-            if length > nearness.get(image, -1):
-                outlines[image], nearness[image] = (), length
-            if length == nearness[image]:
-                outlines[image] += (Outline(path),)
+        reader = find_format(path)
+        assert reader is not None
+        if reader not in images_by_format:
+            images_by_format[reader] = group_images(images, reader.list_keys)
+        try:
+            for image in reader.find_images(path, images_by_format[reader]):
+                paths_by_image[image].append(path)
+        except Exception as error:  # the readers may raise any exception for a damaged file
+            reasons[path] = f"with outlines that cannot be read ({error!s:.200})"
+    outlines = {
+        image: tuple(map(Outline, _keep_nearest(own, image))) for image, own in paths_by_image.items()
+    }
+    for path in sorted(set(paths).difference(file.path for files in outlines.values() for file in files)):
+        notes.skip(path, reasons.get(path, _NO_IMAGES))
     return outlines
+
+
+def _keep_nearest(paths: Sequence[str], image: str) -> list[str]:
+    """Splits may number their pictures alike, so a picture takes the nearest COCO files that list it."""
+    lengths = {x: len(os.path.commonpath([x, image])) * x.lower().endswith(".json") for x in paths}
+    return [path for path, length in lengths.items() if length == max(lengths.values())]
 
 
 def read_declared_names(mask_path: str) -> dict[int, str]:
@@ -110,12 +118,12 @@ def describe_unread_formats(tree: Folder) -> list[str]:
     return [f"{counts[end]:,} {end} may be {text}" for end, text in _OTHER_FORMATS.items() if counts[end]]
 
 
-def _list_json_files(tree: Folder) -> Iterator[str]:
+def list_json_files(tree: Folder) -> Iterator[str]:
     if tree.left_out[".json"]:
         names = sorted(name for name in os.listdir(tree.path) if name.lower().endswith(".json"))
         yield from (os.path.join(tree.path, name) for name in names if not name.startswith("."))
     for folder in tree.folders.values():
-        yield from _list_json_files(folder)
+        yield from list_json_files(folder)
 
 
 def _looks_like_coco(path: str) -> bool:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from dance.data.common.case_files import remove_extension
 from dance.data.guesses.folder_layout import TEST_NAMES, TRAIN_NAMES
 from dance.data.guesses.named_columns import read_column
 from dance.data.scans.formats import is_volume
@@ -30,6 +31,7 @@ _FINDING = re.compile(
     r"benign|malignant|(ab)?normal|healthy|tumou?r|cancer|pos(itive)?|neg(ative)?", re.IGNORECASE
 )
 _CLINICAL_FINDING = re.compile(r"benign|malignant|tumou?r|cancer|pos(itive)?|neg(ative)?", re.IGNORECASE)
+_CONTRAST = re.compile(r"(.*\d.*)[-_ ][^\W\d_][^-_ ]*")  # a last word, as in P001_t1
 _PATIENT_HEADING = re.compile(rf"({_WORDS}) ?(id|no|nr|number|name|code)?")
 
 
@@ -62,14 +64,18 @@ def may_be_patients(folder_names: Collection[str], num_images: int) -> bool:
 
 
 def name_patients_by_folders(rows: Sequence[Row], *, screens: bool) -> list[Row]:
-    """Takes subfolders for patients. With ``screens`` it sets the test images of trained patients aside."""
+    """Takes subfolders or the names of volumes for patients. ``screens`` keeps them out of the test split."""
+    cases = _find_cases([row for row in rows if row.split != ASIDE])
+    if cases:
+        rows = [replace(row, patient=cases.get(row.path, "")) for row in rows]
+        return separate_patients(rows) if screens else list(rows)
     if screens and any(row.split == TEST for row in rows):
-        patients = _find_patient_folders([row for row in rows if row.split != ASIDE])
+        patients = find_patient_folders([row for row in rows if row.split != ASIDE])
         rows = [replace(row, patient=patients.get(row.path, "")) for row in rows]
         if not _are_rather_classes(rows):
             rows = separate_patients(rows)
-    train = _find_patient_folders([row for row in rows if row.is_trained_on])
-    test = _find_patient_folders([row for row in rows if row.split == TEST])
+    train = find_patient_folders([row for row in rows if row.is_trained_on])
+    test = find_patient_folders([row for row in rows if row.split == TEST])
     taken_names = set(train.values())
     patients = train | {
         path: f"{TEST}/{name}" if name in taken_names else name for path, name in test.items()
@@ -77,7 +83,31 @@ def name_patients_by_folders(rows: Sequence[Row], *, screens: bool) -> list[Row]
     return [row if row.split == ASIDE else replace(row, patient=patients.get(row.path, "")) for row in rows]
 
 
-def _find_patient_folders(rows: Sequence[Row]) -> dict[str, str]:
+def _find_cases(rows: Sequence[Row]) -> dict[str, str]:
+    """Returns each volume's patient if its contrasts are named like t1/P001 or P001_t1; or nothing."""
+    cases = {}
+    for row in rows:
+        stem = remove_extension(os.path.basename(row.path))
+        cases[row.path] = match[1] if (match := _CONTRAST.fullmatch(stem)) else stem
+        if not (is_volume(row.path) and re.search(r"\d", cases[row.path])):
+            return {}
+    trained = [row for row in rows if row.is_trained_on]
+    are_records = all(_RECORD_NAME.fullmatch(cases[row.path]) for row in trained)
+    for row in () if are_records else rows:  # splits and classes may number different patients alike
+        class_name = row.class_name if cases[row.path].isdecimal() else ""
+        cases[row.path] = os.path.join(row.split, class_name, cases[row.path])
+    num_cases = len({cases[row.path] for row in trained})
+    if not _MIN_PATIENTS <= num_cases < len(trained):
+        return {}
+    folders = find_patient_folders(trained)
+    names = set(folders.values())
+    span_folders = len({(cases[path], name) for path, name in folders.items()}) > num_cases
+    are_few_words = len(names) <= _MAX_CLASSES and len({re.sub(r"\d+", "", name) for name in names}) > 1
+    are_contrasts = span_folders and len(names) < num_cases and (are_records or are_few_words)
+    return cases if not folders or (are_contrasts and not all(map(_is_record_name, names))) else {}
+
+
+def find_patient_folders(rows: Sequence[Row]) -> dict[str, str]:
     """Returns each file's folder at the first depth whose folders may be patients; or nothing."""
     if not rows:
         return {}

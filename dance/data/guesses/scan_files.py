@@ -16,7 +16,7 @@ from dance.data.sites.layout import NO_MASKS, Layout
 from dance.data.sites.mask_pixels import judge_scan
 from dance.data.sites.notes import Notes
 
-_UNNAMED_MASK = f"with the pixels of a mask; name masks with --mask-files, or pass --mask-files {NO_MASKS}"
+UNNAMED_MASK = f"with the pixels of a mask; name masks with --mask-files, or pass --mask-files {NO_MASKS}"
 
 
 def choose_scans(paths: Sequence[str], survey: ScanSurvey, layout: Layout, notes: Notes) -> list[str]:
@@ -38,7 +38,7 @@ def _leave_out_masks(survey: ScanSurvey, notes: Notes) -> None:
         with survey.trying(scan.path):
             is_mask = judge_scan(scan)
             if is_mask is not False:
-                reasons[scan.path] = _UNNAMED_MASK if is_mask else "with a blank slice"
+                reasons[scan.path] = UNNAMED_MASK if is_mask else "with a blank slice"
     if len(reasons) == len(survey.scans):  # as those of a phantom
         notes.warnings.append("all scans look like masks, but are trained on, as there are no others")
         return

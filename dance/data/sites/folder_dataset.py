@@ -161,7 +161,7 @@ class MaskReader:
 
     def read(self, page: Page | Slice) -> NDArray[np.uint8] | None:
         """Returns None for an image without a mask. Raises DanceError for a file that has changed."""
-        if page.path not in self._index.masks:
+        if not self._index.has_mask(page):
             return None
         if page[:2] not in self._spill:
             self._convert(page)

@@ -38,6 +38,10 @@ class FolderIndex:
         mask_names: The name of each value that has one.
         ignored_codes: The values of pixels that nobody has annotated. They have the class 0.
         outlines: For masks whose structures have names, all files of each image.
+        unoutlined: The paths and numbers of the slices that nobody has outlined, in files that have masks.
+        unplaced: Why a file has annotations that lie on no image, unless a table skips it.
+        has_background: False if each mask lacks some structure, so that all unmarked pixels are ignored.
+        refusal: Why a run must not start with these annotations, and the remedy; empty if it may.
         earlier_mask_classes: The ``mask_classes`` of version 0.12, which its runs keep.
         held_out: The training images that a table holds out; None leaves the choice to `dance fit`.
         trained_paths: The files on which a resumed run has trained, and which it must not hold out.
@@ -59,6 +63,10 @@ class FolderIndex:
     mask_names: Mapping[int, str] = field(default_factory=dict)
     ignored_codes: frozenset[int] = frozenset()
     outlines: Mapping[str, tuple[Outline, ...]] = field(default_factory=dict)
+    unoutlined: frozenset[tuple[str, int]] = frozenset()
+    unplaced: Mapping[str, str] = field(default_factory=dict)
+    has_background: bool = True
+    refusal: str = ""
     earlier_mask_classes: Mapping[int, int] = field(default_factory=dict)
     held_out: frozenset[IndexedImage] | None = None
     trained_paths: frozenset[str] = frozenset()
@@ -71,6 +79,10 @@ class FolderIndex:
     def class_names(self) -> list[str]:
         """The classes with training images, sorted as in a run: as text, or consecutive numbers by value."""
         return sort_classes({image.class_name for image in self.train} - {""})
+
+    def has_mask(self, page: Page | Slice) -> bool:
+        """Returns whether somebody has outlined an image."""
+        return page.path in self.masks and (page.path, page.number) not in self.unoutlined
 
     def list_mask_classes(self) -> list[MaskClass]:
         """Returns the ``number``, the ``name`` and the original ``value`` of each class of the masks."""

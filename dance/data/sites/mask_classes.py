@@ -77,21 +77,30 @@ def number_codes(codes_by_file: Sequence[frozenset[int]], background: int = 0) -
     return {code: number for number, code in enumerate(codes, 1)}
 
 
-def infer_meanings(codes_by_file: Sequence[frozenset[int]], background: int, has_palette: bool) -> Meanings:
+def infer_meanings(
+    codes_by_file: Sequence[frozenset[int]], background: int, has_palette: bool, *, are_volumes: bool = False
+) -> Meanings:
     """Amends `number_codes`, by which runs of version 0.12 still go, for classes whose numbers exceed 16."""
     classes = number_codes(codes_by_file, background)
     small_codes = classes.keys() - {_WHITE}
     if not background and len(classes) > 1 and min(classes) > 0 and max(small_codes) > _MAX_LEVELS:
         are_indices = has_palette and max(small_codes) < _WHITE
-        are_numbers = max(small_codes) <= _MAX_KEPT_CODE and (1 in classes or len(classes) > _MAX_LEVELS)
-        if are_indices or are_numbers:
+        # Levels of grey lie far apart, and volumes have them only beside white.
+        are_counted = any(code - 1 in {0, *classes} for code in classes) or len(classes) > _MAX_LEVELS
+        are_numbers = are_counted or (are_volumes and _WHITE not in classes)
+        if are_indices or (are_numbers and max(small_codes) <= _MAX_KEPT_CODE):
             classes = {code: code % _WHITE for code in classes}
     is_ignored = classes.get(_WHITE) == 0 and background != _WHITE
     return Meanings(classes, ignored=frozenset([_WHITE] * is_ignored))
 
 
-def assign_meanings(codes: Collection[int], words: Mapping[int, str]) -> Meanings:
-    """``words`` has a name, `BACKGROUND`, `IGNORE` or mask_N for some codes. Raises ValueError."""
+def assign_meanings(
+    codes: Collection[int], words: Mapping[int, str], inferred: Mapping[int, int]
+) -> Meanings:
+    """``words`` has a name, `BACKGROUND`, `IGNORE` or mask_N for some codes. Raises ValueError.
+
+    Names keep the numbers of codes that are their own ``inferred`` classes.
+    """
     texts = {code: words.get(code, words.get(ANY_CODE, "") if code else BACKGROUND) for code in sorted(codes)}
     ignored = frozenset(code for code, text in texts.items() if text.casefold() == IGNORE)
     classes = {code: 0 for code, text in texts.items() if text.casefold() in (BACKGROUND, IGNORE)}
@@ -100,6 +109,7 @@ def assign_meanings(codes: Collection[int], words: Mapping[int, str]) -> Meaning
     open_codes = sorted(texts.keys() - classes)
     known_codes = {*open_codes, *names}
     are_numbers = all(0 < code <= max(_MAX_LEVELS, 2 * len(known_codes)) for code in known_codes)
+    are_numbers |= all(code and inferred.get(code) == code for code in open_codes)
     numbers: dict[object, int] = {}  # by name, or else by code
     taken = set(classes.values())
     for code in open_codes:

@@ -102,13 +102,11 @@ def read_masks(path: str, image_path: str, *, is_scan: bool) -> Iterator[tuple[i
             yield number, plane.view.show(np.rint(np.nan_to_num(plane.values)).astype(np.int32))
         return
     if is_scan:
-        scan = find_reader(image_path).describe(image_path, None, None)
-        numbers, count = scan.numbers, scan.num_frames
+        numbers = list(range(find_reader(image_path).describe(image_path, None, None).num_frames))
         plane = next(find_reader(image_path).read_planes(image_path, [0], 0))
         shape, view = plane.values.shape[:2], plane.view
     else:
         numbers = [page.number for page in list_pages(image_path)]
-        count = len(numbers)
         shape, view = measure_picture(image_path)
     pages: Sequence[Page | Plane]
     if is_dicom(path):
@@ -117,13 +115,11 @@ def read_masks(path: str, image_path: str, *, is_scan: bool) -> Iterator[tuple[i
         pages = read_mask_frames(path)
     else:
         pages = list_pages(path)
-    if len(pages) != count:
-        raise ValueError(f"it has {len(pages)} pages, and its image {count}")
-    if is_scan:
-        pages = [pages[number] for number in numbers]
+    if len(pages) != len(numbers):
+        raise ValueError(f"it has {len(pages)} pages, and its image {len(numbers)}")
     masks = (page if isinstance(page, Plane) else _read_mask_page(page) for page in pages)
     for number, mask in zip(numbers, masks, strict=True):
-        yield number, turn_like_image(mask, shape, view)
+        yield number, _turn_like_image(mask, shape, view)
 
 
 def fit_mask(codes: Codes, fit: Fit, background: int = 0) -> Codes:
@@ -219,7 +215,7 @@ def _find_exif_view(file: Any) -> View:
     )
 
 
-def turn_like_image(mask: Plane, shape: Sequence[int], view: View) -> Codes:
+def _turn_like_image(mask: Plane, shape: Sequence[int], view: View) -> Codes:
     """A mask lies over the stored pixels, unless it has a turn of its own, or only fits the upright ones."""
     height, width = mask.values.shape
     if _have_equal_aspects((height, width), shape):

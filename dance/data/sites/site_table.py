@@ -23,7 +23,18 @@ from dance.data.sites.mask_classes import (
     name_number,
 )
 from dance.data.sites.structures import Outline
-from dance.data.sites.table_rows import ASIDE, HELD_OUT, SKIP, SPLITS, TEST, TRAIN, Row, SiteTable
+from dance.data.sites.table_rows import (
+    ASIDE,
+    HELD_OUT,
+    SKIP,
+    SPLITS,
+    TEST,
+    TRAIN,
+    UNPLACED,
+    UNUSED,
+    Row,
+    SiteTable,
+)
 from dance.errors import DanceError
 
 COLUMNS = (
@@ -47,11 +58,13 @@ _ESCAPE = re.compile(r"\\x(7c|3d|20|5c)")
 
 
 def complete_rows(rows: Sequence[Row], index: FolderIndex) -> list[Row]:
-    """Adds to a folder's rows what their index has chosen: the held-out images, and the masks' classes."""
+    """Adds to a folder's rows what their index has chosen: held-out images, classes, and unplaced files."""
     splits = {image.page.path: HELD_OUT for image in index.train}
     splits |= {image.page.path: TRAIN for image in hold_out(index).train}
     splits |= {image.page.path: TEST for image in index.test}
     first, *others = (replace(row, split=splits.get(row.path, row.split)) for row in rows)
+    paths = {row.path for row in rows}
+    others += [Row(path=x, split=UNPLACED, note=text) for x, text in index.unplaced.items() if x not in paths]
     return [replace(first, mask_values=_describe_codes(index)), *others]
 
 
@@ -113,7 +126,7 @@ def read_site_table(path: str) -> SiteTable:
     except ValueError as error:
         raise DanceError(str(error)) from None
     open_rows = [row for row in rows if not row.split]
-    if open_rows and any(row.split not in ("", SKIP) for row in rows):
+    if open_rows and any(row.split not in ("", *UNUSED) for row in rows):
         problem = "it has no split, as other rows do; write train, held-out, test or skip"
         raise DanceError(f"{path}, row {open_rows[0].number}: {problem}")
     num_skipped = sum(row.split == SKIP for row in rows)
@@ -164,8 +177,9 @@ def _parse_row(headings: Sequence[str], cells: Sequence[str], number: int, folde
     if split not in ("", *SPLITS):
         raise ValueError(f"the split is {texts['split']!r}; expected one of {', '.join(SPLITS)}")
     mask_values = dict(map(_parse_value, _list_parts(texts["mask values"], "|")))
-    if split == SKIP:
-        return Row(path=texts["path"], split=split, mask_values=mask_values, number=number)
+    if split in UNUSED:
+        path = _resolve(texts["path"], folder)
+        return Row(path=path, split=split, mask_values=mask_values, note=texts["note"], number=number)
     if not texts["path"]:
         raise ValueError("it has no path")
     channel = _parse_ranges(texts, "channel")

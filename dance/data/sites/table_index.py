@@ -4,20 +4,33 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, islice
 
 from dance.data.common.class_names import find_twin_spellings
 from dance.data.common.folder_tree import is_dicom
+from dance.data.common.images import format_count
 from dance.data.common.pages import Page
 from dance.data.scans.formats import is_volume
 from dance.data.scans.slices import CT, CT_WINDOW, Slice
 from dance.data.sites.folder_index import HOUNSFIELD, FolderIndex, IndexedImage
 from dance.data.sites.mask_survey import Masks
-from dance.data.sites.notes import Notes
+from dance.data.sites.notes import TABLE, Notes
 from dance.data.sites.site_files import SiteFiles
 from dance.data.sites.structures import Outline, name_like_file
-from dance.data.sites.table_rows import ASIDE, HELD_OUT, SKIP, TEST, Row, SiteTable, separate_patients
+from dance.data.sites.table_rows import (
+    ASIDE,
+    HELD_OUT,
+    SKIP,
+    TEST,
+    UNPLACED,
+    UNUSED,
+    Row,
+    SiteTable,
+    separate_patients,
+)
 from dance.errors import DanceError
+
+_MAX_LISTED_FILES = 20
 
 
 class _RowError(Exception):
@@ -27,7 +40,7 @@ class _RowError(Exception):
 
 def index_table(table: SiteTable, files: SiteFiles, *, has_labels: bool, screens: bool) -> FolderIndex:
     """Raises DanceError with the number of a wrong row. Only with ``screens`` does it separate patients."""
-    rows = [row for row in table.rows if row.split != SKIP]
+    rows = [row for row in table.rows if row.split not in UNUSED]
     if not any(row.is_trained_on for row in rows):
         problem = "no row is for training; give some the split `train`"
         raise DanceError(f"{files.notes.root}: {problem if rows else 'it has no images; add their paths'}")
@@ -36,7 +49,9 @@ def index_table(table: SiteTable, files: SiteFiles, *, has_labels: bool, screens
         rows = separate_patients(rows) if screens else rows
         images = _list_images(rows, files, has_labels)
         used_rows = [row for row in rows if row.split != ASIDE]
-        masks = _read_masks(used_rows, files, _join_mask_values(table.rows))
+        pages = {(page.path, page.number) for (page, _), row in images.items() if row.split != ASIDE}
+        skipped = {row.path for row in (*table.rows, *rows) if row.split in (SKIP, ASIDE)}
+        masks, faults = _read_masks(used_rows, files, _join_mask_values(table.rows), pages, skipped)
     except _RowError as error:
         raise DanceError(f"{files.notes.root}, {error}") from None
     scans = [files.scans[row.path] for row in used_rows if row.path in files.scans]
@@ -45,6 +60,8 @@ def index_table(table: SiteTable, files: SiteFiles, *, has_labels: bool, screens
     value_range = ct_window if scans else files.pictures.find_range()
     held_out = frozenset(image for image, row in images.items() if row.split == HELD_OUT)
     doubts = _list_doubts(used_rows, files, has_labels) if screens else []
+    unplaced = {x: text for x, text in (_list_unplaced(table.rows) | faults).items() if x not in skipped}
+    fault_texts = [f"{files.notes.shorten(x)}: {faults[x]}" for x in islice(faults, _MAX_LISTED_FILES)]
     return FolderIndex(
         train=[image for image, row in images.items() if row.split not in (TEST, ASIDE)],
         test=[image for image, row in images.items() if row.split == TEST],
@@ -59,8 +76,12 @@ def index_table(table: SiteTable, files: SiteFiles, *, has_labels: bool, screens
         mask_names=masks.meanings.names,
         ignored_codes=masks.meanings.ignored,
         outlines=masks.outlines,
+        unoutlined=frozenset(x for x in pages if x[0] in masks.masks and x[1] not in masks.numbers[x[0]]),
+        unplaced=unplaced,
+        has_background=masks.has_background,
+        refusal=_explain_refusal(unplaced, masks, files.notes),
         earlier_mask_classes=masks.earlier_classes,
-        left_out=(*_count_rows_aside(rows, files.notes.root), *table.left_out),
+        left_out=(*_count_rows_aside(rows, files.notes.root), *table.left_out, *fault_texts),
         warnings=tuple(dict.fromkeys([*files.notes.warnings, *table.warnings, *doubts])),
     )
 
@@ -138,12 +159,61 @@ def _join_mask_values(rows: Sequence[Row]) -> dict[int, str]:
     return words
 
 
-def _read_masks(rows: Sequence[Row], files: SiteFiles, words: Mapping[int, str]) -> Masks:
+def _read_masks(
+    rows: Sequence[Row],
+    files: SiteFiles,
+    words: Mapping[int, str],
+    pages: Collection[tuple[str, int]],
+    skipped: Collection[str],
+) -> tuple[Masks, dict[str, str]]:
+    """Also returns why a SEG, RTSTRUCT or COCO file is not wholly placed. Another mask must fit its row."""
     rows_by_path = {row.path: row for row in rows}
-    masks = {path: outlines for path, row in rows_by_path.items() if (outlines := _list_mask_files(row))}
-    for path, failure in files.masks.check(masks).items():
-        raise _RowError(rows_by_path[path], failure)
-    return files.masks.read(masks, words)
+    named_masks = {
+        path: outlines for path, row in rows_by_path.items() if (outlines := _list_mask_files(row))
+    }
+    masks, faults = files.masks.place(named_masks, skipped)
+    for path, outlines in masks.items():
+        for file in () if path in skipped else outlines:
+            if numbers := [x.number for x in file.parts if x.rows and (path, x.number) not in pages]:
+                image = f"the slice {numbers[0]} of {files.notes.shorten(path)}"
+                faults.setdefault(file.path, f"it outlines {image}, which the column `slices` leaves out")
+    failures = files.masks.check(masks)
+    for path, failure in failures.items():
+        if not all(file.parts for file in masks[path]):
+            raise _RowError(rows_by_path[path], f"{masks[path][0].path}: not a mask of its image ({failure})")
+        faults = {file.path: f"{failure}, for {files.notes.shorten(path)}" for file in masks[path]} | faults
+    masks = {path: outlines for path, outlines in masks.items() if path not in failures}
+    files.masks.check(masks)  # the structures may be fewer now
+    return files.masks.read(masks, words), faults
+
+
+def _list_unplaced(rows: Sequence[Row]) -> dict[str, str]:
+    """A row with this split holds until another row names its file, or that file's folder."""
+    masks = {file.path for row in rows for file in row.masks}
+    notes = {row.path: row.note for row in rows if row.split == UNPLACED}
+    return {path: note for path, note in notes.items() if masks.isdisjoint((path, os.path.dirname(path)))}
+
+
+def _explain_refusal(unplaced: Mapping[str, str], masks: Masks, notes: Notes) -> str:
+    if not masks.has_background and not unplaced:
+        return (
+            f"{notes.root}: no image has all structures outlined, so none shows the background; choose fewer "
+            "with --structures, join them with --binary-masks, or if those without outlines are absent, "
+            f"write 0=background into the `mask values` of {TABLE}"
+        )
+    if not unplaced:
+        return ""
+    path, reason = next(iter(unplaced.items()))
+    remedy = "To exclude them, give the file a row of its own with the split `skip`."
+    if os.path.isdir(notes.root):
+        remedy = (
+            f"Train on {TABLE}. To exclude them, change the file's split there from `unplaced` to `skip`."
+        )
+    return (
+        f"{notes.root}: annotations in {format_count(len(unplaced), 'file')} lie on no image, such as in "
+        f"{notes.shorten(path)} ({reason}). {remedy} To place them, name the file in the column `masks` of "
+        "exactly its images"
+    )
 
 
 def _list_mask_files(row: Row) -> tuple[Outline, ...]:

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field, replace
 
 from dance.data.sites.structures import Outline
 
-TRAIN, HELD_OUT, TEST, SKIP = SPLITS = ("train", "held-out", "test", "skip")
+TRAIN, HELD_OUT, TEST, SKIP, UNPLACED = SPLITS = ("train", "held-out", "test", "skip", "unplaced")
+UNUSED = (SKIP, UNPLACED)  # the second is for a file with annotations that lie on no image
 # Readable images that are neither trained on nor scored, but which `dance check` compares.
 ASIDE = "aside"
 _TRAINED_PATIENT = (

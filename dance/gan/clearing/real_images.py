@@ -75,6 +75,8 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
         *map("warning: {}".format, index.warnings),
     ):
         say(f"{config.folder}: {text}")
+    if index.refusal:
+        raise ValueError(index.refusal)
     if origin is not None and config.run is not None and site in origin.sites:
         index = keep_training_side(index, Path(config.run), origin.run, origin.sites.index(site))
     images = sorted([*index.train, *index.test, *index.set_aside])

@@ -16,6 +16,7 @@ from dance.data.common.value_range import UnclearRangeError
 from dance.data.scans.slices import Slice
 from dance.data.sites.folder_index import HOUNSFIELD, FolderIndex
 from dance.data.sites.layout import copy_layout, locate_site
+from dance.data.sites.structures import LACKS_SOME
 from dance.data.surveys import Survey
 from dance.gan.fitting.config import FitConfig
 
@@ -40,6 +41,8 @@ class SiteFolder:
             index = self.survey.make_index(has_labels=True)
         if index.unit == HOUNSFIELD:
             index = replace(index, value_range=config.ct_window)
+        if not index.has_background:  # only a run that has begun is not refused, and it goes on as it began
+            index = replace(index, ignored_codes=index.ignored_codes - {LACKS_SOME})
         return replace(self, index=index)
 
 
@@ -76,11 +79,6 @@ def read_folders(config: FitConfig, names: Sequence[str], earlier_run: RunInfo |
     for path, folder in zip(config.folders, folders, strict=True):
         if config.masks and folder.survey.files.masks.doubt:
             raise ValueError(f"--masks: in {path} {folder.survey.files.masks.doubt}")
-    if config.masks and folders and not any(folder.index.mask_classes for folder in folders):
-        causes = dict.fromkeys(text for folder in folders for text in folder.survey.describe_unread_masks())
-        raise ValueError(
-            f"--masks: no image in {', '.join(config.folders)} has a mask with an object; {'; '.join(causes)}"
-        )
     for path, folder in zip(config.folders, folders, strict=True):
         for text in folder.index.left_out:
             say(f"{path}: left out: {text}")
@@ -88,7 +86,32 @@ def read_folders(config: FitConfig, names: Sequence[str], earlier_run: RunInfo |
             say(f"{path}: warning: {text}")
         if note := _describe_shrinking(folder.index, config.image_size):
             say(f"{path}: {note}")
+    if not config.dry_run:
+        check_masks(config, folders, earlier_run)
     return [folder.adopt(config) for folder in folders]
+
+
+def check_masks(config: FitConfig, folders: Sequence[SiteFolder], earlier_run: RunInfo | None) -> None:
+    """Raises ValueError if annotations would be lost. A dry run and a run that has begun only warn."""
+    for refusal in filter(None, (folder.index.refusal for folder in folders)):
+        if not (config.dry_run or _has_begun(config, earlier_run)):
+            raise ValueError(refusal)
+        say(f"warning: a new run would not start: {refusal}")
+    if config.masks and folders and not any(folder.index.list_mask_classes() for folder in folders):
+        causes = [text for x in folders for text in x.survey.describe_unread_masks(x.index)]
+        raise ValueError(
+            f"--masks: no image in {', '.join(config.folders)} has a mask with an object; "
+            f"{'; '.join(dict.fromkeys(causes))}"
+        )
+
+
+def _has_begun(config: FitConfig, earlier_run: RunInfo | None) -> bool:
+    """An invited site knows that only by its records. A run to which --masks is added begins for them."""
+    from dance.gan.fitting.records import list_recorded_settings  # it loads torch
+
+    records = list_recorded_settings(Path(config.out))
+    are_masks_new = config.masks and any(not settings.get("masks") for settings in records)
+    return (earlier_run is not None or bool(records)) and not are_masks_new
 
 
 def _describe_shrinking(index: FolderIndex, side: int) -> str | None:

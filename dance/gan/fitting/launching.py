@@ -11,7 +11,7 @@ from typing import Any
 from dance.base.transcript import say
 from dance.gan.common.devices import check_device
 from dance.gan.fitting.config import FitConfig
-from dance.gan.fitting.folders import name_sites, read_folders
+from dance.gan.fitting.folders import check_masks, name_sites, read_folders
 from dance.gan.fitting.logs import log_launcher
 from dance.gan.fitting.preview import view_site, write_page, write_table
 from dance.gan.fitting.sources import open_sources
@@ -81,4 +81,5 @@ def _show_folders(config: FitConfig) -> None:
             say(f"  {name}: {text}")
         if path := write_table(config, folder):
             say(f"  to correct any of this, edit {path}, and give it in place of the folder")
+    check_masks(config, folders, None)  # after the tables, in which that can be settled
     say(f"nothing was trained or sent; look at {write_page(config, views)}")

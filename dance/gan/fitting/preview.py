@@ -143,14 +143,14 @@ def _list_facts(index: FolderIndex, split: Split, patients: str | None) -> dict[
         "values": _describe_values(index),
     }
     if index.masks:
-        num_masked = sum(image.page.path in index.masks for image in images)
+        num_masked = sum(index.has_mask(image.page) for image in images)
         num_classes = len(set(index.mask_classes.values()) - {0})
         facts["masks"] = f"for {num_masked:,} images; classes besides the background: {num_classes}"
         if num_classes > 1:
             facts["masks"] += "; --binary-masks joins them"
         names = [name for name, _ in _list_legend(index)]
         facts["classes of masks"] = ", ".join(names[:_NUM_TILES]) + " and more" * (len(names) > _NUM_TILES)
-        if index.ignored_codes:
+        if index.ignored_codes and not index.outlines:
             facts["ignored"] = (
                 f"pixels of the value {', '.join(map(format_code, sorted(index.ignored_codes)))}"
             )

@@ -127,6 +127,11 @@ def read_settings(run: Path, run_number: int, site_number: int) -> dict[str, obj
     return record.settings if record else {}
 
 
+def list_recorded_settings(run: Path) -> list[dict[str, object]]:
+    """Returns the flags of each site that has trained with this folder."""
+    return [_read_record(path).settings for path in Path(run, PRIVATE).glob("????????-[0-9]*.json")]
+
+
 def _find_record(run: Path, run_number: int, site_number: int) -> _Record | None:
     for path in (_locate(folder, run_number, site_number) for folder in (run, run.parent)):
         if os.path.exists(path):  # another user may not enter the folder

@@ -124,9 +124,7 @@ class Site:
         rows = self._held_out_rows if held_out else self._source_rows
         if masks:
             all_rows = self._held_out_rows if held_out else self._train_rows
-            rows = thin_out(
-                [row for row in all_rows if self._pages[row].path in self._index.masks], _MAX_SOURCES
-            )
+            rows = thin_out([row for row in all_rows if self._index.has_mask(self._pages[row])], _MAX_SOURCES)
         if not rows:
             return None
         reader = MaskReader([self._pages[row] for row in rows], self._index, self._fit, IGNORED)

@@ -89,10 +89,12 @@ def index_like_run(
 
 
 def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, pairs: Pairs | None) -> OwnImages:
-    """Raises ValueError for a class that the run lacks."""
+    """Raises ValueError for a class that the run lacks, or annotations that lie on no image."""
     layout = find_layout(config, info, site)
     segments = pairs is not None
     index = index_like_run(config.folder, site, layout, labels=bool(site.class_names), masks=segments)
+    if index.refusal:
+        raise ValueError(index.refusal)
     if pairs is not None:
         index = _number_like_run(config.folder, adopt_numbers(index, info), pairs)
     index = keep_training_side(index, Path(config.run), info.number, info.find_site(site.name))
@@ -104,7 +106,7 @@ def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, pairs: P
     fit = Fit(size=info.image_size, channels=info.channels, value_range=index.value_range, pad=info.pad)
 
     def read(images: Sequence[IndexedImage], *, masks: bool) -> Examples | None:
-        images = [image for image in images if not masks or image.page.path in index.masks]
+        images = [image for image in images if not masks or index.has_mask(image.page)]
         return Examples.collect(_read_batches(images, index, fit, info, masks, segments)) if images else None
 
     train_examples = read(_limit(train, index), masks=segments)
@@ -147,7 +149,7 @@ def _limit(images: Sequence[IndexedImage], index: FolderIndex) -> list[IndexedIm
     """Keeps small classes whole, and likewise the images with masks if they are few."""
     groups: dict[tuple[str, bool], list[int]] = {}
     for row, image in enumerate(images):
-        groups.setdefault((image.class_name, image.page.path in index.masks), []).append(row)
+        groups.setdefault((image.class_name, index.has_mask(image.page)), []).append(row)
     return [images[row] for row in sorted(share_out(list(groups.values()), _MAX_TRAIN_IMAGES))]
 
 

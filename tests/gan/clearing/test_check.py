@@ -304,6 +304,7 @@ def test_a_refused_verdict_changes_nothing(spoil, words):
         ("drawn few", "named like no site of the run; choose from clinic"),
         ("clinic drawn", "give the drawn set first"),
         ("drawn clinic --run few", "no record of clinic"),
+        ("drawn clinic.csv", "lie on no image"),
         ("broken clinic", "cut.png: not a readable"),
     ],
 )
@@ -311,6 +312,7 @@ def test_a_refused_check_names_the_remedy(arguments, words, capsys):
     draw_card({"clinic": []})
     for folder, count in (("drawn", 2), ("clinic", 20), ("few", 3)):
         fill(folder, count, count)
+    Path("clinic.csv").write_text("path,split\nclinic/0.png,train\nmask.png,unplaced")
     Path(shutil.copytree("drawn", "broken"), "cut.png").write_bytes(Path("drawn/0.png").read_bytes()[:99])
     assert main(["check", *arguments.split()]) != 0
     assert words in capsys.readouterr().err

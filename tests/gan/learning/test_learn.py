@@ -126,6 +126,13 @@ def test_a_site_learns_the_class_that_it_lacks_and_the_file_needs_only_torch(roo
     assert "misses most" not in printed
 
 
+def test_a_segmenter_is_refused_while_a_mask_lies_on_no_image(root, mask_run):
+    shutil.copytree(root / "outlined", "outlined")
+    write_picture("outlined/disc/disc3_mask.png", draw_mask("disc")[:9])
+    with pytest.raises(ValueError, match=r"lie on no image, such as in disc/disc3_mask\.png"):
+        learn(mask_run, "outlined", site="a")
+
+
 def test_it_warns_of_the_classes_that_the_network_misses(root, capsys):
     folder = shutil.copytree(root / "tested", "mislabelled")
     shutil.rmtree("mislabelled/test/=bar")
