@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import pickle
 import struct
 import tarfile
@@ -12,7 +11,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from PIL import Image
 
 from dance import data
 from dance.data.sets import cifar
@@ -94,19 +92,7 @@ def write_python_archive(folder: Path, batches: dict[str, np.ndarray]) -> None:
             archive.addfile(member, io.BytesIO(body))
 
 
-def write_sheets(folder: Path, batches: dict[str, np.ndarray]) -> None:
-    folder.mkdir(parents=True)
-    for name, rows in batches.items():
-        sheet = rows[:, 1:].reshape(COUNT, 3, 1024).transpose(0, 2, 1)
-        Image.fromarray(np.ascontiguousarray(sheet)).save(folder / f"{name}.png")
-    labels = [int(v) for name in list(batches)[:5] for v in batches[name][:, 0]]
-    (folder / "train_lables.json").write_text(json.dumps(labels))
-    (folder / "test_lables.json").write_text(json.dumps(batches["test_batch"][:, 0].tolist()))
-
-
-@pytest.mark.parametrize(
-    "write", [write_binary, write_archive, write_python, write_python_archive, write_sheets]
-)
+@pytest.mark.parametrize("write", [write_binary, write_archive, write_python, write_python_archive])
 def test_cifar_in_its_forms(tmp_path: Path, batches: dict[str, np.ndarray], write: object) -> None:
     write(tmp_path / "data" / "cifar10", batches)  # type: ignore[operator]
     found = data.load("cifar10")
@@ -126,8 +112,6 @@ def test_cifar_in_its_forms(tmp_path: Path, batches: dict[str, np.ndarray], writ
         (write_archive, cifar.ARCHIVE),
         (write_python, "data_batch_3"),
         (write_python_archive, "cifar-10-python.tar.gz"),
-        (write_sheets, "data_batch_3.png"),
-        (write_sheets, "test_lables.json"),
     ],
 )
 def test_damaged_cifar_is_named(

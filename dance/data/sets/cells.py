@@ -12,6 +12,7 @@ from zipfile import ZipFile
 from dance.base.progress import track_progress
 from dance.data.common.picture import import_pillow
 from dance.data.sets.archives import ArchiveFiles, download_archive
+from dance.data.sets.white_cells import Cell, cut_square
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -100,15 +101,8 @@ def _crop_cell(image: Image, boxes: str, side: int) -> Image | None:
     centres = [(float(row[1]), float(row[2])) for row in rows if row[:1] == [_WHITE_CELL]]
     if not centres:
         return None
-    centre = min(centres, key=lambda shares: sum(abs(share - 0.5) for share in shares))
-    corner = []
-    for share, length in zip(centre, image.size, strict=True):
-        ideal_start = share * length - side / 2
-        start = int(min(max(ideal_start, 0), length - side))
-        if abs(start - ideal_start) >= side / 4:
-            return None
-        corner.append(start)
-    left, top = corner
-    cell = image.convert("RGB").crop((left, top, left + side, top + side))
-    cell.thumbnail((_MAX_SIDE, _MAX_SIDE), import_pillow().Resampling.LANCZOS)
+    x, y = min(centres, key=lambda shares: sum(abs(share - 0.5) for share in shares))
+    cell = cut_square(Cell(image.convert("RGB"), 0, side, (x * image.width, y * image.height)))
+    if cell is not None:
+        cell.thumbnail((_MAX_SIDE, _MAX_SIDE), import_pillow().Resampling.LANCZOS)
     return cell

@@ -92,12 +92,18 @@ def _read_rows(files: Files, path: str) -> list[list[str]]:
 
 def crop_all(cells: Iterator[Cell]) -> list[tuple[Image, int]]:
     """Returns the distinct crops with their labels."""
-    crops = ((_crop(cell), cell.label) for cell in cells)
-    return list({crop.tobytes(): (crop, label) for crop, label in crops if crop is not None}.values())
+    squares = ((cut_square(cell), cell.label) for cell in cells)
+    resample = import_pillow().Resampling.LANCZOS
+    crops = (
+        (square.resize((SIDE, SIDE), resample, reducing_gap=3), label)
+        for square, label in squares
+        if square is not None
+    )
+    return list({crop.tobytes(): (crop, label) for crop, label in crops}.values())
 
 
-def _crop(cell: Cell) -> Image | None:
-    """Returns None for a cell at the edge of its field."""
+def cut_square(cell: Cell) -> Image | None:
+    """Returns the window around a cell, or None for a cell at the edge of its field."""
     size = np.array(cell.field.size)
     centre = np.array(cell.centre or size / 2)
     radius = min(cell.window, *cell.field.size) // 2
@@ -105,5 +111,4 @@ def _crop(cell: Cell) -> Image | None:
     if np.abs(middle - centre).max() >= radius / 2:
         return None
     x, y = middle.tolist()
-    crop = cell.field.crop((x - radius, y - radius, x + radius, y + radius))
-    return crop.resize((SIDE, SIDE), import_pillow().Resampling.LANCZOS, reducing_gap=3)
+    return cell.field.crop((x - radius, y - radius, x + radius, y + radius))
