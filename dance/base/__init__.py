@@ -3,6 +3,7 @@
 files, store, packing                atomic writes, the checkpoint store, and states as safetensors
 snapshot, other_world                snapshots of per-rank state, and their refusal by all ranks
 read_text, write_text, charts        users' text files, the escaping of their text, and charts
+records                              typed records from JSON
 tables, numbers                      the reader and the writer of all tables, and the numbers in their cells
 transcript, progress                 lines for the user, their copy in a log, and progress bars
 launch, forking, rendezvous, slurm   local processes, their store, and Slurm as a launcher

@@ -110,8 +110,8 @@ def _print_account(account: Account, delta: float) -> None:
         print(escape_invisible(f"{run.date}  epsilon {run.epsilon:.3g}, delta {run.delta:g}  in {path}"))
     print(f"together: epsilon {account.total(delta):.3g}, delta {delta:g}, for the most used image")
     limits = {path: ledger.limit for path, ledger in account.ledgers.items() if ledger.limit is not None}
-    for path, (limit_epsilon, limit_delta) in limits.items():
-        print(escape_invisible(f"allowed: epsilon {limit_epsilon:g}, delta {limit_delta:g} in {path}"))
+    for path, limit in limits.items():
+        print(escape_invisible(f"allowed: epsilon {limit.epsilon:g}, delta {limit.delta:g} in {path}"))
     if limits:
         print(f"{account.remaining_epsilon(delta):g} is left for one more run on all of these images")
 

@@ -10,16 +10,18 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 from urllib.parse import urlsplit
 
 import asyncssh
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import load_ssh_private_key, load_ssh_public_key
+from msgspec import Meta
 
 from dance.base.files import explain_write_errors
-from dance.base.read_text import add_error_context, read_text
-from dance.base.write_text import escape_invisible, hash_text, make_file_name
+from dance.base.read_text import add_error_context, read_json
+from dance.base.records import convert
+from dance.base.write_text import escape_invisible, make_unique_file_name
 
 HUB = "hub"
 SUFFIX = ".invitation"
@@ -27,24 +29,6 @@ _FORMAT = 1
 _MAX_NAME_LENGTH = 64
 _MAX_RANKS = 64
 _MARK = "dance invitation"
-# Only the hub's file has "order", that of the ranks: secret stores and editors sort the keys of objects.
-_FIELDS: dict[str, type] = {
-    _MARK: int,
-    **dict.fromkeys(("name", "address", "listen", "private_key"), str),
-    "network": int,
-    "ranks": dict,
-    "keys": dict,
-    "order": list,
-}
-_KINDS = {
-    str: "a text in quotes",
-    int: "a whole number",
-    float: "a fraction",
-    bool: "true or false",
-    list: "a list",
-    dict: "an object",
-    type(None): "null",
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +40,7 @@ class Invitation:
     """HOST:PORT at which sites reach the hub."""
     listen: str
     """HOST:PORT on which the hub listens; without a host, on all addresses."""
-    network: int
+    network: Annotated[int, Meta(ge=1, lt=1 << 16)]
     """Chooses the loopback addresses of the ranks, so that runs on one machine stay apart."""
     ranks: Mapping[str, int]
     """Processes of `dance join` by site."""
@@ -91,92 +75,44 @@ def read(path: Path) -> Invitation:
         raise ValueError(
             f"{path} is a folder or a pipe; an invitation is read again during a run, so give a file"
         )
-    text = read_text(path)
-    if not text.strip():
-        raise ValueError(f"{path} is empty; copy it again")
-    try:
-        values = json.loads(text, object_pairs_hook=_refuse_duplicates)
-    except json.JSONDecodeError as error:  # without the text of the line, which may hold the key
-        raise ValueError(
-            f"{path} is damaged at line {error.lineno}, column {error.colno}: "
-            f"{error.msg.removesuffix(' at')}; correct its JSON, or copy it again"
-        ) from None
-    except (ValueError, RecursionError) as error:
-        raise ValueError(f"{path}: {error}") from None
+    with add_error_context("", "; correct it, or copy it again"):
+        values = read_json(path)
     with add_error_context(f"{path}: "):
-        return _parse_fields(_check_fields(values))
+        return _parse(convert(values, dict[str, Any]))
 
 
-def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    names = [name for name, _ in pairs]
-    duplicates = [name for name in names if names.count(name) > 1]
-    if duplicates:
-        raise ValueError(f"{duplicates[0]!r} comes twice; keep one of them")
-    return dict(pairs)
-
-
-def _check_fields(values: object) -> dict[str, Any]:
-    """Returns the fields of a file, if it has exactly those of an invitation, with their types."""
-    if not isinstance(values, dict):
-        remedy = (
-            "save the text itself, without quotes around it" if isinstance(values, str) else "copy it again"
-        )
-        raise ValueError(f"expected a JSON object, got {_KINDS[type(values)]}; {remedy}")
-    for name in values.keys() - _FIELDS.keys():
-        if values.get(_MARK) == _FORMAT:
-            raise ValueError(f"unknown field {name[:40]!r}; an invitation has: {', '.join(_FIELDS)}")
-    values = {"order": [], **values}
-    for name, kind in _FIELDS.items():
-        if name not in values:
-            raise ValueError(f"the field {name!r} is missing; copy the invitation again")
-        if type(values[name]) is not kind:
-            raise ValueError(f"{name}: expected {_KINDS[kind]}, got {_KINDS[type(values[name])]}")
-        if values[_MARK] != _FORMAT:
-            raise ValueError(f"{_MARK}: expected format {_FORMAT}, got {values[_MARK]}; upgrade dance")
-    return values
-
-
-def _parse_fields(values: dict[str, Any]) -> Invitation:
-    site = values["name"]
-    keys = values["keys"]
-    ranks = values["ranks"]
-    order = values["order"]
-    if HUB not in keys:
-        raise ValueError(f"keys: {HUB!r} is missing; copy the invitation again")
-    if site not in keys:
+def _parse(values: dict[str, Any]) -> Invitation:
+    if (version := values.pop(_MARK, None)) != _FORMAT:
         raise ValueError(
-            f"name: {site!r} is not among the keys ({', '.join(keys)}); a site cannot be renamed"
+            f"{_MARK}: expected format {_FORMAT}, got {version!r:.20}; upgrade dance, or copy it again"
         )
+    # Only the hub's file has the order of the ranks: secret stores and editors sort the keys of objects.
+    with add_error_context("order: "):
+        order = convert(values.pop("order", []), list[str])
+    for name in values.keys() - Invitation.__dataclass_fields__.keys():
+        raise ValueError(f"unknown field {name[:40]!r}")
+    invitation = convert(values, Invitation)
+    keys = invitation.keys
+    for name in {HUB, invitation.name} - keys.keys():
+        raise ValueError(f"{name!r} is not among the keys ({', '.join(keys)}); a site cannot be renamed")
     for name, key in keys.items():
-        with add_error_context(f"keys: {name!r}: "):
-            _check_name(name)
-            _parse_key(asyncssh.import_public_key, key, "ssh-ed25519 AAAA...")
-        if type(ranks.get(name)) is not int or not 1 <= ranks[name] <= _MAX_RANKS:
-            got = json.dumps(ranks[name]) if name in ranks else "none"
-            raise ValueError(f"ranks: {name!r}: expected a whole number from 1 to {_MAX_RANKS}, got {got}")
-    with add_error_context("private_key: "):
-        private = _parse_key(
-            asyncssh.import_private_key, values["private_key"], "OpenSSH's form, with \\n after each line"
-        )
-        if private.public_data != asyncssh.import_public_key(keys[site]).public_data:
-            raise ValueError(f"it does not belong to the entry {site!r} of keys; restore name and both keys")
+        _check_site(name, invitation.ranks.get(name, 0), "ranks")
+        _parse_key(asyncssh.import_public_key, key, f"keys: {name!r}")
+    private_key = _parse_key(asyncssh.import_private_key, invitation.private_key, "private_key")
+    if private_key.public_data != asyncssh.import_public_key(keys[invitation.name]).public_data:
+        raise ValueError(f"private_key: it does not belong to the entry {invitation.name!r} of keys")
     with add_error_context("address: "):
-        _check_address(values["address"])
+        _check_address(invitation.address)
     with add_error_context("listen: "):
-        split_address(values["listen"] if site == HUB else ":1")
-    if not 0 < values["network"] < 1 << 16:
-        raise ValueError(f"network: expected the hub's number, from 1 to 65535, got {values['network']}")
-    if not all(isinstance(name, str) for name in order):
-        raise ValueError("order: expected the names of the sites")
-    values["keys"] = {name: keys[name] for name in (HUB, *order, *keys) if name in keys}
-    return Invitation(**{name: value for name, value in values.items() if name not in (_MARK, "order")})
+        split_address(invitation.listen if invitation.is_hub else ":1")
+    return replace(invitation, keys={name: keys[name] for name in (HUB, *order, *keys) if name in keys})
 
 
-def _parse_key(parse: Callable[[str], asyncssh.SSHKey], text: Any, form: str) -> asyncssh.SSHKey:
+def _parse_key(parse: Callable[[str], asyncssh.SSHKey], text: str, source: str) -> asyncssh.SSHKey:
     with suppress(ValueError):
-        if isinstance(text, str) and (key := parse(text)).get_algorithm() == "ssh-ed25519":
+        if (key := parse(text)).get_algorithm() == "ssh-ed25519":
             return key
-    raise ValueError(f"expected an Ed25519 key ({form}), got a damaged one; copy the invitation again")
+    raise ValueError(f"{source}: expected an Ed25519 key in OpenSSH's form, got a damaged one; copy it again")
 
 
 def protect(path: Path) -> str | None:
@@ -246,10 +182,7 @@ def change(
         _check_site(name, ranks.get(name, 1))
         if name in keys:
             raise ValueError(f"{name!r} is taken; choose another name, or --withdraw it to replace its key")
-        stem = make_file_name(name, fallback="site")
-        if stem != name:
-            stem = f"{stem}-{hash_text(name)}"
-        file = folder / f"{stem}{SUFFIX}"
+        file = folder / f"{make_unique_file_name(name)}{SUFFIX}"
         private_keys[name], keys[name] = _generate_keys()
         files[name] = file
         ranks_by_site[name] = ranks.get(name, hub.ranks.get(name, 1))
@@ -268,15 +201,11 @@ def _check_address(address: str) -> None:
         raise ValueError(f"{address!r} has no host; give the name or address at which sites reach the hub")
 
 
-def _check_name(name: str) -> None:
+def _check_site(name: str, ranks: int, source: str = "--ranks") -> None:
     if not 0 < len(name) <= _MAX_NAME_LENGTH or name != escape_invisible(name).strip():
         raise ValueError(f"expected a name of 1 to {_MAX_NAME_LENGTH} visible characters, got {name!r}")
-
-
-def _check_site(name: str, ranks: int) -> None:
-    _check_name(name)
     if not 1 <= ranks <= _MAX_RANKS:
-        raise ValueError(f"--ranks: expected 1 to {_MAX_RANKS} for {name!r}, got {ranks}")
+        raise ValueError(f"{source}: expected 1 to {_MAX_RANKS} for {name!r}, got {ranks}")
 
 
 def _generate_keys() -> tuple[str, str]:

@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dance.base.records import convert
 from dance.errors import DanceError
 
 FIT_SETTINGS = "fit"  # the only key in the settings of `dance fit`
@@ -48,13 +49,9 @@ class Plan:
     def parse(cls, line: bytes) -> Plan:
         """Returns the plan of a `line`. Raises DanceError for anything else."""
         try:
-            plan = cls(**json.loads(line))
-            names = [*plan.ranks, *plan.withdrawn]
-            if isinstance(plan.settings, dict) and all(isinstance(name, str) for name in names):
-                return plan
-        except (TypeError, ValueError):
-            pass
-        raise DanceError("the plan of the run is unreadable; install the same version of dance at all sites")
+            return convert(json.loads(line), cls)
+        except ValueError:
+            raise DanceError("the run's plan is unreadable; install the same dance at all sites") from None
 
 
 class Job:

@@ -427,15 +427,6 @@ def test_without_peers_the_table_says_why(
     assert "no peers: they need torch" in out
 
 
-@pytest.mark.medium
-@pytest.mark.parametrize("flags", ["--numel 1000", "--numel 1Ki --dtype bfloat16"])
-def test_the_remedy_for_missing_peers_helps(flags, capsys):
-    words = f"--peers --codec fp16 --operation decode --repetitions 1 {flags}".split()
-    flag, value = run_cli(capsys, *words)[1].partition("no peers: ")[2].partition("Summary")[0].split()[-2:]
-    words[words.index(flag) + 1] = value
-    assert "    torch" in run_cli(capsys, *words)[1]
-
-
 def test_every_peer_stands_for_an_operation_and_a_codec_of_ours() -> None:
     peers = bench.load_peers()
     designed = {"none", "fp16", "bf16", "fp8", "mxfp8", "mxfp4", "int8", "int4", "int2", "qsgd", "sign"}

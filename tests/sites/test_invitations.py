@@ -86,36 +86,36 @@ def test_a_copy_by_mail_opens_and_becomes_private() -> None:
 @pytest.mark.parametrize(
     ("before", "after", "said"),
     [
-        (r"(?s).*", "", "is empty"),
-        (r"(?s).*", "[]", "expected a JSON object, got a list"),
-        (r"(?s).*", lambda found: json.dumps(found[0]), "without quotes around it"),
-        (r'(?s)"listen.*', "", "line 5, column 3"),
-        ('"hub",\n', '"hub"\n', "line 4, column 3: Expecting ','"),
-        ('"name"', "\u201cname\u201d", "line 3, column 3"),
-        (r"\\n", "\n", "line 15, column 54: Invalid control character"),
+        (r"(?s).*", "", "line 1 column 1"),
+        (r"(?s).*", "[]", "expected an object, got \\["),
+        (r"(?s).*", lambda found: json.dumps(found[0]), "expected an object, got '"),
+        (r'(?s)"listen.*', "", "line 5 column 3"),
+        ('"hub",\n', '"hub"\n', "Expecting ','.* line 4 column 3"),
+        ('"name"', "\u201cname\u201d", "line 3 column 3"),
+        (r"\\n", "\n", "Invalid control character.* line 15 column 54"),
         (r"\\n", " ", "private_key: expected an Ed25519 key"),
         ("OPENSSH", "OPEN", "private_key: expected an Ed25519 key"),
         ('"dance invitation": 1', '"dance invitation": 2', "got 2; upgrade dance"),
-        ('"dance invitation": 1,', "", "'dance invitation' is missing"),
+        ('"dance invitation": 1,', "", "dance invitation: .* got None"),
         ('"address"', '"adress"', "unknown field 'adress'"),
         ('"address"', '"listen"', "'listen' comes twice"),
-        (r'"network": \d+,', "", "'network' is missing"),
-        (r'"network": (\d+)', r'"network": "\1"', "network: expected a whole number, got a text"),
+        (r'"network": \d+,', "", "missing required field `network`"),
+        (r'"network": (\d+)', r'"network": "\1"', "network: expected a whole number, got '"),
         (r'"network": \d+', '"network": -1', "network: expected .* got -1"),
         (ADDRESS, "127.0.0.2", r"address: expected HOST:PORT.*127\.0\.0\.2"),
         (ADDRESS, f"https://{ADDRESS}", "address: expected HOST:PORT"),
         (ADDRESS, f" {ADDRESS}", "address: expected HOST:PORT"),
         (ADDRESS, ":29500", "address: .* has no host"),
         (f'"listen": "{ADDRESS}"', '"listen": "29500"', "listen: expected HOST:PORT"),
-        ('"name": "hub"', '"name": "b"', "name: 'b' is not among the keys"),
+        ('"name": "hub"', '"name": "b"', "'b' is not among the keys"),
         ('"name": "hub"', '"name": "a"', "private_key: it does not belong to the entry 'a'"),
-        ('"a": 1', '"a": "2"', "ranks: 'a': expected a whole number"),
-        ('"a": 1', '"a": 1.5', "ranks: 'a': .* got 1.5"),
-        ('"a": 1', '"a": 0', "ranks: 'a': .* got 0"),
-        ('"a": 1', '"b": 1', "ranks: 'a': .* got none"),
+        ('"a": 1', '"a": "2"', "ranks: expected a whole number, got .*'a'"),
+        ('"a": 1', '"a": 1.5', "ranks: .*'a': 1.5"),
+        ('"a": 1', '"a": 0', "ranks: .* for 'a', got 0"),
+        ('"a": 1', '"b": 1', "ranks: .* for 'a', got 0"),
         ('"a": "ssh-ed25519 AAAA', '"a": "ssh-ed25519 ', "keys: 'a': expected an Ed25519 key"),
-        ('"hub": "ssh', '"centre": "ssh', "keys: 'hub' is missing"),
-        (r'"order": \[', '"order": [1, ', "order: expected the names"),
+        ('"hub": "ssh', '"centre": "ssh', "'hub' is not among the keys"),
+        (r'"order": \[', '"order": [1, ', "order: .*expected a text"),
     ],
 )
 def test_a_faulty_invitation_names_the_line_or_field_and_never_the_key(
@@ -315,3 +315,13 @@ def test_only_keys_that_different_invited_sites_have_signed_are_accepted(
     for third in (swapped, masks_of("stranger").public_key, masks_of("b").public_key):
         with pytest.raises(DanceError, match="a key was replaced"):
             a.agree([a.public_key, b.public_key, third])
+
+
+def test_an_error_does_not_show_a_private_key_that_was_saved_as_lines(tmp_path):
+    path = invitation.create(tmp_path, "127.0.0.1:29500", ["a"], {})["a"]
+    fields = json.loads(path.read_text())
+    lines = fields["private_key"].splitlines()
+    path.write_text(json.dumps(fields | {"private_key": lines}))
+    with pytest.raises(ValueError, match="private_key: expected a text") as caught:
+        invitation.read(path)
+    assert not any(line[:8] in str(caught.value) for line in lines[1:-1])

@@ -5,14 +5,13 @@ The *roof* of a size is the speed of its fastest bare pass.
 
 from __future__ import annotations
 
-import math
 import statistics
 from dataclasses import asdict
 from typing import Any
 
 import dance
 from dance.base.write_text import print_full_width
-from dance.cli.bench.config import BenchConfig, elements, sized
+from dance.cli.bench.config import BenchConfig, sized
 from dance.cli.bench.gpu import Clocks
 from dance.cli.bench.results import Measurement, Measurements
 
@@ -24,6 +23,11 @@ _MARKS = {
     "cached": "the calls touch less than four times the L2 cache, which may hold their arrays",
     "throttled": "the GPU had lowered its clocks",
 }
+
+_NO_PEERS = (
+    "no peers: they need torch (others: docs/kernels.md), float32, a multiple of 256 elements, and a lossy "
+    "codec with its default options"
+)
 
 
 def report(config: BenchConfig, run: Measurements) -> dict[str, Any]:
@@ -57,7 +61,7 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
             console.print(note, markup=False)
     codec_results = [result for result in run.results if result.case.operation != "mix"]
     if config.peers and all(result.peer is None for result in codec_results or run.results):
-        console.print(f"no peers: {_explain_missing_peers(config)}")
+        console.print(_NO_PEERS)
     names_by_reason: dict[str, list[str]] = {}
     for case, reason in run.not_built:
         names_by_reason.setdefault(reason, []).append(f"{case.codec} {case.operation}")
@@ -117,18 +121,6 @@ def _format_cells(result: Measurement) -> list[str]:
         "" if result.bytes_per_element is None else f"{result.bytes_per_element:.3f}",
         "" if result.relative_error is None else f"{result.relative_error:.1e}",
     ]
-
-
-def _explain_missing_peers(config: BenchConfig) -> str:
-    sizes = [elements(text) for text in config.numel]
-    if "lossless" in config.codec:
-        return "`python -m benchmarks.kernels.lossless` compares that codec"
-    if config.dtype != "float32":
-        return "they need --dtype float32"
-    if all(numel % 256 for numel in sizes):
-        next_multiple = 256 * math.ceil(sizes[0] / 256)
-        return f"they need a multiple of 256 elements; pass --numel {next_multiple}"
-    return "they need torch (others: docs/kernels.md), and the codec's default options"
 
 
 def marks(result: Measurement) -> list[str]:

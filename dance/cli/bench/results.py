@@ -74,9 +74,11 @@ class Measurement:
     def entry(self) -> dict[str, Any]:
         """Returns the measurement as a JSON object."""
         ratios = self.memcpy_ratios
+        fields = {name: value for name, value in asdict(self).items() if not name.endswith("_s")}
+        del fields["input_nbytes"]
         return {
-            **asdict(self.case),
-            "peer": self.peer,
+            **fields.pop("case"),
+            **fields,
             "median_s": self.median_s,
             "min_s": min(self.rounds_s),
             "max_s": max(self.rounds_s),
@@ -86,15 +88,7 @@ class Measurement:
             "memcpy_ratio_max": ratios[-1],
             "roof_share": self.roof_share,
             "read_ratio": self.read_ratio,
-            "bytes_moved": self.bytes_moved,
-            "bytes_per_element": self.bytes_per_element,
-            "relative_error": self.relative_error,
             "eager_s": statistics.median(self.eager_s) if self.eager_s else None,
-            "timing": self.timing,
-            "eager_reason": self.eager_reason,
-            "cycled_nbytes": self.cycled_nbytes,
-            "may_be_cached": self.may_be_cached,
-            "clocks": None if self.clocks is None else asdict(self.clocks),
         }
 
 

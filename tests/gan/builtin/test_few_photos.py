@@ -17,9 +17,7 @@ from dance.data.common.picture import Fit, fit_image
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.base import build
-from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.nodes.augment import augment_images, mirror_images
 from dance.gan.builtin.nodes.batches import Batches
 from dance.gan.builtin.nodes.node import DNode, build_discriminator_optimizer
@@ -154,16 +152,7 @@ def test_strips_have_the_colour_of_the_border(mode: str) -> None:
     assert cropped[14:26, 0].max() < 60  # the light ends are gone
 
 
-def test_mlp_is_doubted_for_colour_photos_only() -> None:
-    assert "dcgan" in (suitability_warning(RunConfig(), (3, 32, 32)) or "")
-    assert suitability_warning(RunConfig(model="dcgan"), (3, 32, 32)) is None
-    assert suitability_warning(RunConfig(), (1, 28, 28)) is None
-    assert suitability_warning(RunConfig(algorithm="gaussians"), (3, 32, 32)) is None
-
-
-def test_large_photos_are_doubted_and_get_a_size_to_train_with(tmp_path: Path) -> None:
-    for model in ("mlp", "dcgan"):
-        assert "--image-size" in (suitability_warning(RunConfig(model=model), (3, 480, 640)) or "")
+def test_large_photos_get_a_size_to_train_with(tmp_path: Path) -> None:
     for name, size in (("a", (640, 480)), ("b", (480, 640))):
         Image.new("RGB", size).save(tmp_path / f"{name}.png")
     with pytest.raises(DanceError, match="--image-size 32 "):

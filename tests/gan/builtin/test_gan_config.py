@@ -8,12 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig, run
 from dance.gan.builtin.config.image_blocks import codec_text, image_block
-from dance.gan.builtin.config.named_settings import read_config_file
+from dance.gan.builtin.config.named_settings import parse_setting, read_config_file
 from dance.gan.builtin.config.validation import validate
 
 
@@ -61,8 +62,8 @@ from dance.gan.builtin.config.validation import validate
         ({"d_optimizer": "lion"}, ["--d-optimizer", "lion", "block-adam"]),
         ({"rounds": 0}, ["rounds", "0"]),
         ({"batch_size": 0}, ["--batch-size", "0"]),
-        ({"d_learning_rate": -1.0}, ["--d-learning-rate", "-1.0", "0.001"]),
-        ({"g_learning_rate": float("inf")}, ["--g-learning-rate", "inf", "0.001"]),
+        ({"d_learning_rate": -1.0}, ["--d-learning-rate", "-1.0", "> 0"]),
+        ({"g_learning_rate": float("inf")}, ["--g-learning-rate", "inf"]),
         ({"evaluate_images": 1}, ["--evaluate-images", "2", "1"]),
         ({"ema": 1.0}, ["ema", "1.0"]),
         ({"beta1": 1.5}, ["beta1", "1.5"]),
@@ -74,7 +75,7 @@ from dance.gan.builtin.config.validation import validate
         ({"d_decay_rounds": -1}, ["--d-decay-rounds", "-1"]),
         ({"device": "cuda"}, ["device", "cuda", "cpu"]),
         ({"algorithm": "gossip-gan", "g_nodes": 2}, ["--g-nodes", "2", "--g-nodes 1"]),
-        ({"flgan": FlganConfig(participation=0.0)}, ["flgan.participation", "0.0", "0.5"]),
+        ({"flgan": FlganConfig(participation=0.0)}, ["flgan.participation", "> 0.0, got 0.0"]),
         ({"flgan": FlganConfig(participation=0.5, deltas=True)}, ["0.5", "deltas"]),
         ({"flgan": FlganConfig(weights="votes")}, ["flgan.weights", "votes", "fegan"]),  # type: ignore[arg-type]
         ({"gossipgan": GossipganConfig(period=0)}, ["gossipgan.period", "0"]),
@@ -134,10 +135,10 @@ def test_a_config_survives_json() -> None:
     assert RunConfig.from_json(config.to_json()) == config
     with pytest.raises(ValueError, match="colour"):
         RunConfig.from_json({"colour": 1})
-    with pytest.raises(ValueError, match="d_widths is 5"):
-        RunConfig.from_json({"d_widths": 5})
-    with pytest.raises(ValueError, match="codecs is 'int8'"):
-        RunConfig.from_json({"codecs": "int8"})
+    with pytest.raises(ValueError, match="d-widths: expected a list, got 5"):
+        validate(RunConfig.from_json({"d_widths": 5}))
+    with pytest.raises(ValueError, match="codecs: expected an object, got 'int8'"):
+        validate(RunConfig.from_json({"codecs": "int8"}))
 
 
 KINDS = {
@@ -261,3 +262,43 @@ def test_one_image_one_scale() -> None:
     decoded = dance.decode(dance.encode(images, codec_text("sign:block=image", 64)))
     for image, back in zip(images, decoded, strict=True):
         torch.testing.assert_close(back.abs(), image.abs().mean().expand(1, 8, 8))
+
+
+@pytest.mark.parametrize(
+    ("name", "written", "value"),
+    [
+        ("ema", ".5", 0.5),
+        ("rounds", "20", 20),
+        ("timeout", 60, 60.0),
+        ("mirror", "True", True),
+        ("image_size", "None", None),
+        ("image_range", "-160 240", [-160.0, 240.0]),
+        ("g_widths", 8, [8]),
+        ("experts.plan", "thumbnails", "kinds"),
+        ("table", "caf\udce9.json", "caf\udce9.json"),
+        ("data", "None", "None"),
+    ],
+)
+def test_a_setting_may_be_written_as_on_the_command_line(name, written, value):
+    assert parse_setting(name, written, "here") == value
+
+
+@pytest.mark.parametrize(
+    ("name", "written", "problem"),
+    [
+        ("rounds", 1.5, "expected a whole number, got 1.5"),
+        ("rounds", True, "expected a whole number, got True"),
+        ("epsilon", "nan", "got nan"),
+        ("g_widths", [8, 0], "expected a whole number >= 1, got 0"),
+        ("augment", "color", "unknown 'color'; choose from colour, shift, cutout"),
+    ],
+)
+def test_a_setting_of_another_type_is_named_with_its_value(name, written, problem):
+    with pytest.raises(ValueError, match=f"here: {name}: .*{problem}"):
+        parse_setting(name, written, "here")
+
+
+def test_a_rate_from_a_sweep_of_numpy_is_valid():
+    validate(RunConfig(d_learning_rate=np.logspace(-4, -3, 2)[0]))
+    with pytest.raises(ValueError, match="--rounds: expected a whole number, got '20'"):
+        validate(RunConfig(rounds="20"))

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dance.base.files import explain_write_errors, write_atomic
+from dance.base.records import convert
 from dance.base.write_text import escape_invisible
 from dance.codecs import Codec
 from dance.codecs.base import HEADER_NBYTES
@@ -31,29 +32,17 @@ _CHECKSUM_NBYTES = 32
 _MAX_JSON_NBYTES = 1 << 20
 _MAX_PACKETS = 16
 _MAX_FILE_NBYTES = 1 << 30
-_MAX_NUMBER = 1 << 40
 _ARCHIVE_MAGICS = (b"PK\x03\x04", b"\x1f\x8b", b"7z\xbc\xaf", b"Rar!")  # zip, gzip, 7z, rar
-_NOUNS = {
-    "summary": "summary",
-    "plan": "plan",
-    "generator": "generator",
-    "private": "private generator",
-    "gaussians": "file of Gaussians",
-}
-_HOW_TO_MAKE = {
-    "summary": "a node makes it by `dance by-hand summary`",
-    "plan": "the hub makes it by `dance by-hand plan`",
-    "generator": "a node makes it by `dance by-hand train`",
-    "private": "a node makes it by `dance by-hand private`",
-    "gaussians": "a node makes it by `dance by-hand gaussians`",
-}
+# For messages: the noun of each kind of file, and the command that makes it.
+_NOUNS = {kind: kind for kind in KINDS} | {"private": "private generator", "gaussians": "file of Gaussians"}
+_COMMANDS = {kind: kind for kind in KINDS} | {"generator": "train"}
 
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, kw_only=True)
 class File:
-    """A message that was read. All of it is untrusted: use `read_field` and `read_packet`."""
+    """A message that was read. All of it is untrusted: use `parse` and `read_packet`."""
 
     path: Path
     kind: str
@@ -71,17 +60,12 @@ class File:
         """The name of this kind of file in error messages."""
         return _NOUNS[self.kind]
 
-    def read_field(
-        self, name: str, field_type: type[_T], minimum: float = 0, maximum: float = _MAX_NUMBER
-    ) -> _T:
-        """Returns a metadata field. Raises DanceError if it has another type, or is a number out of range."""
-        value: object = self.metadata.get(name)
-        if field_type is float and type(value) is int and abs(value) <= maximum:
-            value = float(value)
-        is_out_of_range = isinstance(value, (int, float)) and not minimum <= value <= maximum
-        if type(value) is not field_type or is_out_of_range:
-            raise self.make_error(f"{name} is {value!r}")
-        return value
+    def parse(self, record_type: type[_T]) -> _T:
+        """Returns the fields of the metadata that a record has. Raises DanceError for an invalid one."""
+        try:
+            return convert(self.metadata, record_type)
+        except ValueError as error:
+            raise self.make_error(str(error)) from None
 
     def read_packet(self, index: int, codec: Codec, shape: Sequence[int]) -> Packet:
         """Returns a packet. Raises DanceError unless it is valid float32 of this shape, in this codec."""
@@ -149,7 +133,7 @@ def read(path: str | Path, kind: str | None = None) -> File:
     if kind is not None and kind != file.kind:
         raise DanceError(
             f"{escape_invisible(path)} is a {file.noun}, and a {_NOUNS[kind]} is needed here; "
-            f"{_HOW_TO_MAKE[kind]}"
+            f"`dance by-hand {_COMMANDS[kind]}` makes it"
         )
     return _parse_body(file, body, json_end, num_packets)
 

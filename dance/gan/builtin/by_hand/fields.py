@@ -1,13 +1,17 @@
 """Metadata that several kinds of offline files have: names, classes, and the shape and conversion of images.
 
-A file comes from another site. So the functions that read a field raise DanceError if it is invalid.
+A file comes from another site. So it is read by `File.parse`, into records that check their fields.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Literal
 
+from msgspec import Meta
+
+from dance.base.records import Finite
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
 from dance.data.common.images import format_shape, get_class_names, suggest_image_size
@@ -20,41 +24,60 @@ from dance.gan.builtin.nodes.node_data import check_labels
 CONVERSION_SETTINGS = ("image_size", "image_fit", "image_channels", "image_range")
 MAX_IMAGE_SIDE = 4096
 _MAX_NAME_LENGTH = 100
-_MAX_CLASSES = 1000
+_MAX_CLASSES = 1000  # in a summary, a plan and its generators
+
+_Side = Annotated[int, Meta(ge=1, le=MAX_IMAGE_SIDE)]
 
 
-def check_name(name: str) -> None:
-    """Raises ValueError if the user's name for a node is invalid."""
-    if not _is_valid_name(name):
-        raise ValueError(f"--name: {name!r} must be 1 to {_MAX_NAME_LENGTH} visible characters")
+@dataclass(frozen=True, kw_only=True)
+class NodeFields:
+    """The fields of all files. `range` has black and white in images of more than 8 bits."""
+
+    name: str
+    shape: tuple[Literal[1, 3], _Side, _Side]
+    range: tuple[Finite, Finite] | None = None
+    image_size: int | None = None
+    image_fit: Literal["crop", "pad"] = "crop"
+    image_channels: int | None = None
+    image_range: tuple[Finite, Finite] | None = None
+
+    def __post_init__(self) -> None:
+        check_name(self.name, "name")
+        for bounds in (self.range, self.image_range):
+            if bounds is not None and bounds[0] >= bounds[1]:
+                raise ValueError(f"black and white are {bounds}")
+        channels, height, _ = self.shape
+        if self.image_size not in (None, height) or self.image_channels not in (None, channels):
+            raise ValueError(f"image_size and image_channels are {self.image_size} and {self.image_channels}")
+
+    @property
+    def conversion(self) -> RunConfig:
+        """A config with the settings that converted the node's images to their shape."""
+        return RunConfig(**{name: getattr(self, name) for name in CONVERSION_SETTINGS})
 
 
-def read_name(file: File) -> str:
-    """Returns the name of the node that wrote the file."""
-    return parse_name(file, file.metadata.get("name"))
+@dataclass(frozen=True, kw_only=True)
+class ClassFields:
+    """The class names in a summary, a plan or a generator. There are none without labels."""
+
+    classes: Annotated[tuple[str, ...], Meta(max_length=_MAX_CLASSES)] = ()
+
+    def __post_init__(self) -> None:
+        if len(set(self.classes)) < len(self.classes):
+            raise ValueError("one of its classes comes twice")
 
 
-def parse_name(file: File, value: object) -> str:
-    """Returns a value from the file's metadata as the name of a node."""
-    if not isinstance(value, str) or not _is_valid_name(value):
-        raise file.make_error(f"a name is {value!r}")
-    return value
+@dataclass(frozen=True, kw_only=True)
+class SummaryFields(NodeFields):
+    """The fields of a summary, which its plan repeats."""
+
+    images: Annotated[int, Meta(ge=1, le=1 << 40)]
 
 
-def _is_valid_name(text: str) -> bool:
-    """Returns whether the text is one short printable line, without spaces at its ends."""
-    return 0 < len(text) <= _MAX_NAME_LENGTH and text == text.strip() and escape_invisible(text) == text
-
-
-def read_classes(file: File) -> tuple[str, ...]:
-    """Returns the class names in a summary, a plan or a generator. There are none without labels."""
-    if "classes" not in file.metadata:
-        return ()
-    classes = file.read_field("classes", list)
-    are_strings = all(isinstance(name, str) for name in classes)
-    if not are_strings or len(set(classes)) != len(classes) or len(classes) > _MAX_CLASSES:
-        raise file.make_error(f"its classes are not up to {_MAX_CLASSES:,} different names")
-    return tuple(classes)
+def check_name(name: str, source: str = "--name") -> None:
+    """Raises ValueError unless a node's name is one short printable line, without spaces at its ends."""
+    if not 0 < len(name) <= _MAX_NAME_LENGTH or name != escape_invisible(name).strip():
+        raise ValueError(f"{source}: {name!r} must be 1 to {_MAX_NAME_LENGTH} visible characters")
 
 
 def list_classes(images: ImageData) -> tuple[str, ...]:
@@ -74,63 +97,22 @@ def list_nonempty_classes(images: ImageData) -> list[str]:
     return [names[label] for label in sorted(set(images.labels.tolist()))]
 
 
-def read_shape(file: File) -> tuple[int, int, int]:
-    """Returns the channels, height and width of the images."""
-    shape = file.read_field("shape", list)
-    if len(shape) != 3 or not all(type(size) is int and 1 <= size <= MAX_IMAGE_SIDE for size in shape):
-        raise file.make_error(f"shape is {shape!r}")
-    channels, height, width = shape
-    if channels not in (1, 3):
-        raise file.make_error(f"images have {channels} channels")
-    return channels, height, width
-
-
-def read_range(file: File, name: str) -> tuple[float, float] | None:
-    """Returns the values of black and white in the field `name`, or None if it has none."""
-    bounds = file.metadata.get(name)
-    if bounds is None:
-        return None
-    if isinstance(bounds, list) and len(bounds) == 2:
-        low, high = bounds
-        are_numbers = type(low) in (int, float) and type(high) in (int, float)
-        if are_numbers and -sys.float_info.max <= low < high <= sys.float_info.max:
-            return float(low), float(high)
-    raise file.make_error(f"{name} is {bounds!r}")
-
-
 def describe_images(images: ImageData, config: RunConfig) -> dict[str, object]:
     """Returns a file's metadata about the images: shape, value range, and how they were converted."""
-    value_range = None if images.value_range is None else list(images.value_range)
-    conversion = {name: value for name, value in config.to_json().items() if name in CONVERSION_SETTINGS}
-    return {"shape": list(images.shape), "range": value_range, **conversion}
-
-
-def read_conversion(file: File, shape: Sequence[int]) -> RunConfig:
-    """Returns a config with the settings that converted a node's images to their shape."""
-    channels, height, _ = shape
-    image_size = file.metadata.get("image_size")
-    image_channels = file.metadata.get("image_channels")
-    if image_size not in (None, height) or image_channels not in (None, channels):
-        raise file.make_error(f"image_size and image_channels are {image_size!r} and {image_channels!r}")
-    default_fit = "crop" if file.kind == "private" else None  # Private files of 0.2.0 lack this field.
-    image_fit = file.metadata.get("image_fit", default_fit)
-    image_range = read_range(file, "image_range")
-    if image_fit not in ("crop", "pad"):
-        raise file.make_error(f"image_fit is {image_fit!r}")
-    return RunConfig(
-        image_size=image_size, image_fit=image_fit, image_channels=image_channels, image_range=image_range
-    )
+    conversion = {name: getattr(config, name) for name in CONVERSION_SETTINGS}
+    return {"shape": images.shape, "range": images.value_range, **conversion}
 
 
 def read_common_format(files: Sequence[File]) -> tuple[tuple[int, int, int], tuple[float, float] | None]:
     """Returns the shape and the range of all files' images. Raises DanceError if they differ."""
     # Private files of 0.2.0 have no range. They come last, and take that of the others.
     reference, *other_files = sorted(files, key=lambda file: "range" not in file.metadata)
-    shape = read_shape(reference)
-    value_range = read_range(reference, "range")
+    shape = reference.parse(NodeFields).shape
+    value_range = reference.parse(NodeFields).range
     for file in other_files:
-        file_shape = read_shape(file)
-        file_range = read_range(file, "range") if "range" in file.metadata else value_range
+        fields = file.parse(NodeFields)
+        file_shape = fields.shape
+        file_range = fields.range if "range" in file.metadata else value_range
         if file_shape != shape:
             file_format = format_shape(file_shape)
             reference_format = format_shape(shape)

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
+from typing import Annotated
 
 import torch
+from msgspec import Meta
 from torch import Tensor
 
 import dance
+from dance.base.records import PositiveInt
 from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
@@ -26,11 +29,11 @@ from dance.errors import DanceError
 from dance.gan.builtin.algorithms.gaussians import RANK, Hub, fit_node
 from dance.gan.builtin.by_hand.container import File, prepare_output, write
 from dance.gan.builtin.by_hand.fields import (
+    NodeFields,
     check_name,
     describe_images,
     list_classes,
     list_nonempty_classes,
-    read_shape,
 )
 from dance.gan.builtin.by_hand.node import load_unprotected_images
 from dance.gan.builtin.config import RunConfig
@@ -44,6 +47,13 @@ from dance.gan.common.torch_defaults import plain_torch
 KIND = "gaussians"
 
 _LABEL_COLUMN = 1
+
+
+@dataclass(frozen=True)
+class _Fields:
+    classes: list[str]
+    clusters: PositiveInt
+    rank: Annotated[int, Meta(ge=1, le=RANK)]
 
 
 @plain_torch()
@@ -105,7 +115,7 @@ def gaussians(
 
 def merge_gaussians(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
     """Merges files of one image shape. Returns the generator, and the names of the classes with images."""
-    shape = read_shape(files[0])
+    shape = files[0].parse(NodeFields).shape
     fits = []
     cluster_names_by_file = []
     listed_classes: list[str] = []
@@ -135,21 +145,18 @@ def merge_gaussians(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
 
 def _read_fit(file: File, shape: tuple[int, int, int]) -> tuple[dict[str, Tensor], list[str]]:
     """Returns a file's fit, without unused rows, and its class names. Raises DanceError if it is invalid."""
-    max_clusters = len(file.raw) // math.prod(shape)  # A cluster's mean takes one byte per element.
-    layout = Layout(
-        shape=shape,
-        clusters=file.read_field("clusters", int, minimum=1, maximum=max_clusters),
-        rank=file.read_field("rank", int, minimum=1, maximum=RANK),
-    )
+    fields = file.parse(_Fields)
+    if fields.clusters * math.prod(shape) > len(file.raw):  # A cluster's mean takes one byte per element.
+        raise file.make_error(f"clusters is {fields.clusters}")
+    layout = Layout(shape=shape, clusters=fields.clusters, rank=fields.rank)
     fit = {}
     for index, (key, tensor_shape) in enumerate(layout.shapes.items()):
         fit[key] = decode_packet(file.read_packet(index, CODECS[key], tensor_shape))
-    classes = file.read_field("classes", list)
     counts, labels = fit["clusters"].T
-    valid_labels = {0, *range(len(classes))}  # Without classes all labels are 0.
-    if not valid_labels.issuperset(labels.tolist()) or not all(isinstance(name, str) for name in classes):
+    valid_labels = {0, *range(len(fields.classes))}  # Without classes all labels are 0.
+    if not valid_labels.issuperset(labels.tolist()):
         raise file.make_error("its clusters have unknown classes")
-    return {key: tensor[counts > 0] for key, tensor in fit.items()}, classes
+    return {key: tensor[counts > 0] for key, tensor in fit.items()}, fields.classes
 
 
 def _name_clusters(fit: Mapping[str, Tensor], classes: Sequence[str]) -> list[str]:

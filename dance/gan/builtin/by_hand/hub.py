@@ -23,7 +23,7 @@ from dance.gan.builtin.algorithms.experts.hub import Hub
 from dance.gan.builtin.algorithms.moments.generator import PrivateGenerator
 from dance.gan.builtin.algorithms.moments.terms import describe_guarantee
 from dance.gan.builtin.by_hand.container import File, read
-from dance.gan.builtin.by_hand.fields import read_common_format, read_conversion
+from dance.gan.builtin.by_hand.fields import NodeFields, read_common_format
 from dance.gan.builtin.by_hand.gaussians import KIND as GAUSSIANS
 from dance.gan.builtin.by_hand.gaussians import merge_gaussians
 from dance.gan.builtin.by_hand.node_plan import index_by_name, read_plan, read_sketches
@@ -38,8 +38,9 @@ from dance.gan.builtin.nodes.network import HUB, decode_packet
 from dance.gan.builtin.nodes.node_data import make_image_fit
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.folder import RunFolder
+from dance.gan.builtin.output.migration import RELATIVE
 from dance.gan.builtin.output.rows import file_row, make_line
-from dance.gan.builtin.output.trained import RELATIVE, export_run
+from dance.gan.builtin.output.trained import export_run
 from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.stopping import Stop
 from dance.gan.common.torch_defaults import plain_torch
@@ -283,11 +284,8 @@ def _copy_inputs(inputs: _Inputs, folder: Path) -> None:
 
 def _load_real_data(data: str | Path | ImageData, file: File, shape: tuple[int, int, int]) -> ImageData:
     """Loads the hub's real images, converted like those of `file`. Raises ValueError for another shape."""
-    if isinstance(data, ImageData):
-        images = data
-    else:
-        conversion = read_conversion(file, shape)
-        images = load(data, make_image_fit(conversion))
+    fit = make_image_fit(file.parse(NodeFields).conversion)
+    images = data if isinstance(data, ImageData) else load(data, fit)
     if images.shape != shape:
         raise ValueError(
             f"--data: images in {escape_invisible(images.name)} are {format_shape(images.shape)}, and the "

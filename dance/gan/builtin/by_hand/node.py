@@ -41,22 +41,22 @@ from dance.gan.builtin.algorithms.standalone import local_round
 from dance.gan.builtin.by_hand.container import File, prepare_output, read, write
 from dance.gan.builtin.by_hand.fields import (
     CONVERSION_SETTINGS,
+    NodeFields,
+    SummaryFields,
     check_name,
     describe_images,
     list_nonempty_classes,
-    read_conversion,
 )
 from dance.gan.builtin.by_hand.node_plan import NodePlan, read_plan
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.models.gaussians import CODECS
 from dance.gan.builtin.nodes.network import HUB, NONE, decode_packet, encode_packet
 from dance.gan.builtin.nodes.node_data import NodeData, RunData, make_image_fit
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.trained import RELATIVE
+from dance.gan.builtin.output.migration import RELATIVE
 from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.resuming import Start
 from dance.gan.builtin.runner.stopping import Stop
@@ -111,10 +111,6 @@ def summary(
     validate(replace(config, conditional=False), world_size=False)
     images = load_unprotected_images(data, config)
     say(f"{escape_invisible(name)}: {describe_dataset(images)}")
-    # The hub chooses the model, so warn only of images that would not suit even a convolutional one.
-    warning = suitability_warning(replace(config, model="dcgan"), images.shape)
-    if warning:
-        say(warning)
     with use_torch_threads(1):
         centres, counts = summarise(thumbnails(images.images), CLUSTERS, SUMMARY_SEED)
     metadata = {"name": name, "images": len(images.images), **describe_images(images, config)}
@@ -180,7 +176,7 @@ def train(
     plan_file = read(plan, "plan")
     node_plan = read_plan(plan_file)
     node_plan = replace(node_plan, config=replace(node_plan.config, device=device))
-    images = load_unprotected_images(data, read_conversion(plan_file, node_plan.shape))
+    images = load_unprotected_images(data, plan_file.parse(NodeFields).conversion)
     say(f"{escape_invisible(node_plan.name)}: {describe_dataset(images)}")
     if node_plan.classes:
         images = _relabel(images, node_plan.classes)
@@ -259,7 +255,7 @@ def _find_mismatch(
     if images.shape != plan_shape:
         return f"they are {format_shape(images.shape)}, and the plan is for {format_shape(plan_shape)}"
     num_images = len(images.images)
-    num_planned_images = plan_file.read_field("images", int)
+    num_planned_images = plan_file.parse(SummaryFields).images
     if num_images != num_planned_images:
         return f"they are {num_images:,}, and the plan is for {num_planned_images:,}"
     count_error = (image_summary.counts - plan_summary.counts).abs().sum()
@@ -292,7 +288,7 @@ def _write_generator(
     packets += [dance.encode(tensor, CODECS[name]) for name, tensor in expert.fitted.items()]
     metadata = plan.to_json()
     for name in CONVERSION_SETTINGS:
-        metadata[name] = plan_file.metadata.get(name)
+        metadata[name] = getattr(plan_file.parse(NodeFields), name)
     metadata[RELATIVE] = True  # Files without this mark are sampled as earlier versions did.
     write(out, "generator", metadata, packets)
 

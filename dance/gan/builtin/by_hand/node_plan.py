@@ -9,14 +9,17 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Annotated, Any
 
+from msgspec import Meta
+
+from dance.base.records import PositiveInt
 from dance.base.write_text import escape_invisible
 from dance.codecs import Codec
 from dance.data.common.images import format_shape
 from dance.errors import DanceError
 from dance.gan.builtin.by_hand.container import File
-from dance.gan.builtin.by_hand.fields import parse_name, read_classes, read_name, read_range, read_shape
+from dance.gan.builtin.by_hand.fields import ClassFields, NodeFields, check_name
 from dance.gan.builtin.config import MODELS, RunConfig
 from dance.gan.builtin.config.model_specs import model_of
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
@@ -28,8 +31,6 @@ from dance.gan.builtin.nodes.network import decode_packet, parse_image_codec
 
 _MAX_NODES = 10_000
 _MAX_PARAMETERS = 1 << 27
-# The errors that arbitrary JSON values can cause when they are used as settings.
-_SETTING_ERRORS = (TypeError, ValueError, AttributeError, RuntimeError, OverflowError, MemoryError)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,55 +73,57 @@ class NodePlan:
             "run": self.run,
             "name": self.name,
             "number": self.number,
-            "names": list(self.names),
+            "names": self.names,
             "share": self.share,
-            "shape": list(self.shape),
-            "range": None if self.value_range is None else list(self.value_range),
+            "shape": self.shape,
+            "range": self.value_range,
             "settings": {name: settings[name] for name in OFFLINE_PLAN_FIELDS},
         }
         if self.classes:
-            metadata["classes"] = list(self.classes)
+            metadata["classes"] = self.classes
         return metadata
+
+
+@dataclass(frozen=True, kw_only=True)
+class _PlanFields(NodeFields):
+    run: str
+    names: Annotated[tuple[str, ...], Meta(min_length=2, max_length=_MAX_NODES)]
+    number: PositiveInt
+    share: Annotated[float, Meta(ge=0, le=1)]
+    settings: dict[str, Any]
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name in self.names:
+            check_name(name, "names")
+        if not self.number <= len(set(self.names)) == len(self.names):
+            raise ValueError(f"it is number {self.number} of the names {self.names}")
+        if differences := set(self.settings) ^ set(OFFLINE_PLAN_FIELDS):
+            raise ValueError(f"settings that differ are {sorted(differences)}")
 
 
 def read_plan(file: File) -> NodePlan:
     """Returns the plan in a plan file or a generator file."""
-    names = tuple(parse_name(file, value) for value in file.read_field("names", list))
-    if not 2 <= len(names) <= _MAX_NODES or len(set(names)) < len(names):
-        raise file.make_error(f"names are {names!r}")
-    shape = read_shape(file)
-    classes = read_classes(file)
-    settings = file.read_field("settings", dict)
-    if set(settings) != set(OFFLINE_PLAN_FIELDS):
-        raise file.make_error(f"settings that differ are {sorted(set(settings) ^ set(OFFLINE_PLAN_FIELDS))}")
+    fields = file.parse(_PlanFields)
+    classes = file.parse(ClassFields).classes
     try:
-        config = RunConfig.from_json({**settings, "algorithm": "experts", "d_nodes": len(names)})
-        config = replace(config, conditional=bool(classes), num_classes=len(classes))
-        _check_setting_types(config)
-        check_offline_config(config, shape)
-    except _SETTING_ERRORS as error:
+        config = RunConfig.from_json({**fields.settings, "algorithm": "experts"})
+        config = replace(
+            config, d_nodes=len(fields.names), conditional=bool(classes), num_classes=len(classes)
+        )
+        check_offline_config(config, fields.shape)
+    except (TypeError, ValueError, RuntimeError, OverflowError, MemoryError) as error:  # of huge networks
         raise file.make_error(str(error)) from None
     return NodePlan(
-        run=file.read_field("run", str),
-        names=names,
-        number=file.read_field("number", int, minimum=1, maximum=len(names)),
-        share=file.read_field("share", float, minimum=0, maximum=1),
-        shape=shape,
-        value_range=read_range(file, "range"),
+        run=fields.run,
+        names=fields.names,
+        number=fields.number,
+        share=fields.share,
+        shape=fields.shape,
+        value_range=fields.range,
         config=config,
         classes=classes,
     )
-
-
-def _check_setting_types(config: RunConfig) -> None:
-    """Raises ValueError if a setting has another type than its default. An int may stand for a float."""
-    defaults = RunConfig()
-    for name in OFFLINE_PLAN_FIELDS:
-        value = getattr(config, name)
-        default = getattr(defaults, name)
-        is_int_for_float = type(default) is float and type(value) is int
-        if default is not None and type(value) is not type(default) and not is_int_for_float:
-            raise ValueError(f"{name} is {value!r}")
 
 
 def check_offline_config(config: RunConfig, shape: Sequence[int]) -> None:
@@ -169,7 +172,7 @@ def index_by_name(files: Sequence[File]) -> dict[str, File]:
     """Returns the files by the names of their nodes, sorted by name. Copies of a file count once."""
     files_by_name: dict[str, File] = {}
     for file in files:
-        name = read_plan(file).name if file.kind == "generator" else read_name(file)
+        name = read_plan(file).name if file.kind == "generator" else file.parse(NodeFields).name
         first_file = files_by_name.setdefault(name, file)
         if first_file.digest != file.digest:
             remedy = (

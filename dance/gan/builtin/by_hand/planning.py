@@ -25,18 +25,16 @@ from dance.gan.builtin.algorithms.experts.summary import CLUSTERS
 from dance.gan.builtin.by_hand.container import File, read, write
 from dance.gan.builtin.by_hand.fields import (
     CONVERSION_SETTINGS,
-    read_classes,
+    ClassFields,
+    SummaryFields,
     read_common_format,
-    read_conversion,
 )
 from dance.gan.builtin.by_hand.node import SummaryPackets, read_summary
 from dance.gan.builtin.by_hand.node_plan import NodePlan, check_offline_config, index_by_name
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.defaults import with_learning_rates, with_model_defaults
 from dance.gan.builtin.config.model_specs import model_of
-from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS, refusal
-from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.builtin.nodes.network import HUB, NONE, encode_packet
 from dance.gan.common.torch_defaults import plain_torch
@@ -87,9 +85,6 @@ def plan(
     config = replace(config, conditional=bool(classes), num_classes=len(classes))
     config = with_model_defaults(config, named)
     check_offline_config(config, shape)
-    warning = suitability_warning(config, shape)
-    if warning:
-        say(warning)
     # The run's id, the node's number and its share are filled in later.
     template = NodePlan(
         run="",
@@ -107,12 +102,9 @@ def plan(
 def _write_plans(template: NodePlan, files: Sequence[File], folder: Path) -> dict[str, Path]:
     """Completes and writes the plan of each summary's node. Returns the paths by node name."""
     config = template.config
-    image_counts = [file.read_field("images", int, minimum=1) for file in files]
+    image_counts = [file.parse(SummaryFields).images for file in files]
     _check_image_counts(config, template.names, image_counts)
-    summaries = {}
-    for number, file in enumerate(files, start=1):
-        read_conversion(file, template.shape)  # This validates the settings that are copied below.
-        summaries[number] = read_summary(file, template.shape)
+    summaries = {number: read_summary(file, template.shape) for number, file in enumerate(files, start=1)}
     hub = Hub(config, template.shape, image_counts)
     weights = _compute_weights(hub, summaries)
     run_id = _derive_run_id(template, files)
@@ -121,7 +113,7 @@ def _write_plans(template: NodePlan, files: Sequence[File], folder: Path) -> dic
         node_plan = replace(template, run=run_id, number=number, share=float(hub.shares[number - 1]))
         metadata = node_plan.to_json()
         for name in ("images", *CONVERSION_SETTINGS):
-            metadata[name] = file.metadata.get(name)
+            metadata[name] = getattr(file.parse(SummaryFields), name)
         weights_packet = encode_packet(weights[number], NONE, config.seed, 0, HUB, f"{WEIGHT}.{number}")
         write(paths[node_plan.name], "plan", metadata, [weights_packet, *summaries[number]])
     return paths
@@ -175,7 +167,7 @@ def _merge_classes(files: Sequence[File], config: RunConfig) -> tuple[str, ...]:
     labelled_paths = []
     unlabelled_paths = []
     for file in files:
-        classes = read_classes(file)
+        classes = file.parse(ClassFields).classes
         all_classes.extend(adopt_spellings(classes, all_classes))
         if classes:
             labelled_paths.append(escape_invisible(file.path))

@@ -13,13 +13,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Annotated
 
 import torch
+from msgspec import Meta
 from torch import Tensor
 
 import dance
+from dance.base.records import Count
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData, load
 from dance.data.common.images import format_shape
@@ -40,7 +43,7 @@ from dance.gan.builtin.algorithms.moments.terms import (
     params_of,
 )
 from dance.gan.builtin.by_hand.container import File, prepare_output, write
-from dance.gan.builtin.by_hand.fields import MAX_IMAGE_SIDE, check_name, describe_images, read_shape
+from dance.gan.builtin.by_hand.fields import MAX_IMAGE_SIDE, NodeFields, check_name, describe_images
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.validation import validate
@@ -52,13 +55,29 @@ from dance.gan.builtin.nodes.node_data import (
     hide_private_metadata,
     make_image_fit,
 )
-from dance.gan.builtin.output.trained import RELATIVE
+from dance.gan.builtin.output.migration import RELATIVE
 from dance.gan.common.torch_defaults import plain_torch
 
 KIND = "private"
 _MAX_CLASSES = 10_000
-_MAX_EPSILON = 1e300
 _COUNTS, _SHARES, _CENTRES, _FACTORS, _DIRECTIONS, _RESTS = range(6)  # the indices of the packets
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Fields(NodeFields):
+    classes: Annotated[tuple[str, ...], Meta(min_length=1, max_length=_MAX_CLASSES)]
+    held: Annotated[list[Count], Meta(min_length=1)]
+    parts: Annotated[int, Meta(ge=1, le=MOST_PARTS)]
+    directions: Annotated[int, Meta(ge=1, le=MOST_FREQUENCIES)]
+    epsilon: Annotated[float, Meta(ge=LEAST_EPSILON, le=1e300)]
+    delta: Annotated[float, Meta(ge=0, le=MOST_DELTA)]
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if max(self.held) >= len(self.classes) or len(set(self.held)) < len(self.held):
+            raise ValueError(f"it holds classes {self.held}")
+        if self.directions > math.prod(self.shape):
+            raise ValueError(f"directions is {self.directions}")
 
 
 @plain_torch()
@@ -164,35 +183,31 @@ def _select_classes(mixture: Fitted, class_indices: Tensor) -> Fitted:
 
 def load_private(file: File) -> tuple[PrivateGenerator, tuple[str, ...]]:
     """Returns the generator of one file, limited to the classes that its node has, and their names."""
-    shape = read_shape(file)
-    classes = _read_classes(file)
-    mixture, counts = _read_mixture(file, shape, len(classes))
+    fields = file.parse(_Fields)
+    mixture, counts = _read_mixture(file)
     class_indices = (counts > 0).nonzero().flatten()
     if len(class_indices) == 0:
         raise file.make_error("it counts no images")
     config = replace(_make_config([file]), d_nodes=1, num_classes=len(class_indices))
-    mixture = _merge_mixtures([_select_classes(mixture, class_indices)], [counts[class_indices]], shape)
-    class_names = tuple(classes[index] for index in class_indices.tolist())
-    return PrivateGenerator(config, shape, mixture), class_names
+    mixture = _merge_mixtures(
+        [_select_classes(mixture, class_indices)], [counts[class_indices]], fields.shape
+    )
+    class_names = tuple(fields.classes[index] for index in class_indices.tolist())
+    return PrivateGenerator(config, fields.shape, mixture), class_names
 
 
 def merge_private(files: Sequence[File]) -> tuple[PrivateGenerator, tuple[str, ...]]:
     """Returns the merged generator of files of one shape, and the names of its classes."""
-    shape = read_shape(files[0])
-    classes = _read_classes(files[0])
+    shape = files[0].parse(_Fields).shape
+    classes = files[0].parse(_Fields).classes
     for file in files:
-        if _read_classes(file) != classes:
+        if file.parse(_Fields).classes != classes:
             raise DanceError(
                 f"{escape_invisible(file.path)} has other classes than {escape_invisible(files[0].path)}; "
                 f"leave one out, or make it again with folders of the same names, empty ones where a class "
                 f"is missing"
             )
-    mixtures = []
-    counts_by_node = []
-    for file in files:
-        mixture, counts = _read_mixture(file, shape, len(classes))
-        mixtures.append(mixture)
-        counts_by_node.append(counts)
+    mixtures, counts_by_node = zip(*map(_read_mixture, files), strict=True)
     for name, total_count in zip(classes, torch.stack(counts_by_node).sum(0), strict=True):
         if total_count <= 0:
             raise DanceError(
@@ -204,31 +219,19 @@ def merge_private(files: Sequence[File]) -> tuple[PrivateGenerator, tuple[str, .
 
 def _make_config(files: Sequence[File]) -> RunConfig:
     """Returns the config of a run with the weakest guarantee of the files: nodes hold different images."""
-    epsilon = max(
-        file.read_field("epsilon", float, minimum=LEAST_EPSILON, maximum=_MAX_EPSILON) for file in files
-    )
-    delta = max(file.read_field("delta", float, minimum=0, maximum=MOST_DELTA) for file in files)
+    epsilon = max(file.parse(_Fields).epsilon for file in files)
+    delta = max(file.parse(_Fields).delta for file in files)
     return apply_implied_settings(
         RunConfig(epsilon=epsilon, delta=delta, partition=FOLDERS, d_nodes=len(files), simulate=True)
     )
 
 
-def _read_classes(file: File) -> tuple[str, ...]:
-    classes = file.read_field("classes", list)
-    if not 1 <= len(classes) <= _MAX_CLASSES or not all(isinstance(name, str) for name in classes):
-        raise file.make_error("its classes are not a list of names")
-    return tuple(classes)
-
-
-def _read_mixture(file: File, shape: tuple[int, int, int], num_classes: int) -> tuple[Fitted, Tensor]:
+def _read_mixture(file: File) -> tuple[Fitted, Tensor]:
     """Returns a node's mixture and its noisy number of images per class, with rows for all classes."""
-    class_indices = file.read_field("held", list)
-    are_in_range = all(type(index) is int and 0 <= index < num_classes for index in class_indices)
-    if not class_indices or not are_in_range or len(set(class_indices)) != len(class_indices):
-        raise file.make_error(f"it holds classes {class_indices!r}")
-    numel = math.prod(shape)
-    num_parts = file.read_field("parts", int, minimum=1, maximum=MOST_PARTS)
-    num_directions = file.read_field("directions", int, minimum=1, maximum=min(numel, MOST_FREQUENCIES))
+    fields = file.parse(_Fields)
+    class_indices = fields.held
+    num_classes = len(fields.classes)
+    numel = math.prod(fields.shape)
 
     def read_class_rows(packet_index: int, row_shape: Sequence[int], fill_value: float = 0.0) -> Tensor:
         """Decodes a packet into the rows of the node's classes, and fills the other rows."""
@@ -242,10 +245,10 @@ def _read_mixture(file: File, shape: tuple[int, int, int], num_classes: int) -> 
     counts[class_indices] = decode_packet(counts_packet).double().clamp(min=0)
     mixture = Fitted(
         # A class that the node lacks is never sampled from it; any positive shares will do.
-        shares=read_class_rows(_SHARES, (num_parts,), fill_value=1.0),
-        centres=read_class_rows(_CENTRES, (num_parts, num_directions)),
-        factors=read_class_rows(_FACTORS, (num_parts, num_directions, num_directions)),
-        directions=decode_packet(file.read_packet(_DIRECTIONS, FP16, (numel, num_directions))).double(),
+        shares=read_class_rows(_SHARES, (fields.parts,), fill_value=1.0),
+        centres=read_class_rows(_CENTRES, (fields.parts, fields.directions)),
+        factors=read_class_rows(_FACTORS, (fields.parts, fields.directions, fields.directions)),
+        directions=decode_packet(file.read_packet(_DIRECTIONS, FP16, (numel, fields.directions))).double(),
         rests=read_class_rows(_RESTS, (numel,)),
     )
     return mixture, counts

@@ -14,7 +14,7 @@ from dance.base.write_text import escape_invisible
 from dance.data.common.images import format_count, format_shape
 from dance.gan.builtin.algorithms.experts.summary import MIN_CLUSTER_SIZE, thumbnail_shape
 from dance.gan.builtin.by_hand.container import File, prepare_output, read
-from dance.gan.builtin.by_hand.fields import read_classes, read_name, read_shape
+from dance.gan.builtin.by_hand.fields import ClassFields, NodeFields, SummaryFields
 from dance.gan.builtin.by_hand.gaussians import merge_gaussians
 from dance.gan.builtin.by_hand.node import read_summary, read_weights
 from dance.gan.builtin.by_hand.node_plan import NodePlan, read_plan, read_sketches
@@ -64,7 +64,7 @@ def show(path: str | Path, picture: str | Path | None = None) -> str:
     description = _describe(file)
     lines = list(description.lines)
     if file.kind in ("summary", "plan", "generator"):
-        classes = read_classes(file)
+        classes = file.parse(ClassFields).classes
         if classes:
             lines.append(f"  classes   {escape_invisible(', '.join(classes))}")
     lines.append(f"  size      {len(file.raw):,} bytes")
@@ -90,10 +90,10 @@ def _describe(file: File) -> _Description:
 
 def _describe_private(file: File) -> _Description:
     """Gives the classes and the privacy guarantee, and draws samples."""
-    name = read_name(file)
+    fields = file.parse(NodeFields)
     generator, classes = load_private(file)
     lines = [
-        f"private generator of {name}: {format_shape(read_shape(file))}",
+        f"private generator of {fields.name}: {format_shape(fields.shape)}",
         f"  classes   {escape_invisible(', '.join(classes))}",
         f"  privacy   epsilon {generator.config.epsilon:g}, delta {generator.config.delta:g} for each image",
     ]
@@ -108,7 +108,7 @@ def _describe_gaussians(file: File) -> _Description:
     counts, _ = fit["clusters"].T
     images = generator.sample(_SAMPLES_PER_COLUMN * columns_for(len(classes)))
     lines = [
-        f"Gaussians of {read_name(file)}: {format_shape(generator.shape)}",
+        f"Gaussians of {file.parse(NodeFields).name}: {format_shape(generator.shape)}",
         f"  clusters  {len(counts)}, of {counts.min():,.0f} to {counts.max():,.0f} images each",
     ]
     return _Description(lines, images, classes)
@@ -116,18 +116,18 @@ def _describe_gaussians(file: File) -> _Description:
 
 def _describe_summary(file: File) -> _Description:
     """Gives the sizes of the clusters that have images, and draws their centres."""
-    name = read_name(file)
-    shape = read_shape(file)
-    centres, counts = read_summary(file, shape).decode()
-    num_images = file.read_field("images", int)
-    lines = [f"summary of {name}: {format_count(num_images, 'image')}, {format_shape(shape)}"]
+    fields = file.parse(SummaryFields)
+    centres, counts = read_summary(file, fields.shape).decode()
+    lines = [
+        f"summary of {fields.name}: {format_count(fields.images, 'image')}, {format_shape(fields.shape)}"
+    ]
     has_images = counts > 0
     if not has_images.any():
         lines.append(f"  clusters  none, as it has fewer than {MIN_CLUSTER_SIZE} images")
         return _Description(lines, None)
     count_list = ", ".join(f"{count:,.0f}" for count in counts[has_images].tolist())
     lines.append(f"  clusters  {int(has_images.sum())}, with these numbers of images: {count_list}")
-    return _Description(lines, centres[has_images].view(-1, *thumbnail_shape(shape)))
+    return _Description(lines, centres[has_images].view(-1, *thumbnail_shape(fields.shape)))
 
 
 def _describe_plan(file: File) -> _Description:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, get_args
 
 from dance.base.read_text import add_error_context, read_json, read_toml
+from dance.base.records import convert
 from dance.base.write_text import hash_text, make_file_name
 from dance.gan.builtin.config import ALGORITHMS, RunConfig
 from dance.gan.builtin.config.defaults import with_model_defaults
@@ -189,9 +190,9 @@ def _parse_method_text(text: str) -> Method:
     return _build_method(algorithm, settings, text)
 
 
-def _parse_method_table(table: object, source: str) -> Method:
+def _parse_method_table(table: Mapping[str, Any], source: str) -> Method:
     """Parses one entry of a file's list `methods`."""
-    if not isinstance(table, Mapping) or "algorithm" not in table:
+    if "algorithm" not in table:
         raise ValueError(f"compare: {source}: every method needs an `algorithm`, got {table!r}")
     settings = {
         name.replace("-", "_"): value
@@ -208,16 +209,13 @@ def _build_method(algorithm: str, settings: Mapping[str, Any], source: str) -> M
             f"compare: {source!r}: unknown algorithm {algorithm!r}; choose from {', '.join(ALGORITHMS)}"
         )
     algorithm = ALIASES.get(algorithm, algorithm)
-    hints = setting_types()
     changes = {}
     for name, value in settings.items():
         if name == "label":
             continue
-        if name not in hints:
-            raise ValueError(f"compare: {source!r}: {describe_unknown_setting(name)}")
         if name in _COMMON_SETTINGS:
             raise ValueError(f"compare: {source!r}: {name} is common to all methods; give it as a flag")
-        changes[name] = parse_setting(name, value, hints[name], f"compare: {source!r}")
+        changes[name] = parse_setting(name, value, f"compare: {source!r}")
     label = _clean_label(settings.get("label"), source)
     if not label:
         label = _default_label(algorithm, changes)
@@ -245,20 +243,16 @@ def _default_label(algorithm: str, changes: Mapping[str, object]) -> str:
     return f"{algorithm} {', '.join(assignments)}"
 
 
-def _read_method_tables(path: Path) -> list[object]:
+def _read_method_tables(path: Path) -> list[dict[str, Any]]:
     """Returns the list `methods` of a TOML or JSON file; a JSON file may also be just that list."""
-    if not path.exists():
-        raise ValueError(f"compare: {path} does not exist; it would hold a list of methods")
     with add_error_context("compare: "):
         values = read_json(path, _MAX_FILE_NBYTES) if path.suffix.lower() == ".json" else read_toml(path)
-    tables = values.get("methods") if isinstance(values, Mapping) else values
-    if not isinstance(tables, list):
-        raise ValueError(f"compare: {path}: expected a list `methods`, got {type(tables).__name__}")
-    if isinstance(values, Mapping):
-        stray_names = {"seeds", "jobs", *setting_types()} & set(values)
-        if stray_names:
-            raise ValueError(
-                f"compare: {path}: {min(stray_names)!r} beside the list `methods` does nothing; give it as a "
-                "flag or within a method"
-            )
-    return tables
+    if not isinstance(values, dict):
+        values = {"methods": values}
+    for name in sorted({"seeds", "jobs", *setting_types()} & values.keys()):
+        raise ValueError(
+            f"compare: {path}: {name!r} beside the list `methods` does nothing; give it as a flag or "
+            "within a method"
+        )
+    with add_error_context(f"compare: {path}: expected a list `methods` of tables: "):
+        return convert(values.get("methods"), list[dict[str, Any]])

@@ -17,21 +17,24 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal, get_args
+
+from msgspec import Meta
 
 from dance.base.moved import allow_former_names
-from dance.gan.builtin.config.migration import migrate_settings
+from dance.base.records import Count, Finite, NonNegative, Positive, PositiveInt
+from dance.gan.builtin.config.migration import migrate_attributes, migrate_settings
 from dance.gan.builtin.config.model_specs import MODEL_SPECS
 from dance.gan.builtin.config.settings import (
     MESSAGE_NAMES,
     AcganConfig,
     AlgorithmSettings,
+    Decay,
     ExpertsConfig,
     FlganConfig,
     GossipganConfig,
     MdganConfig,
     check_choice,
-    choices_of,
 )
 from dance.gan.builtin.config.specs import ALIASES, SPECS, Algorithm, AlgorithmSpec, Optimizer
 
@@ -41,7 +44,7 @@ Norm = Literal["none", "spectral", "layer"]
 Stack = Literal["off", "on", "auto"]
 Augmentation = Literal["colour", "shift", "cutout"]
 
-ALGORITHMS = choices_of(Algorithm)
+ALGORITHMS = tuple(name for name in get_args(Algorithm) if name not in ALIASES)
 # The models whose generators and discriminators can be combined.
 MODELS = tuple(name for name, spec in MODEL_SPECS.items() if not spec.sketches)
 
@@ -67,10 +70,10 @@ class RunConfig:
     private (differentially private), ac-gan, the baselines md-gan, fl-gan and gossip-gan, or standalone (all
     data in one place). By default `dance train` uses gaussians for small grey images and otherwise experts;
     Python uses ac-gan. Passing a flag whose default is "for networks" or for an algorithm selects that."""
-    d_nodes: int = 4
+    d_nodes: PositiveInt = 4
     """Number of discriminator nodes (D-Nodes), each with private data. For standalone it multiplies the batch
     size."""
-    rounds: int = 2000
+    rounds: PositiveInt = 2000
     """Rounds to train. Without --algorithm, it selects networks instead of gaussians."""
 
     data: str = "digits"
@@ -78,14 +81,14 @@ class RunConfig:
     partition: str = "iid"
     """Split of the images over the D-Nodes: iid, classes:2 (two classes per node), dirichlet:0.2 (skewed),
     or folders (each D-Node reads DATA/node-1, DATA/node-2, ... itself; FID compares with DATA/test)."""
-    image_size: int | None = None
+    image_size: Annotated[int, Meta(ge=4)] | None = None
     """Resize and centre-crop images to this many pixels per side. Without it, all must have one size."""
     image_fit: Literal["crop", "pad"] = "crop"
     """How --image-size makes images square: crop their centre, or pad them with their border's colour."""
     image_channels: int | None = None
     """Convert the images of a folder to 1 (grey) or 3 (colour) channels. By default they stay grey if all of
     them are grey."""
-    image_range: tuple[float, float] | None = None
+    image_range: tuple[Finite, Finite] | None = None
     """Values of black and white in arrays, masks and images of more than 8 bits, for example 0 4095 for 12
     bits or -160 240 for a window of a CT scan. By default they are inferred; if that fails, the error shows
     the range of the data."""
@@ -97,16 +100,16 @@ class RunConfig:
     `dance train` turns it on for the painter with colour images, unless --no-mirror is given."""
     conditional: bool = False
     """Give class labels to the generator and the discriminator. The data must be labelled."""
-    num_classes: int = 0
+    num_classes: Count = 0
     """Number of classes in a conditional run; 0 takes it from the data."""
-    label_shares: tuple[float, ...] = ()
+    label_shares: tuple[NonNegative, ...] = ()
     """Shares of the classes among the generated images of a conditional run. By default they are equal."""
 
-    epsilon: float | None = None
+    epsilon: Finite | None = None
     """Privacy budget per image: a node's messages are (epsilon, delta)-differentially private. 1 is strong
     and 10 is weak (docs/train/privacy.md). It selects --algorithm moments, where it defaults to 1. Other
     algorithms give no guarantee."""
-    delta: float = 1e-5
+    delta: Finite = 1e-5
     """Additive term of the guarantee of --epsilon. Keep it well below 1 / (images per node)."""
     secure_sums: bool = False
     """With --epsilon, use secure aggregation: the hub sees only the total, which needs less noise. All nodes
@@ -124,30 +127,30 @@ class RunConfig:
     d_norm: Norm | None = None
     """Normalization in the discriminator: none, spectral or layer. By default sngan uses spectral, and mlp
     and dcgan use none."""
-    latent: int = 64
+    latent: PositiveInt = 64
     """Length of the generator's noise vector."""
-    g_widths: tuple[int, ...] = (256, 256)
+    g_widths: tuple[PositiveInt, ...] = (256, 256)
     """Hidden widths of an mlp generator."""
-    d_widths: tuple[int, ...] = (256, 128)
+    d_widths: tuple[PositiveInt, ...] = (256, 128)
     """Hidden widths of an mlp discriminator."""
-    channels: int = 32
+    channels: PositiveInt = 32
     """Channels of dcgan (at its largest feature map) and of sngan."""
     attention: bool = False
     """Add a self-attention block to dcgan and sngan, at half the image's size or 32 pixels."""
-    grow_rounds: int = 0
+    grow_rounds: Count = 0
     """Rounds of progressive growing of sngan, from 4 to 7 pixels per side to the full size; 0 turns it off.
     It saves time with images of 64 pixels and more."""
-    mixture: int = 1
+    mixture: PositiveInt = 1
     """Number of generators that share all layers but the first (MGAN). The discriminator also classifies
     which one made a sample, which drives them to different modes."""
-    mixture_weight: float = 0.1
+    mixture_weight: NonNegative = 0.1
     """Weight of the classification term in the generators' loss under --mixture."""
 
-    seed: int = 0
+    seed: Count = 0
     """Seed of the run: it determines weights, data order, noise and packets."""
-    batch_size: int = 16
+    batch_size: PositiveInt = 16
     """Images per batch at each node."""
-    local_steps: int = 1
+    local_steps: PositiveInt = 1
     """Discriminator steps per round (L)."""
     d_optimizer: Optimizer | None = None
     """Optimizer of the discriminators. block-adam shares its second moment between nodes. It is the default
@@ -155,33 +158,33 @@ class RunConfig:
     is adam."""
     g_optimizer: Literal["block-adam", "adam", "sgd", "muon"] = "adam"
     """Optimizer of the generators. muon orthogonalises the steps of large weights; the painter uses it."""
-    d_learning_rate: float | None = None
+    d_learning_rate: Positive | None = None
     """Learning rate of the discriminators. The default is 1e-3 for mlp and for new runs of experts with
     dcgan, 2e-3 for the painter, and otherwise 2e-4."""
-    g_learning_rate: float | None = None
+    g_learning_rate: Positive | None = None
     """Learning rate of the generators. It has the same default as --d-learning-rate."""
-    d_decay_rounds: int = 0
+    d_decay_rounds: Count = 0
     """Rounds over which the discriminators' learning rate falls linearly to zero; 0 keeps it constant."""
-    g_decay_rounds: int = 0
+    g_decay_rounds: Count = 0
     """Rounds over which the generators' learning rate falls linearly to zero; 0 keeps it constant."""
-    beta1: float = 0.0
+    beta1: Decay = 0.0
     """First-moment decay of adam and block-adam, or the momentum of sgd."""
-    beta2: float = 0.999
+    beta2: Decay = 0.999
     """Second-moment decay of adam and block-adam."""
     loss: Loss = "non-saturating"
     """Loss of G and D: non-saturating, minimax, lsgan, hinge, wgan-gp (whose penalty replaces R1) or d2gan
     (two discriminators, one of which rewards generated images)."""
-    gradient_penalty: float = 10.0
+    gradient_penalty: NonNegative = 10.0
     """Weight of wgan-gp's penalty (|gradient of D between real and generated| - 1)^2."""
-    r1: float = 0.5
+    r1: NonNegative = 0.5
     """Weight of the R1 penalty r1 / 2 * |gradient of D at a real image|^2; 0 turns it off."""
-    r1_every: int = 4
+    r1_every: PositiveInt = 4
     """Apply R1 every N rounds, scaled by N (lazy regularisation)."""
-    ema: float = 0.995
+    ema: Decay = 0.995
     """Decay per round of the generator's moving average, which is evaluated; 0 evaluates the raw weights."""
-    timeout: float = 1800.0
+    timeout: Positive = 1800.0
     """Seconds that a node waits for a message from a live peer, and for node 0 to return."""
-    threads: int = 1
+    threads: PositiveInt = 1
     """Number of PyTorch threads per node."""
     device: str = "cpu"
     """Device of the nodes: cpu, cuda (several processes take the machine's GPUs in turn), cuda:1 (that GPU)
@@ -194,7 +197,7 @@ class RunConfig:
     gossip, model, gradient and factor (for low-rank). md-gan sends image, feedback and model. fl-gan sends
     model (to the server) and average (back). gossip-gan sends model, and experts send model and centre.
     Naming a codec for gossip makes the adaptive layout use gossip."""
-    round_ms: float | None = None
+    round_ms: Positive | None = None
     """Milliseconds that the messages of a round may take with the codec auto. Without it, ac-gan's gossip
     through the hub uses the codecs and the period that are expected to reach a target quality first, and
     other runs use 100."""
@@ -202,11 +205,11 @@ class RunConfig:
     """File from `dance calibrate gan` in which the hub looks up codecs and gossip period for the measured
     links. It applies to ac-gan through the hub, with --layout model-parallel --codec auto. Without it, they
     are chosen by a forecast."""
-    megabytes: float | None = None
+    megabytes: Positive | None = None
     """Stop early, once the average D-Node has sent and received this many MB (1 MB = 1,000,000 bytes). With
     --algorithm gaussians it limits the size of each node's message instead, and defaults to 0.248."""
 
-    outlier: float | None = None
+    outlier: Annotated[float, Meta(gt=1)] | None = None
     """Reject a D-Node's message if its norm exceeds the others' median by this factor, such as 1000; the node
     then copies a peer's model. It decodes every message once more, and does not work with --simulate."""
 
@@ -226,7 +229,7 @@ class RunConfig:
     lose: tuple[str, ...] = ()
     """D-Nodes that a simulated run loses, and after how many rounds: 3@200 (node 3, for good), 5@300-400
     (node 5 is back after 100 rounds), 2,6-9@50 (several)."""
-    virtual_seconds: float | None = None
+    virtual_seconds: Positive | None = None
     """Stop early, after this many seconds of the virtual clock (needs --simulate)."""
     stack: Stack = "off"
     """Batch the discriminators of simulated nodes: off (bit-identical to real nodes), on (equal up to
@@ -237,18 +240,18 @@ class RunConfig:
     resume: str | None = None
     """Resume the run in this folder from its last checkpoint. auto resumes --out if it has a checkpoint, and
     otherwise starts a new run."""
-    evaluate_every: int = 500
+    evaluate_every: Count = 500
     """Rounds between two evaluations; 0 evaluates only at the end."""
     evaluate_at: tuple[int, ...] = ()
     """Further rounds after which to evaluate."""
-    evaluate_megabytes: tuple[float, ...] = ()
+    evaluate_megabytes: tuple[Finite, ...] = ()
     """Also evaluate when a D-Node has sent and received this many MB (needs --simulate)."""
-    evaluate_images: int = 10_000
+    evaluate_images: Annotated[int, Meta(ge=2)] = 10_000
     """Images to generate for an evaluation."""
     evaluate_accuracy: Literal["auto", "on", "off"] = "auto"
     """At the end, measure the test accuracy of a classifier trained on samples: on, off or auto (on from
     1,000 rounds). It takes some seconds, and needs labels."""
-    checkpoint_every: int = 500
+    checkpoint_every: Count = 500
     """Rounds between two checkpoints; 0 saves only at the end."""
     tensorboard: bool = False
     """Also write metrics and pictures for TensorBoard, into the subfolder tensorboard of the run."""
@@ -259,7 +262,7 @@ class RunConfig:
     topology: str = "hub"
     """Graph over which D-Nodes gossip: hub (relayed by G-Node 0), ring, complete or another name of
     dance.topology."""
-    g_nodes: int = 1
+    g_nodes: PositiveInt = 1
     """Number of generator nodes (G-Nodes). Only model parallel ac-gan can have several, and only the first
     one is evaluated."""
     acgan: AcganConfig = field(default_factory=AcganConfig)
@@ -282,12 +285,7 @@ class RunConfig:
                 object.__setattr__(self, name, os.path.expanduser(path))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        if "gossip_codec" in state:  # a pickle of version 0.13 or earlier
-            groups = {
-                name: vars(value) for name, value in state.items() if isinstance(value, AlgorithmSettings)
-            }
-            state = vars(self.from_json(state | groups))
-        vars(self).update(state)
+        vars(self).update(migrate_attributes(state, self.from_json))
 
     @property
     def spec(self) -> AlgorithmSpec:
@@ -387,40 +385,20 @@ class RunConfig:
     def from_json(cls, values: Mapping[str, Any]) -> RunConfig:
         """Returns the config for the output of `to_json`, of this version or an earlier one.
 
-        Raises ValueError for an unknown field or a value of the wrong type.
+        Raises ValueError for an unknown field. `validate` checks the values: old runs may have others.
         """
-        kwargs = migrate_settings(values)
-        field_names = {config_field.name for config_field in dataclasses.fields(cls)}
-        unknown_names = set(kwargs) - field_names
-        if unknown_names:
-            raise ValueError(
-                f"config: unknown field {min(unknown_names)!r}; written by another version of dance?"
-            )
-        defaults = cls()
-        for name, value in kwargs.items():
-            kwargs[name] = _field_from_json(name, value, getattr(defaults, name))
-        return cls(**kwargs)
-
-
-def _field_from_json(name: str, value: Any, default: object) -> object:
-    """Converts a JSON value to the type of its field's default: objects to groups, and lists to tuples."""
-    if isinstance(default, AlgorithmSettings):
-        group_class = type(default)
+        settings = migrate_settings(values)
+        defaults = vars(cls())
         try:
-            return group_class(**value)
+            for name, value in settings.items():
+                default = defaults.get(name)
+                if isinstance(default, AlgorithmSettings):
+                    settings[name] = type(default)(**value)
+                elif isinstance(value, list):
+                    settings[name] = tuple(value)
+            return cls(**settings)
         except TypeError as error:
-            raise ValueError(f"config: bad group {name!r}: {error}") from None
-    if name == "image_range" and value is not None:  # a tuple whose default is None
-        if not isinstance(value, (list, tuple)) or len(value) != 2:
-            raise ValueError(f"config: {name} is {value!r}; expected two numbers")
-        return tuple(value)
-    if isinstance(default, tuple):
-        if not isinstance(value, (list, tuple)):
-            raise ValueError(f"config: {name} is {value!r}; expected a list of numbers")
-        return tuple(value)
-    if isinstance(default, Mapping) and not isinstance(value, Mapping):
-        raise ValueError(f"config: {name} is {value!r}; expected an object")
-    return value
+            raise ValueError(f"config: {error}; written by another version of dance?") from None
 
 
 def under_torchrun() -> bool:

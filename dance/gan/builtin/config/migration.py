@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
+from dance.gan.builtin.config.settings import AlgorithmSettings
 from dance.gan.builtin.config.specs import SPECS
 
 # Settings until version 0.13 that named one codec each: the algorithm that read it, and its key in `codecs`.
@@ -56,6 +57,14 @@ def migrate_settings(saved: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(experts, dict) and experts.keys() == _EXPERTS_FIELDS_BEFORE_SPREAD:
         experts["spread"] = 1.0
     return settings
+
+
+def migrate_attributes(pickled: dict[str, Any], from_json: Callable[[Any], object]) -> dict[str, Any]:
+    """Returns the attributes of a pickled `RunConfig` of any version as today's."""
+    if "gossip_codec" not in pickled:  # it is of version 0.14 or later
+        return pickled
+    groups = {name: vars(value) for name, value in pickled.items() if isinstance(value, AlgorithmSettings)}
+    return vars(from_json(pickled | groups))
 
 
 def _pop_setting(settings: dict[str, Any], dotted_name: str) -> Any:

@@ -5,22 +5,22 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import difflib
-import math
+import json
 import types
 import typing
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from dance.base.read_text import read_json, read_toml
+from dance.base.read_text import add_error_context, read_json, read_toml
+from dance.base.records import RecordError, convert
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.config.migration import migrate_settings
-from dance.gan.builtin.config.settings import choices_of
+from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.config.specs import ALIASES, CODEC_KINDS
 
-_TYPE_DESCRIPTIONS = {int: "a whole number", float: "a number", bool: "true or false", str: "a text"}
 _RUN_CONFIG_FILE = "config.json"  # a run saves its settings under this name
 
 
@@ -51,7 +51,7 @@ def setting_types() -> dict[str, Any]:
 
 def _walk_fields(config_class: Any, prefix: str) -> Iterator[tuple[str, Any]]:
     """Yields the dotted name and the type hint of each setting in a dataclass and its nested dataclasses."""
-    hints = typing.get_type_hints(config_class)
+    hints = typing.get_type_hints(config_class, include_extras=True)
     for field in dataclasses.fields(config_class):
         hint = hints[field.name]
         if dataclasses.is_dataclass(hint):
@@ -63,58 +63,58 @@ def _walk_fields(config_class: Any, prefix: str) -> Iterator[tuple[str, Any]]:
             yield prefix + field.name, hint
 
 
-def parse_setting(name: str, value: Any, hint: Any, source: str) -> Any:
-    """Returns a setting's value as the JSON value that its type `hint` asks for, parsing strings.
+def _list_parts(hint: object) -> list[object]:
+    """Returns a type, the types within it, and the values of its literals."""
+    return [hint, *(part for argument in typing.get_args(hint) for part in _list_parts(argument))]
 
-    Raises ValueError, beginning with `source` and `name`, if the value does not fit.
+
+def _list_choices(name: str) -> list[str]:
+    parts = _list_parts(setting_types().get(name))
+    return [part for part in parts if isinstance(part, str) and part not in ALIASES]
+
+
+def _describe_problem(name: str, error: RecordError) -> str:
+    choices = _list_choices(name)
+    return f"{error.problem}; choose from {', '.join(choices)}" if choices else error.problem
+
+
+def to_plain_json(config: RunConfig) -> Any:
+    """Returns the settings as they are read from a file: with lists for tuples, and Python's own floats."""
+    return json.loads(json.dumps(config.to_json(), default=repr))
+
+
+def check_types(config: RunConfig) -> None:
+    """Raises ValueError for a setting that does not have the type or the range of its annotation."""
+    try:
+        convert(to_plain_json(config), RunConfig)
+    except RecordError as error:
+        name, _, _ = error.field.partition("[")
+        raise refusal(name, _describe_problem(name, error)) from None
+
+
+def parse_setting(name: str, value: Any, source: str) -> Any:
+    """Returns a setting's value as JSON. It may be written as on the command line.
+
+    Raises ValueError, beginning with `source`, if the name is unknown or the value does not fit.
     """
-    origin = typing.get_origin(hint)
-    type_args = typing.get_args(hint)
-    if origin in (typing.Union, types.UnionType):  # always `T | None`
-        if value is None or value == "None":
-            return None
-        (inner_hint,) = set(type_args) - {types.NoneType}
-        return parse_setting(name, value, inner_hint, source)
-    if origin is typing.Literal:
-        if value not in type_args:
-            raise ValueError(
-                f"{source}: {name}: unknown {value!r}; choose from {', '.join(choices_of(hint))}"
-            )
-        return ALIASES.get(value, value)
-    if origin is tuple:
-        element_hint = type_args[0]
-        return [parse_setting(name, element, element_hint, source) for element in _split_elements(value)]
-
-    if hint in (int, float):
-        number = _parse_number(value, hint)
-        if number is not None:
-            return number
-    elif hint is bool and isinstance(value, str) and value.lower() in ("true", "false"):
-        return value.lower() == "true"
-    elif type(value) is hint:
-        return value
-    raise ValueError(f"{source}: {name}: expected {_TYPE_DESCRIPTIONS[hint]}, got {value!r}")
-
-
-def _split_elements(value: object) -> Sequence[object]:
-    """Returns the elements for a tuple setting: the words of a string, a list as it is, or the one value."""
-    if isinstance(value, str):
-        return value.split()
-    if isinstance(value, list):
-        return value
-    return [value]
-
-
-def _parse_number(value: object, number_type: type[int] | type[float]) -> float | None:
-    """Converts a number or a string to `number_type`. Returns None unless the result is finite and exact."""
-    if isinstance(value, bool) or not isinstance(value, (int, float, str)):
+    if name not in setting_types():
+        raise ValueError(f"{source}: {describe_unknown_setting(name)}")
+    hint = setting_types()[name]
+    parts = _list_parts(hint)
+    if value in (None, "None") and types.NoneType in parts:
         return None
-    with contextlib.suppress(ValueError, OverflowError):
-        number = number_type(value)
-        is_exact = isinstance(value, str) or number == value
-        if math.isfinite(number) and is_exact:
-            return number
-    return None
+    if tuple in map(typing.get_origin, parts) and not isinstance(value, list):
+        value = value.split() if isinstance(value, str) else [value]
+    elif float in parts and isinstance(value, str):
+        with contextlib.suppress(ValueError):
+            value = float(value)  # msgspec refuses ".5"
+    try:
+        value = convert(value, hint, strict=False)
+    except RecordError as error:
+        raise ValueError(f"{source}: {name}: {_describe_problem(name, error)}") from None
+    if isinstance(value, tuple):
+        return list(value)
+    return ALIASES.get(value, value) if _list_choices(name) else value
 
 
 def read_setting_names(path: Path) -> set[str]:
@@ -129,17 +129,11 @@ def read_config_file(path: Path) -> RunConfig:
     starts. Raises ValueError for an unknown name, with the closest valid one, and for a wrong type.
     """
     values = reveal_data(_read_settings(path), path.parent)
-    hints = setting_types()
-    source = f"--config: {path}"
-    is_saved_by_run = path.name == _RUN_CONFIG_FILE
     settings: dict[str, Any] = {}
     for key, value in flatten_settings(values).items():
         name = key.replace("-", "_")
-        if name not in hints:
-            raise ValueError(f"{source}: {describe_unknown_setting(name)}")
-        if is_saved_by_run and name in ("out", "resume"):
-            continue
-        set_by_name(settings, name, parse_setting(name, value, hints[name], source))
+        if path.name != _RUN_CONFIG_FILE or name not in ("out", "resume"):
+            set_by_name(settings, name, parse_setting(name, value, f"--config: {path}"))
     return RunConfig.from_json(settings)
 
 
@@ -156,14 +150,8 @@ def _read_settings(path: Path) -> Mapping[str, Any]:
     """Returns the content of a settings file. Raises ValueError if it is missing or malformed."""
     if path.suffix.lower() not in (".toml", ".json"):
         raise ValueError(f"--config: expected a file .toml or .json, got {path}")
-    if not path.exists():
-        raise ValueError(f"--config: {path} does not exist")
-    try:
-        values = read_json(path) if path.suffix.lower() == ".json" else read_toml(path)
-    except ValueError as error:
-        raise ValueError(f"--config: {error}") from None
-    if not isinstance(values, Mapping):
-        raise ValueError(f"--config: {path}: expected settings by name, got {type(values).__name__}")
-    if path.suffix.lower() == ".json":  # as runs of any version have saved them
-        return migrate_settings(values)
-    return values
+    is_json = path.suffix.lower() == ".json"  # as runs of any version have saved their settings
+    with add_error_context("--config: "):
+        values = read_json(path) if is_json else read_toml(path)
+    with add_error_context(f"--config: {path}: "):
+        return migrate_settings(convert(values, dict[str, Any])) if is_json else values

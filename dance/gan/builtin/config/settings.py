@@ -1,16 +1,19 @@
-"""Settings that only one algorithm has, nested in RunConfig, and the checks that all settings share."""
+"""Settings that only one algorithm has, nested in RunConfig, and the types that state their ranges."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal, get_args, get_origin, get_type_hints
+from typing import Annotated, Literal, get_args
 
-from dance.gan.builtin.config.specs import ALIASES
+from msgspec import Meta
+
+from dance.base.records import Count, NonNegative, PositiveInt
+from dance.gan.builtin.config.specs import ALIASES, NETWORK_FIELDS
 
 Order = Literal["fresh", "overlap"]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
+Share = Annotated[float, Meta(gt=0, le=1)]
+Decay = Annotated[float, Meta(ge=0, lt=1)]
 
 # The remedy that errors suggest for networks and losses that `dance.gan.run` does not support.
 USE_ATTACH = "train in your own loop with dance.gan.attach (docs/own_gan.md)"
@@ -37,31 +40,10 @@ OUTPUT_AND_BUDGET_FIELDS = (
 OFFLINE_PLAN_FIELDS = (
     "seed",
     "rounds",
-    "model",
-    "generator",
-    "discriminator",
-    "d_norm",
-    "latent",
-    "g_widths",
-    "d_widths",
-    "channels",
+    *NETWORK_FIELDS,
     "attention",
     "batch_size",
-    "local_steps",
-    "d_optimizer",
-    "g_optimizer",
-    "d_learning_rate",
-    "g_learning_rate",
-    "d_decay_rounds",
-    "g_decay_rounds",
-    "beta1",
-    "beta2",
-    "loss",
     "gradient_penalty",
-    "r1",
-    "r1_every",
-    "ema",
-    "augment",
     "mirror",
     "codecs",
     "experts",
@@ -79,38 +61,10 @@ MESSAGE_NAMES = {
     "d-factor-q": "factor",
     "step": "average",
 }
-_MINIMUMS_BY_PREFIX: Mapping[str, Mapping[str, int]] = {
-    "acgan.": {
-        "period": 1,
-        "sync_period": 1,
-        "rank": 1,
-        "fake_batch_size": 1,
-        "rotate_every": 0,
-        "switch_after": 0,
-    },
-    "mdgan.": {"swap_epochs": 0, "batches": 1},
-    "flgan.": {"epochs": 1},
-    "gossipgan.": {"period": 1},
-    "experts.": {"least_images": 100, "batches": 1, "distil": 0, "spread": 1},
-}
 
 
 class AlgorithmSettings:
     """Base of the settings of one algorithm."""
-
-    def validate(self) -> None:
-        """Checks the values.
-
-        Raises:
-            ValueError: A value is not allowed; the message names it and the remedy.
-        """
-        check_fields(self, _MINIMUMS_BY_PREFIX[self._prefix], self._prefix)
-
-    @property
-    def _prefix(self) -> str:
-        """The start of the dotted names of these settings, such as "acgan." for AcganConfig."""
-        group = type(self).__name__.removesuffix("Config").lower()
-        return f"{group}."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,56 +78,47 @@ class AcganConfig(AlgorithmSettings):
     """Quantity that D-Nodes average: parameters (by gossip), gradient (at the hub, every step) or low-rank
     (the gradient, as PowerSGD factors). The adaptive layout defaults to low-rank, unless --codecs names a
     codec for gossip or --topology is not hub. Otherwise the default is parameters."""
-    rank: int = 2
+    rank: PositiveInt = 2
     """Rank of the PowerSGD factors of --acgan.aggregation low-rank."""
-    period: int = 1
+    period: PositiveInt = 1
     """Rounds between two gossip exchanges (H). With the codec auto, a hub chooses it."""
-    step_size: float | None = None
+    step_size: Share | None = None
     """Step size of the gossip, which is not a learning rate. The default depends on the codec: 0.5 for sign
     (0.95 through a hub), 0.9 for int8 and 1.0 for none."""
     order: Order = "fresh"
     """When D-Nodes gossip: fresh (before they send feedback) or overlap (together with the feedback)."""
     attachment: Literal["all", "partition"] = "all"
     """G-Nodes that a D-Node serves: all, or partition (one of them, in turn)."""
-    rotate_every: int = 100
+    rotate_every: Count = 100
     """With --acgan.attachment partition, rounds until D-Nodes serve the next G-Node (R); 0 means never."""
-    fake_batch_size: int | None = None
+    fake_batch_size: PositiveInt | None = None
     """Images that a G-Node sends to a D-Node per round. The default is the D-Node's batch size."""
     feedback_weights: Weights = "mean"
     """How a G-Node weights the feedback of the D-Nodes (docs/train/algorithms.md). All schemes but mean
     send every D-Node the same images."""
-    weight_sharpness: float = 1.0
+    weight_sharpness: NonNegative = 1.0
     """Lambda of the weights f2a and gman: 0 weighs all discriminators equally; large values keep only the
     most extreme one."""
     g_sync: Literal["delta", "choco", "gradient", "exact"] = "delta"
     """How data parallel workers synchronize. delta (changes of G and D) and choco (gossip of G) exchange
     every --acgan.sync-period rounds. gradient (compressed) and exact (uncompressed) average every step."""
-    sync_period: int = 200
+    sync_period: PositiveInt = 200
     """Rounds between two exchanges of models in the data parallel and adaptive layouts."""
-    switch_above: float = 0.24
+    switch_above: Annotated[float, Meta(ge=-1e300)] = 0.24
     """Skew above which the adaptive layout switches to model parallel. Skew is the persistent disagreement
     between the workers' updates, relative to their common part."""
-    switch_after: int = 800
+    switch_after: Count = 800
     """Rounds after which the adaptive layout decides whether to switch to model parallel. It decides at the
     next exchange, but not before the third."""
-
-    def validate(self) -> None:
-        super().validate()
-        if not 0 <= self.weight_sharpness < math.inf:
-            raise refusal("acgan.weight_sharpness", f"{self.weight_sharpness} must be 0 or more, such as 1")
-        if self.step_size is not None and not 0 < self.step_size <= 1:
-            raise refusal("acgan.step_size", f"{self.step_size} must be in (0, 1], for example 0.5")
-        if math.isnan(self.switch_above):
-            raise refusal("acgan.switch_above", "expected a number, for example 0.24, got nan")
 
 
 @dataclass(frozen=True, kw_only=True)
 class MdganConfig(AlgorithmSettings):
     """Settings of md-gan (Hardy et al. 2019), as in ``RunConfig(mdgan=MdganConfig(swap_epochs=2))``."""
 
-    batches: int | None = None
+    batches: PositiveInt | None = None
     """Batches that the server generates per round (k). The default is max(2, floor(ln N)) for N D-Nodes."""
-    swap_epochs: int = 1
+    swap_epochs: Count = 1
     """Epochs between two swaps of discriminators (E), which reset their optimizers; 0 means never."""
 
 
@@ -181,26 +126,15 @@ class MdganConfig(AlgorithmSettings):
 class FlganConfig(AlgorithmSettings):
     """Settings of fl-gan, FedAvg of whole GANs, as in ``RunConfig(flgan=FlganConfig(epochs=2))``."""
 
-    epochs: int = 1
+    epochs: PositiveInt = 1
     """Local epochs between two averages (E). The last average is evaluated."""
     deltas: bool = False
     """Send differences from the last average, with error feedback both ways, as codecs like int4 need."""
-    participation: float = 1.0
+    participation: Share = 1.0
     """Share of the workers that trains and sends, resampled after each average (FedAvg)."""
     weights: Literal["images", "fegan"] = "images"
     """Weight of a worker in the average: images (how many it has) or fegan (exp of its label skew, for which
     every worker tells the server how many images of each class it has)."""
-
-    def validate(self) -> None:
-        super().validate()
-        if not 0 < self.participation <= 1:
-            raise refusal("flgan.participation", f"{self.participation} must be in (0, 1], for example 0.5")
-        if self.deltas and self.participation < 1:
-            raise refusal(
-                "flgan.participation",
-                f"{self.participation} with deltas, but a worker that skips an average lacks their "
-                "reference; drop --flgan.deltas or use --flgan.participation 1",
-            )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -209,7 +143,7 @@ class GossipganConfig(AlgorithmSettings):
 
     variant: Literal["a", "b"] = "a"
     """Variant a sends G and D to the same random peer, and b sends them to independently sampled peers."""
-    period: int | None = None
+    period: PositiveInt | None = None
     """Rounds between two exchanges (T). The default is one epoch of the average worker."""
 
 
@@ -220,15 +154,15 @@ class ExpertsConfig(AlgorithmSettings):
     plan: Literal["features", "kinds", "thumbnails", "none"] = "features"
     """How the hub assigns clusters of images to nodes: by a small network's features and the classes
     (features), or by thumbnails (kinds or thumbnails). With none, every node trains on all its images."""
-    least_images: int = 300
+    least_images: Annotated[int, Meta(ge=100)] = 300
     """Minimum number of images that --experts.plan leaves to a node, if it has that many."""
-    batches: int = 4
+    batches: PositiveInt = 4
     """Multiple of the batch size that a node trains on per round; it costs time, but no traffic."""
-    distil: int = 0
+    distil: Count = 0
     """Rounds in which the hub distills the experts into one generator; 0 keeps the mixture."""
     previews: bool = False
     """Also send generators at every evaluation, for pictures and scores. A simulated run does not need it."""
-    spread: float = 2.0
+    spread: Annotated[float, Meta(ge=1)] = 2.0
     """Largest factor by which a trained generator's noise is scaled to match the variance of the node's
     images; 1 turns the scaling off."""
 
@@ -237,41 +171,16 @@ class ExpertsConfig(AlgorithmSettings):
             object.__setattr__(self, "plan", ALIASES[self.plan])
 
 
+def format_flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
 def refusal(name: str, text: str) -> ValueError:
     """Returns the error for a setting, which is named as its flag: `acgan.step_size` as --acgan.step-size."""
-    return ValueError(f"--{name.replace('_', '-')}: {text}")
+    return ValueError(f"{format_flag(name)}: {text}")
 
 
 def check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
     """Raises ValueError unless the value of the setting `name` is one of `choices`."""
     if value not in choices:
         raise refusal(name, f"unknown {value!r}; choose from {', '.join(choices)}")
-
-
-def check_fields(settings: object, minimums: Mapping[str, int], prefix: str = "") -> None:
-    """Raises ValueError for a value outside its field's `Literal`, and for a number below its minimum.
-
-    `settings` is a dataclass, and `prefix` is put before the names of its fields in errors.
-    """
-    for name, hint in get_type_hints(type(settings)).items():
-        value = getattr(settings, name)
-        choices = choices_of(hint)
-        if not choices or value is None:
-            continue
-        elements = value if isinstance(value, tuple) else (value,)
-        for element in elements:
-            check_choice(prefix + name, element, choices)
-    for name, minimum in minimums.items():
-        value = getattr(settings, name)
-        if value is not None and value < minimum:
-            raise refusal(prefix + name, f"expected at least {minimum}, got {value}")
-
-
-def choices_of(hint: object) -> tuple[str, ...]:
-    """Returns the allowed values of a type such as `Literal["a", "b"] | None`, without aliases."""
-    if get_origin(hint) is Literal:
-        return tuple(choice for choice in get_args(hint) if choice not in ALIASES)
-    choices: list[str] = []
-    for inner_hint in get_args(hint):
-        choices.extend(choices_of(inner_hint))
-    return tuple(choices)

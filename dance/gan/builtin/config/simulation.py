@@ -14,6 +14,7 @@ from statistics import NormalDist
 
 from dance.bandwidth.link import parse_node_values
 from dance.bandwidth.units import parse_seconds
+from dance.base.records import NonNegative, convert
 from dance.codecs.packet import derive_seed
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import refusal
@@ -36,9 +37,9 @@ _MANTISSA_BITS = 53
 class Speed:
     """A node's mean seconds per round, and the deviations of two lognormal factors of mean 1 on them."""
 
-    seconds: float = 0.0
-    spread: float = 0.0  # its factor is drawn once per node
-    jitter: float = 0.0  # its factor is drawn in every round
+    seconds: NonNegative = 0.0
+    spread: NonNegative = 0.0  # its factor is drawn once per node
+    jitter: NonNegative = 0.0  # its factor is drawn in every round
 
 
 @dataclass(frozen=True)
@@ -106,11 +107,8 @@ def _parse_speed(text: str) -> Speed:
         for assignment in assignments:
             name, _, value = assignment.partition("=")
             deviations[name.strip()] = float(value)
-        seconds = parse_seconds(duration)
-        if seconds is not None and deviations.keys() <= {"spread", "jitter"}:
-            numbers = [seconds, *deviations.values()]
-            if all(0 <= number < math.inf for number in numbers):
-                return Speed(seconds, **deviations)
+        if deviations.keys() <= {"spread", "jitter"}:
+            return convert({"seconds": parse_seconds(duration), **deviations}, Speed)
     raise refusal("compute", f"{text!r}: expected values of at least 0, such as 20ms,spread=0.5,jitter=0.1")
 
 

@@ -118,7 +118,8 @@ def _flgan_check_data(config: Config, data_name: str, has_labels: bool) -> None:
         )
 
 
-_NETWORK_SETTINGS = (
+# The settings that describe networks and how they train.
+NETWORK_FIELDS = (
     "model",
     "generator",
     "discriminator",
@@ -228,7 +229,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         builder="moments:Moments",
         generator="moments.generator:PrivateGenerator",
         settings=("epsilon", "delta", "secure_sums", "public_test"),
-        ignores=_NETWORK_SETTINGS,
+        ignores=NETWORK_FIELDS,
         refuses=dict.fromkeys(("attention", "grow_rounds", "mixture"), "moments trains no networks; drop it"),
         one_round=True,
         private=True,
@@ -243,7 +244,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "gaussians": AlgorithmSpec(
         builder="gaussians:SentOnce",
         generator="gaussians:Hub",
-        ignores=(*_NETWORK_SETTINGS, "batch_size", "label_shares", "codec", "round_ms", "outlier", "lose"),
+        ignores=(*NETWORK_FIELDS, "batch_size", "label_shares", "codec", "round_ms", "outlier", "lose"),
         refuses=dict.fromkeys(
             ("attention", "grow_rounds", "mixture"), "gaussians trains no networks; drop it"
         ),
@@ -256,12 +257,5 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
 }
 
 
-def _collect_codec_kinds() -> tuple[str, ...]:
-    """Returns the kinds of messages that `RunConfig.codecs` may name in any algorithm, each once."""
-    kinds: list[str] = []
-    for spec in SPECS.values():
-        kinds += [kind for kind in spec.codecs if kind not in kinds]
-    return tuple(kinds)
-
-
-CODEC_KINDS = _collect_codec_kinds()
+# The kinds of messages that `RunConfig.codecs` may name in any algorithm.
+CODEC_KINDS = tuple(dict.fromkeys(kind for spec in SPECS.values() for kind in spec.codecs))

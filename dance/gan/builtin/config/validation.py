@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from math import inf
 
 import dance
 from dance.bandwidth import parse_links
@@ -16,47 +15,12 @@ from dance.gan.builtin.config import MODELS, RunConfig, under_torchrun
 from dance.gan.builtin.config.acgan_validation import check_acgan, check_recipes
 from dance.gan.builtin.config.image_blocks import codec_text
 from dance.gan.builtin.config.model_specs import MODEL_SPECS, model_of, network_argument_settings
-from dance.gan.builtin.config.settings import (
-    USE_ATTACH,
-    AlgorithmSettings,
-    check_choice,
-    check_fields,
-    refusal,
-)
+from dance.gan.builtin.config.named_settings import check_types
+from dance.gan.builtin.config.settings import USE_ATTACH, check_choice, refusal
 from dance.gan.builtin.config.simulation import parse_computing, parse_lost_nodes
 from dance.gan.common.devices import check_device
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
-_MINIMUMS = {
-    "d_nodes": 1,
-    "g_nodes": 1,
-    "rounds": 1,
-    "batch_size": 1,
-    "local_steps": 1,
-    "r1_every": 1,
-    "latent": 1,
-    "channels": 1,
-    "mixture": 1,
-    "threads": 1,
-    "evaluate_every": 0,
-    "checkpoint_every": 0,
-    "seed": 0,
-    "num_classes": 0,
-    "d_decay_rounds": 0,
-    "g_decay_rounds": 0,
-    "grow_rounds": 0,
-    "evaluate_images": 2,  # one image has no covariance
-    "image_size": 4,
-}
-# The settings that must be positive, each with an example for its error message.
-_POSITIVE_EXAMPLES = {
-    "megabytes": 30.0,
-    "virtual_seconds": 600.0,
-    "round_ms": 100.0,
-    "timeout": 60.0,
-    "d_learning_rate": 0.001,
-    "g_learning_rate": 0.001,
-}
 _NETWORK_FIELDS = ("model", "generator", "discriminator")
 
 
@@ -85,12 +49,9 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
 
     With `world_size`, and under torchrun, it also checks that the run has as many processes as it needs.
     """
-    check_fields(config, _MINIMUMS)
+    check_types(config)
     _check_numbers(config)
     _check_image_settings(config)
-    for group in vars(config).values():
-        if isinstance(group, AlgorithmSettings):
-            group.validate()
     for name, reason in config.spec.refusal_reasons(config).items():
         if getattr(config, name) != getattr(RunConfig(), name):
             raise refusal(name, reason)
@@ -124,26 +85,14 @@ def check_partition(text: str) -> None:
 
 
 def _check_numbers(config: RunConfig) -> None:
-    """Refuses numbers outside of their ranges. The comparisons are written so that NaN fails them."""
-    for name, example in _POSITIVE_EXAMPLES.items():
-        value = getattr(config, name)
-        if value is not None and not 0 < value < inf:
-            raise refusal(name, f"expected a positive number, for example {example:g}, got {value}")
-    for name in ("beta1", "beta2", "ema"):
-        decay = getattr(config, name)
-        if not 0 <= decay < 1:
-            raise refusal(name, f"{decay} must be in [0, 1)")
-    for name in ("r1", "gradient_penalty", "mixture_weight"):
-        weight = getattr(config, name)
-        if not 0 <= weight < inf:
-            raise refusal(name, f"{weight} must be 0 or positive")
-    for name in ("g_widths", "d_widths"):
-        widths = getattr(config, name)
-        if not all(width >= 1 for width in widths):
-            raise refusal(name, f"{widths} must be widths of at least 1")
-    shares = config.label_shares
-    if shares and not (min(shares) >= 0 and 0 < sum(shares) < inf):
-        raise refusal("label_shares", f"{shares} must be shares of at least 0, not all 0")
+    if config.label_shares and not any(config.label_shares):
+        raise refusal("label_shares", f"{config.label_shares} must not all be 0")
+    if config.flgan.deltas and config.flgan.participation < 1:
+        raise refusal(
+            "flgan.participation",
+            f"{config.flgan.participation} with deltas, but a worker that skips an average lacks their "
+            "reference; drop --flgan.deltas or use --flgan.participation 1",
+        )
 
 
 def _check_image_settings(config: RunConfig) -> None:
@@ -153,24 +102,23 @@ def _check_image_settings(config: RunConfig) -> None:
         raise refusal("image_fit", "pad needs the size to pad to; add --image-size 32")
     if config.image_range:
         black, white = config.image_range
-        if not -inf < black < white < inf:
+        if black >= white:
             raise refusal(
                 "image_range", f"{black:g} {white:g} must be two numbers, black before white, such as 0 4095"
             )
 
 
-def _is_custom(network: str) -> bool:
+def is_custom_network(network: str | None) -> bool:
     """Returns whether the name is that of a user's network, "module:function", and not of a built-in one."""
-    return ":" in network
+    return network is not None and ":" in network
 
 
 def _check_networks(config: RunConfig) -> None:
     """Refuses unknown networks, and settings that the chosen ones do not support."""
-    if config.model is not None:
-        check_choice("model", config.model, tuple(MODEL_SPECS))
+    check_choice("model", config.model, tuple(MODEL_SPECS))
     for role in ("generator", "discriminator"):
         network = getattr(config, role)
-        if network is not None and not _is_custom(network):
+        if network is not None and not is_custom_network(network):
             check_choice(role, network, MODELS)
     flag = model_of(config).find_unsupported_flag(config)
     if flag is not None:
@@ -184,7 +132,7 @@ def _check_networks(config: RunConfig) -> None:
         _check_growing(config, generator, discriminator)
     if config.mixture > 1:
         _check_mixture(config, generator, discriminator)
-    if _is_custom(discriminator) and config.d_norm is not None:
+    if is_custom_network(discriminator) and config.d_norm is not None:
         remedy = "build it into the module, and drop --d-norm"
         raise refusal("d_norm", f"{config.d_norm!r} has no effect on {config.discriminator}; {remedy}")
 
@@ -204,7 +152,7 @@ def _check_mixture(config: RunConfig, generator: str, discriminator: str) -> Non
     if config.conditional:
         raise refusal("mixture", "generators get a class or their number, not both; drop --conditional")
     for network in (generator, discriminator):
-        if _is_custom(network):
+        if is_custom_network(network):
             raise refusal(
                 "mixture",
                 f"{network} has no classifier of generators; use --model mlp, dcgan or sngan for both",
@@ -252,10 +200,8 @@ def _check_simulation(config: RunConfig) -> None:
     if config.stack == "on" and (config.augment or config.mirror):
         flags = " and ".join(f"--{name}" for name in ("augment", "mirror") if getattr(config, name))
         raise refusal("stack", f"a stack changes no images; use --stack off, or drop {flags}")
-    if config.outlier is not None and (config.simulate or not config.outlier > 1.0):
-        raise refusal(
-            "outlier", f"expected more than 1, and a run without --simulate, got {config.outlier:g}"
-        )
+    if config.outlier is not None and config.simulate:
+        raise refusal("outlier", f"{config.outlier:g} is for runs without --simulate; drop one")
     simulation_settings = ["virtual_seconds", "evaluate_megabytes", "lose"]
     if not config.spec.pooled:  # a run of a single node is in one process anyway
         simulation_settings += ["links", "compute", "stack"]

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.model_specs import PAINTER_SPEC, discriminator_of, generator_of
+from dance.gan.builtin.config.model_specs import discriminator_of, generator_of
 from dance.gan.builtin.models import growing
 from dance.gan.builtin.models.adapting import build_adapted
 from dance.gan.builtin.models.flat import FlatModule
@@ -22,9 +22,6 @@ from dance.gan.common.torch_defaults import seeded
 
 # Either `generator` or `discriminator`.
 Builder = Callable[[RunConfig, Sequence[int]], nn.Module]
-
-_MIN_PHOTO_SIDE = 24  # pixels; smaller colour images may be icons
-_MAX_FAST_SIDE = 128  # pixels; above this a round on a CPU takes seconds
 
 
 def net_shape(config: RunConfig, image_shape: Sequence[int]) -> NetShape:
@@ -126,20 +123,3 @@ def count_parameters(build: Builder, config: RunConfig, shape: Sequence[int]) ->
     with torch.device("meta"):
         net = build(config, shape)
     return sum(parameter.numel() for parameter in net.parameters())
-
-
-def suitability_warning(config: RunConfig, image_shape: Sequence[int]) -> str | None:
-    """Returns a warning if the generator is too weak or too slow for such images, else None."""
-    channels, height, width = image_shape
-    if max(height, width) > _MAX_FAST_SIDE:
-        return f"images of {width} x {height} pixels train slowly; --image-size 32 or 64 makes them smaller"
-    trains_networks = "model" not in config.spec.ignores
-    is_mlp = (config.generator or config.model) == "mlp"
-    is_photograph = channels != 1 and min(height, width) >= _MIN_PHOTO_SIDE
-    if not (trains_networks and is_mlp and is_photograph):
-        return None
-    alternatives = "painter or dcgan" if PAINTER_SPEC.suits(image_shape) else "dcgan or sngan"
-    return (
-        f"colour images of {width} x {height} pixels, of which --model mlp draws little more than blurred "
-        f"colours; --model {alternatives} suits them"
-    )

@@ -7,13 +7,9 @@ Each D-Node reads only its own folder: node-1, node-2 and so on. Before training
 from __future__ import annotations
 
 import hashlib
-import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-
-import torch
-from torch import Tensor
 
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData
@@ -31,7 +27,7 @@ from dance.errors import DanceError
 
 UNREADABLE = -1  # replaces the number of images of a node that could not read them
 _MAX_LISTED_NODES = 8  # the number of nodes whose image counts are printed
-_DIGEST_NBYTES = 7  # fits a non-negative int64
+_DIGEST_NBYTES = 7
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,30 +58,6 @@ class FolderInfo:
             num_classes=data.num_classes,
             classes_digest=int.from_bytes(digest, "little"),
             value_range=data.value_range,
-        )
-
-    def to_tensor(self) -> Tensor:
-        """Encodes the fields as eight int64. The range travels as the bits of two floats, or as zeros."""
-        range_bits = (0, 0)
-        if self.value_range is not None:
-            range_bits = struct.unpack("<2q", struct.pack("<2d", *self.value_range))
-        return torch.tensor(
-            [self.num_images, *self.shape, self.num_classes, self.classes_digest, *range_bits]
-        )
-
-    @classmethod
-    def from_tensor(cls, row: Tensor) -> FolderInfo:
-        """Decodes the result of `to_tensor`."""
-        num_images, channels, height, width, num_classes, classes_digest, *range_bits = row.tolist()
-        value_range = None
-        if any(range_bits):
-            value_range = struct.unpack("<2d", struct.pack("<2q", *range_bits))
-        return cls(
-            num_images=num_images,
-            shape=(channels, height, width),
-            num_classes=num_classes,
-            classes_digest=classes_digest,
-            value_range=value_range,
         )
 
 

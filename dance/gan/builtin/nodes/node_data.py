@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import unicodedata
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dance.base import slurm
+from dance.base.records import convert
 from dance.base.write_text import escape_invisible
 from dance.data import Fit, ImageData
 from dance.data.common.folder_tree import node_folder
@@ -30,7 +31,7 @@ from dance.data.sets.in_memory import load_as_before, load_path
 from dance.data.sets.partitions import partition
 from dance.data.sets.sources import list_dataset_names
 from dance.data.surveys import find_test_folder
-from dance.distributed.settings_check import Gather
+from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.data_paths import check_revealed
@@ -329,13 +330,13 @@ def _exchange_infos(
     has_failed: bool,
 ) -> list[FolderInfo]:
     """Returns the infos of all nodes, by node id."""
-    rows = []
-    for node in local_nodes:
-        data = folders.nodes.get(node - first_d_node(config) + 1)
-        rows.append(_make_info(config, data, has_failed=has_failed).to_tensor())
-    if gather is not None:
-        rows = list(gather(rows[0]))
-    return [FolderInfo.from_tensor(row) for row in rows]
+    numbers = [node - first_d_node(config) + 1 for node in local_nodes]
+    infos = [_make_info(config, folders.nodes.get(number), has_failed=has_failed) for number in numbers]
+    if gather is None:
+        return infos
+    # With their nodes the messages differ, so all of them arrive.
+    messages = gather_settings({"node": local_nodes[0], **asdict(infos[0])}, gather)
+    return infos if messages is None else convert(messages, list[FolderInfo])
 
 
 def _sort_classes(folders: Folders) -> Folders:
@@ -547,11 +548,6 @@ def hide_private_metadata(config: RunConfig, data: ImageData) -> ImageData:
 
     # If the images have only some of the classes "0", "1", ..., hide which ones are missing.
     all_classes = tuple(str(label) for label in range(config.num_classes))
-    if not classes or len(classes) == len(all_classes) or not set(classes) <= set(all_classes):
+    if data.labels is None or len(classes) == len(all_classes) or not set(classes) <= set(all_classes):
         return data
-    label_map = torch.tensor([int(name) for name in classes])
-    labels = None if data.labels is None else label_map[data.labels]
-    test_labels = None if data.test_labels is None else label_map[data.test_labels]
-    return replace(
-        data, labels=labels, test_labels=test_labels, num_classes=len(all_classes), class_names=all_classes
-    )
+    return renumber_classes(data, all_classes)

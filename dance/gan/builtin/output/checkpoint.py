@@ -21,6 +21,7 @@ from dance.base.store import CheckpointStore, hash_bytes, read_verified
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
+from dance.gan.builtin.output.migration import migrate_meta
 
 if TYPE_CHECKING:
     import torch
@@ -124,9 +125,8 @@ def load(path: Path, node_id: int) -> Checkpoint:
         raise DanceError(f"checkpoint {name} cannot be read: {error.strerror}; check the disk") from error
     except (SafetensorError, ValueError, KeyError, struct.error) as error:
         raise _corruption_error(file, f"is no safetensors file ({error})") from error
-    return Checkpoint(
-        tensors=tensors, meta=manifest["meta"], round=manifest["round"], num_nodes=manifest["num_nodes"]
-    )
+    meta = migrate_meta(manifest["meta"], path)
+    return Checkpoint(tensors=tensors, meta=meta, round=manifest["round"], num_nodes=manifest["num_nodes"])
 
 
 def rounds(path: Path, node_id: int | None = None) -> list[Path]:
@@ -166,20 +166,13 @@ def find(path: Path, node_id: int | None = None) -> Path:
     return folder
 
 
-def config_of(path: Path, saved: Checkpoint, file: Path | None = None) -> RunConfig:
-    """Returns the settings in `file`, if that exists; else those of the checkpoint at `path`.
-
-    Early checkpoints hold none; theirs are in the run's config.json, which only node 0's machine has.
-    """
-    file_exists = file is not None and file.is_file()
-    if not file_exists and "config" in saved.meta:
-        return RunConfig.from_json(reveal_data(saved.meta["config"], path))
-    file = file or path.parent.parent / "config.json"
-    try:
-        values = json.loads(file.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise DanceError(f"{file} is damaged or missing ({error}); restore it, or start a new run") from None
-    return RunConfig.from_json(reveal_data(values, file.parent))
+def config_of(path: Path, saved: Checkpoint) -> RunConfig:
+    """Returns the settings of the checkpoint in the folder `path`."""
+    if saved.meta["config"] is None:
+        raise DanceError(
+            f"{path.parent.parent / 'config.json'} is damaged or missing; restore it, or start a new run"
+        )
+    return RunConfig.from_json(reveal_data(saved.meta["config"], path))
 
 
 def newest_readable(

@@ -24,6 +24,7 @@ from dance.data.surveys import find_test_folder
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import make_placeholder
+from dance.gan.builtin.config.settings import format_flag
 from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.trained import load_trained
@@ -221,7 +222,7 @@ def _check_range(flag: str, value_range: tuple[float, float] | None) -> None:
 
 def _with_option(error: UnclearRangeError, option: str) -> UnclearRangeError:
     """Returns a reader's error with a remedy that names this option of `evaluate`."""
-    flag = "--" + option.replace("_", "-")
+    flag = format_flag(option)
     message = str(error).replace("--image-range", flag)
     return UnclearRangeError(message.replace("Fit(value_range=(low, high))", f"{option}=(low, high)"))
 

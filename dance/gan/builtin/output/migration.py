@@ -3,24 +3,50 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.models.build import count_parameters
-from dance.gan.builtin.models.build import generator as built_generator
-from dance.gan.builtin.nodes.node_data import run_data
+
+# Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
+RELATIVE = "relative_choice"
 
 _LARGEST_SIDE = 1024  # of images whose size a checkpoint does not tell
 
 
+def migrate_meta(saved: dict[str, Any], round_folder: Path) -> dict[str, Any]:
+    """Returns a checkpoint's metadata with all of today's entries. None stands for one that is not known."""
+    meta = {"config": None, "session": "", "job": None, **saved}
+    if meta["config"] is None:  # version 0.1 had it only in this file, at the machine of node 0
+        with suppress(OSError, ValueError):
+            meta["config"] = json.loads((round_folder.parent.parent / "config.json").read_bytes())
+    settings = meta["config"] or {}
+    image_range = settings.get("image_range")
+    is_deep = image_range is not None and image_range[1] > 255
+    images: dict[str, Any] = {
+        "shape": None,
+        "class_names": [],
+        "range": image_range if is_deep else None,
+        RELATIVE: False,
+    }
+    meta["images"] = images | (saved.get("images") or {})
+    if settings.get("conditional") and not meta["images"]["class_names"]:
+        meta["images"]["class_names"] = [str(label) for label in range(settings["num_classes"])]
+    return meta
+
+
 def infer_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:
     """Returns the image shape of a 0.1 run: its data's, or the only square with `numel` parameters."""
+    # These need torch, which `dance compare --help` does not.
+    from dance.gan.builtin.models.build import count_parameters, generator
+    from dance.gan.builtin.nodes.node_data import run_data
 
     def fits(shape: tuple[int, ...]) -> bool:
         with suppress(ValueError):  # too small for the model
-            return count_parameters(built_generator, config, shape) == numel
+            return count_parameters(generator, config, shape) == numel
         return False
 
     with suppress(DanceError, ValueError, OSError):

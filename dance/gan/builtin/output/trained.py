@@ -24,12 +24,9 @@ from dance.gan.builtin.models.custom import is_known, registered
 from dance.gan.builtin.models.from_noise import Choice
 from dance.gan.builtin.nodes.node_data import NodeData, RunData, declared_range, is_private
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.migration import infer_shape
+from dance.gan.builtin.output.migration import RELATIVE, infer_shape
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator, export
-
-# Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
-RELATIVE = "relative_choice"
 
 
 def describe_images(config: RunConfig, data: RunData) -> dict[str, Any]:
@@ -62,20 +59,12 @@ def _find_value_range(config: RunConfig, datasets: Sequence[ImageData]) -> tuple
     """Returns the values in the data that -1 and 1 stand for; None means 0 and 255."""
     if is_private(config):  # a range measured on the images would reveal something about them
         return declared_range(config)
-    if not datasets:
-        return _high_depth_range(config)
+    if not datasets and config.image_range and config.image_range[1] > 255:
+        return config.image_range
     for dataset in datasets:
         if dataset.value_range:
             return dataset.value_range
     return None
-
-
-def _high_depth_range(config: RunConfig) -> tuple[float, float] | None:
-    """Returns `config.image_range` if it exceeds 8 bits; the fallback when no images are available."""
-    if config.image_range is None:
-        return None
-    _, white = config.image_range
-    return config.image_range if white > 255 else None
 
 
 @plain_torch()
@@ -93,26 +82,22 @@ def load_trained(
         raise ValueError(f"--site: {folder} is a run of `dance train`, which has no styles; drop it")
     state = checkpoint.load(round_folder, 0)
     config = checkpoint.config_of(round_folder, state)
-    image_meta = state.meta.get("images") or {}  # from `describe_images`
+    image_meta = state.meta["images"]  # from `describe_images`
     custom_generator = None if models is None else models.generator
     with registered(custom_generator, "generator") as custom_name:
         config = dataclasses.replace(config, generator=custom_name or config.generator)
         _check_network_is_known(config, folder)
-        shape = image_shape or image_meta.get("shape")
+        shape = image_shape or image_meta["shape"]
         if not shape:
             shape = infer_shape(config, state.tensors["w"].numel(), folder)
         generator = build_evaluated(dataclasses.replace(config, device="cpu"), shape)
         generator.load_state_dict(state.tensors)
         module = generator.module(raw=raw)
-    if image_meta.get(RELATIVE):
+    if image_meta[RELATIVE]:
         _support_truncation(module, config)
 
-    class_names: list[str] = []
-    if config.conditional:
-        class_names = image_meta.get("class_names") or [str(label) for label in range(config.num_classes)]
-    value_range = image_meta.get("range", _high_depth_range(config))
-    if value_range is not None:
-        value_range = tuple(value_range)
+    class_names = image_meta["class_names"] if config.conditional else []
+    value_range = None if image_meta["range"] is None else tuple(image_meta["range"])
     return TrainedGenerator(
         module, shape, class_names=class_names, value_range=value_range, round=state.round
     )

@@ -29,6 +29,7 @@ from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.model_specs import CUSTOM, discriminator_of, generator_of
 from dance.gan.builtin.config.named_settings import flatten_settings
+from dance.gan.builtin.config.settings import format_flag
 from dance.gan.builtin.models import FlatModule
 from dance.gan.builtin.nodes.node import build_discriminator_net, build_generator_net
 from dance.gan.builtin.nodes.node_data import FOLDERS
@@ -214,5 +215,5 @@ def _check_equal(settings_by_node: Sequence[Mapping[str, object]]) -> None:
             continue
         difference = describe_differences(settings_by_node, name, "node")
         if difference is not None:
-            flag = "--" + name.replace("_", "-")
+            flag = format_flag(name)
             raise DanceError(f"{flag} differs between the nodes: {difference}; start all with the same value")

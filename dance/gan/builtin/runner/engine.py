@@ -26,7 +26,7 @@ from dance.gan.builtin.algorithms import gaussians
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.process import say, silent
 from dance.gan.builtin.config.simulation import parse_computing
-from dance.gan.builtin.config.validation import check_names, validate
+from dance.gan.builtin.config.validation import check_names, is_custom_network, validate
 from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.custom import registered
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
@@ -41,7 +41,7 @@ from dance.gan.builtin.runner.privacy import rename_private_data
 from dance.gan.builtin.runner.processes import train_in_processes
 from dance.gan.builtin.runner.rank import Rank
 from dance.gan.builtin.runner.resolving import Images, Resolution, resolve
-from dance.gan.builtin.runner.resuming import Start, reword_errors_for_resume
+from dance.gan.builtin.runner.resuming import Start
 from dance.gan.builtin.runner.sharing import write_data_file, write_models_file
 from dance.gan.builtin.runner.starting import fit_config_to_data, train_nodes
 from dance.gan.builtin.runner.stopping import Stop
@@ -50,10 +50,6 @@ from dance.gan.builtin.runner.training import Result
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM
 
-_ONE_MACHINE = (
-    "the Slurm job has several machines, but srun has not started this process, so all nodes train on this "
-    "one; put srun before the command, with a task for each node, and set WORLD_SIZE to their number"
-)
 _LOG = logging.getLogger("dance.gan")
 
 
@@ -136,9 +132,7 @@ def _train(
     check_names(settings)
     if not settings.simulate:
         slurm.export_unless_sweep()
-        if slurm.count_idle_machines():
-            _LOG.warning("warning: %s", _ONE_MACHINE)
-        elif slurm.may_be_sweep():
+        if slurm.may_be_sweep():
             _LOG.warning("warning: %s", slurm.TASKS_TRAIN_APART)
     resolution = resolve(settings, named, choose=choose)  # This suffices to read the images.
     auto_resume = resolution.auto_resume
@@ -173,14 +167,13 @@ def _train(
                 return Rank(config, user_data, on_evaluation, auto_resume, stop).train()
         session = make_session_id()
         with lock_folder(config.folder, session, say):
-            with reword_errors_for_resume(config):
-                if images is None:
-                    images = run_data(config, user_data, history=recall_labels(config))
-                config = fit_config_to_data(config, images)
+            if images is None:
+                images = run_data(config, user_data, history=recall_labels(config))
+            config = fit_config_to_data(config, images)
             if config.simulate or config.num_nodes == 1:
                 return _train_in_this_process(config, images, session, on_evaluation)
             input_files = [write_data_file(images)]
-            if _is_custom_network(config.generator) or _is_custom_network(config.discriminator):
+            if is_custom_network(config.generator) or is_custom_network(config.discriminator):
                 input_files.append(write_models_file(models))
             del images, user_data  # Free their memory: the processes map the file.
             return train_in_processes(config, input_files, session, on_evaluation)
@@ -189,7 +182,7 @@ def _train(
 def _adopt_user_data(config: RunConfig, data: object) -> tuple[RunConfig, ImageData | Folders | None]:
     """Reads the `data` argument of `run`. Returns a config whose `data` is its name, and the images."""
     history = NEW_RUN if data is None else recall_labels(config)
-    with reword_errors_for_resume(config), history.spell_as_before():
+    with history.spell_as_before():
         user_data = read_user_data(config, data)
     if isinstance(user_data, ImageData):
         user_data = rename_private_data(config, user_data)
@@ -211,11 +204,6 @@ def _register_models(config: RunConfig, models: Models) -> Iterator[RunConfig]:
         if discriminator_name:
             config = dataclasses.replace(config, discriminator=discriminator_name)
         yield config
-
-
-def _is_custom_network(name: str | None) -> bool:
-    """Returns whether a network's name has the form "module:function", unlike those of built-in ones."""
-    return name is not None and ":" in name
 
 
 def _describe_images(config: RunConfig, data: RunData | None) -> Images | None:

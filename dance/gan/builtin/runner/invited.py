@@ -21,7 +21,13 @@ from dance.base.read_text import read_json
 from dance.errors import DanceError
 from dance.gan.builtin.config import AUTO, RunConfig
 from dance.gan.builtin.config.model_specs import MODEL_SPECS
-from dance.gan.builtin.config.named_settings import flatten_settings, parse_setting, setting_types
+from dance.gan.builtin.config.named_settings import (
+    flatten_settings,
+    parse_setting,
+    set_by_name,
+    setting_types,
+    to_plain_json,
+)
 from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.config.validation import validate
 from dance.sites.invitation import HUB, Invitation
@@ -135,7 +141,7 @@ class HubJob(Job):
 
     def settings(self, ranks: Sequence[str]) -> Mapping[str, Any]:
         """Returns the settings that are sent to all sites."""
-        settings = _flatten_settings(self._make_config(ranks))
+        settings = flatten_settings(to_plain_json(self._make_config(ranks)))
         return {name: value for name, value in settings.items() if _is_shared(name)}
 
     def check(self, plan: Plan) -> None:
@@ -187,21 +193,16 @@ class SiteJob(Job):
         """Returns the settings of this site's node. Raises ValueError if it rejects one of the hub's."""
         if not plan.settings or FIT_SETTINGS in plan.settings:
             raise ValueError(plan.describe_command())
-        config_json = self._config.to_json()
-        site_settings = _flatten_settings(self._config)
-        type_by_name = setting_types()
+        config_json = to_plain_json(self._config)
+        site_settings = flatten_settings(config_json)
         for name, json_value in plan.settings.items():
-            if not _is_shared(name) or name not in type_by_name:
+            if not _is_shared(name) or name not in setting_types():
                 raise ValueError(f"the hub has sent {name!r}, which sites refuse; compare the versions")
-            value = parse_setting(name, json_value, type_by_name[name], "the hub's settings")
+            value = parse_setting(name, json_value, "the hub's settings")
             if name in self._named and name in _CONVERSION_SETTINGS:
                 continue
             self._check_setting(name, value, site_settings.get(name))
-            group, _, field = name.rpartition(".")
-            if group:
-                config_json[group][field] = value
-            else:
-                config_json[field] = value
+            set_by_name(config_json, name, value)
         self._check_codecs(plan)
         resume = self._config.resume
         if not resume:
@@ -261,11 +262,6 @@ def _is_shared(name: str) -> bool:
     """Returns whether the allow-list has a setting, or the group of a dotted one."""
     group, _, _ = name.partition(".")
     return group in SHARED
-
-
-def _flatten_settings(config: RunConfig) -> dict[str, Any]:
-    """Returns the settings by dotted name, as they arrive through JSON: tuples become lists."""
-    return flatten_settings(json.loads(json.dumps(config.to_json())))
 
 
 def _resolve_new_run(config: RunConfig, named: Collection[str], d_nodes: int) -> Resolution:

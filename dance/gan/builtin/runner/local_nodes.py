@@ -21,7 +21,8 @@ from dance.gan.builtin.config.simulation import parse_lost_nodes
 from dance.gan.builtin.nodes.label_history import hash_labels
 from dance.gan.builtin.nodes.node_data import RunData
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.trained import RELATIVE, describe_images
+from dance.gan.builtin.output.migration import RELATIVE
+from dance.gan.builtin.output.trained import describe_images
 from dance.gan.builtin.runner.ending import describe_nonfinite, make_divergence_error
 from dance.gan.builtin.runner.regrouping import State, rebuild_algorithm
 from dance.gan.builtin.runner.resuming import Start, load_own_state
@@ -125,15 +126,13 @@ class LocalNodes:
                 self.algorithm.restore(node, tensors, meta)
 
     def _restore_metadata(self, shards: Mapping[int, checkpoint.Checkpoint]) -> None:
-        """Restores times, link measurements and traffic. Checkpoints of old versions lack some entries."""
+        """Restores times, link measurements and traffic."""
         exchange = self.exchange
         traffic_columns = []
         traffic_rows = []
         for shard in shards.values():
-            image_info = shard.meta.get("images", {})
-            if "shape" in image_info:
-                self._check_shape(image_info["shape"])
-            self.image_info[RELATIVE] = image_info.get(RELATIVE, False)
+            self._check_shape(shard.meta["images"]["shape"])
+            self.image_info[RELATIVE] = shard.meta["images"][RELATIVE]
             self.seconds = shard.meta["seconds"]
             traffic_columns = shard.meta["traffic"]["columns"]
             traffic_rows.extend(shard.meta["traffic"]["rows"])
@@ -144,9 +143,9 @@ class LocalNodes:
                     exchange.load_state_dict(clocks)
         exchange.counts.load_state_dict({"columns": traffic_columns, "rows": traffic_rows})
 
-    def _check_shape(self, saved_shape: Sequence[int]) -> None:
+    def _check_shape(self, saved_shape: Sequence[int] | None) -> None:
         shape = self.image_info["shape"]
-        if list(saved_shape) != shape:
+        if saved_shape is not None and saved_shape != shape:
             raise ValueError(
                 f"resume: the run's images are {format_shape(saved_shape)}, and those of {self.config.data} "
                 f"{format_shape(shape)}; give data like the run's, or start without --resume"

@@ -30,12 +30,7 @@ from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.runner.agreement import agree_on_settings, check_data, check_networks
 from dance.gan.builtin.runner.privacy import check_before_reading
 from dance.gan.builtin.runner.rendezvous import Rendezvous, RestartError
-from dance.gan.builtin.runner.resuming import (
-    Start,
-    find_common_checkpoint,
-    reword_errors_for_resume,
-    strip_remedy,
-)
+from dance.gan.builtin.runner.resuming import Start, find_common_checkpoint, strip_remedy
 from dance.gan.builtin.runner.starting import fit_config_to_data, train_nodes
 from dance.gan.builtin.runner.stopping import Stop
 from dance.gan.builtin.runner.stored_labels import recall_labels
@@ -136,7 +131,7 @@ class Rank:
             self.stop.join(session, node, config.num_nodes)
         elif not rendezvous.is_late:  # The run that a late node would join may have been stopped.
             self.stop.join(session, node, config.num_nodes, rendezvous.notes)
-        with lock_folder(config.folder, session, say), reword_errors_for_resume(config):
+        with lock_folder(config.folder, session, say):
             data = run_data(config, self.data, gather, history=recall_labels(config, gather))
             if data.real is not None and config.partition != FOLDERS:
                 check_data(data.real, gather, private=is_private(config))

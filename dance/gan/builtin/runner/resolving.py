@@ -20,6 +20,7 @@ from dance.gan.builtin.config.defaults import (
     with_model_defaults,
 )
 from dance.gan.builtin.config.model_specs import PAINTER, PAINTER_SPEC, model_of, network_argument_settings
+from dance.gan.builtin.config.settings import format_flag
 from dance.gan.builtin.config.specs import SPECS, Algorithm, AlgorithmSpec
 from dance.gan.builtin.runner.resuming import find_restarted_job, load_resumed_config, resolve_auto_resume
 from dance.gan.common.pretrained import resnet18
@@ -232,12 +233,12 @@ def _find_conflicts(spec: AlgorithmSpec, config: RunConfig, named: Collection[st
     """Returns the user's flags that do not fit an algorithm."""
     changed_settings = non_default_settings(config)
     user_settings = sorted({*named, *changed_settings})
-    flags = [_format_flag(name) for name in user_settings if _belongs_to_other_algorithm(name, spec)]
+    flags = [format_flag(name) for name in user_settings if _belongs_to_other_algorithm(name, spec)]
 
     refused_settings = set(spec.refusal_reasons(config))
     if not spec.sends_while_training:
         refused_settings.update(_BUDGET_SETTINGS)
-    flags += [_format_flag(name) for name in changed_settings if name in refused_settings]
+    flags += [format_flag(name) for name in changed_settings if name in refused_settings]
     flags += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]
 
     # An algorithm with a model per node divides clusters of images among several nodes, so it needs both.
@@ -264,7 +265,7 @@ def list_ineffective_settings(config: RunConfig, among: Collection[str] | None =
     for name in non_default_settings(config):
         if among is not None and name not in among:
             continue
-        flag = _format_flag(name)
+        flag = format_flag(name)
         group, _, member = name.partition(".")
         owners = [algorithm for algorithm, spec in SPECS.items() if group in spec.settings]
         prerequisite = _PREREQUISITES.get(name)
@@ -277,7 +278,3 @@ def list_ineffective_settings(config: RunConfig, among: Collection[str] | None =
             yield f"{flag} has no effect without {prerequisite.flag}; add that, or drop it"
         elif group == "codecs" and config.codec is not None:
             yield f"--codecs {member} has no effect beside --codec {config.codec}; drop one"
-
-
-def _format_flag(name: str) -> str:
-    return f"--{name.replace('_', '-')}"

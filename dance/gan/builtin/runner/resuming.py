@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from dance.base.read_text import read_json
 from dance.base.store import Part, gather_checkpoint_parts
 from dance.data.sets.sources import list_dataset_names
 from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.builtin.config import AUTO, RunConfig, under_torchrun
+from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.config.named_settings import flatten_settings
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import OUTPUT_AND_BUDGET_FIELDS
@@ -82,7 +83,7 @@ def resolve_auto_resume(config: RunConfig) -> RunConfig:
     except DanceError as error:
         say(f"{strip_remedy(error)}; starting a new run")
         return config
-    if is_restart and _load_local_shard(round_folder, rank).meta.get("job") != job:
+    if is_restart and _load_local_shard(round_folder, rank).meta["job"] != job:
         return config
     return dataclasses.replace(config, resume=str(config.folder))
 
@@ -119,7 +120,10 @@ def load_resumed_config(config: RunConfig, named: Collection[str] = ()) -> RunCo
     if run_folder.name == "checkpoints":
         run_folder = run_folder.parent
     config_path = run_folder / "config.json"
-    saved_config = checkpoint.config_of(round_folder, _load_local_shard(round_folder, rank), config_path)
+    if config_path.is_file():  # Only the machine of node 0 has it.
+        saved_config = RunConfig.from_json(reveal_data(read_json(config_path), run_folder))
+    else:
+        saved_config = checkpoint.config_of(round_folder, _load_local_shard(round_folder, rank))
 
     changes = _collect_changes(config, saved_config, named, config_path)
     if not named and checkpoint.round_of(round_folder) >= saved_config.rounds:
@@ -166,21 +170,6 @@ def _may_change(name: str, config: RunConfig, saved_config: RunConfig) -> bool:
     if name == "data":  # A folder may have moved, but a built-in dataset cannot.
         return config.data not in list_dataset_names() and saved_config.data not in list_dataset_names()
     return name == "d_nodes" and saved_config.spec.resizable(saved_config)
-
-
-@contextmanager
-def reword_errors_for_resume(config: RunConfig) -> Iterator[None]:
-    """Rewords errors about a resumed run's data whose remedy is a setting that only a new run can change."""
-    try:
-        yield
-    except (ValueError, DanceError) as error:
-        problem, _, remedy = str(error).partition("; ")
-        flags = {flag.replace("-", "_") for flag in re.findall(r"--([a-z][a-z-]*)", remedy)}
-        fixed_flags = flags - {*_CHANGEABLE_SETTINGS, "data"}
-        if config.resume is not None and fixed_flags:
-            other_data = "" if "epsilon" in flags else "give data like the run's, or "
-            error.args = (f"{problem}; {other_data}start without --resume and {remedy}",)
-        raise
 
 
 @dataclass(frozen=True)
@@ -250,7 +239,7 @@ def _list_readable_shards(paths: Mapping[int, Path], node: int) -> list[Part]:
     shards: list[Part] = []
     for round_index, path in paths.items():
         try:
-            session = checkpoint.load(path, node).meta.get("session", "")
+            session = checkpoint.load(path, node).meta["session"]
         except DanceError as error:
             say(strip_remedy(error))
             continue
@@ -300,7 +289,7 @@ def load_own_state(config: RunConfig, node: int, image_digest: str) -> State | N
         for path in reversed(checkpoint.rounds(folder, node)):
             with suppress(DanceError, KeyError, ValueError):
                 shard = checkpoint.load(path, node)
-                saved_settings = collect_shared_settings(RunConfig.from_json(shard.meta["config"]))
+                saved_settings = collect_shared_settings(checkpoint.config_of(path, shard))
                 has_same_settings = fixed_settings.items() <= saved_settings.items()
                 has_same_images = shard.meta.get("data", image_digest) == image_digest
                 if has_same_settings and has_same_images and shard.round <= config.rounds:

@@ -13,10 +13,8 @@ from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.model_specs import model_of
 from dance.gan.builtin.config.process import say
-from dance.gan.builtin.models.build import suitability_warning
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
-from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node_data import RunData, adopt_num_classes
 from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.output.following import OnEvaluation
@@ -84,10 +82,6 @@ def train_nodes(
     # Print first: building networks for unsuitable images may take long, or fail.
     for line in data.lines:
         say(line)
-    if HUB in exchange.nodes:
-        warning = suitability_warning(config, data.parts[0].shape[1:])
-        if warning:
-            say(warning)
     try:
         with use_torch_threads(config.threads):
             algorithm = build(config, exchange, data.parts)

@@ -33,8 +33,8 @@ def recall_labels(config: RunConfig, gather: Gather | None = None) -> LabelHisto
         short_digests = set(rows[:, -1].tolist()) - {0}
     some_had_labels, some_had_none = findings
     had_labels = None if some_had_labels == some_had_none else some_had_labels
-    images = (stored[0].meta.get("images") if stored else None) or {}
-    return LabelHistory(had_labels, frozenset(short_digests), tuple(images.get("class_names", ())))
+    class_names = stored[0].meta["images"]["class_names"] if stored else ()
+    return LabelHistory(had_labels, frozenset(short_digests), tuple(class_names))
 
 
 def _read_stored(config: RunConfig, rank: int | None) -> list[checkpoint.Checkpoint]:

@@ -7,23 +7,22 @@ from __future__ import annotations
 
 import fcntl
 import json
-import math
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal
 
 from dance.base.files import write_atomic
+from dance.base.records import Positive, convert
 from dance.base.write_text import escape_invisible
 from dance.data.common.folder_tree import LEDGER
 from dance.errors import DanceError
 
-_VERSION = 1
 
-
-class Limit(NamedTuple):
+@dataclass(frozen=True)
+class Limit:
     """The privacy loss that each image may reach over all runs."""
 
     epsilon: float
@@ -42,7 +41,7 @@ class RunRecord:
     date: str
     epsilon: float
     delta: float
-    noise: float
+    noise: Positive
     files: frozenset[str] | None = None
 
 
@@ -55,6 +54,15 @@ class Ledger:
     limit: Limit | None = None
 
 
+@dataclass(frozen=True)
+class _Document:
+    """The file of a ledger."""
+
+    version: Literal[1]
+    limit: Limit | None
+    runs: tuple[RunRecord, ...]
+
+
 def ledger_path(place: str) -> str:
     return os.path.join(place, LEDGER) if os.path.isdir(place) else f"{place}.{LEDGER}"
 
@@ -65,43 +73,22 @@ def read_ledger(place: str) -> Ledger | None:
     if not os.path.lexists(path):
         return None
     try:
-        document = json.loads(Path(path).read_text(encoding="utf-8"))
-        if document["version"] != _VERSION:
-            raise ValueError(f"version {document['version']}")
-        runs = tuple(_parse_record(**fields) for fields in document["runs"])
-        limit = document["limit"]
-        if not all(0 < run.noise < math.inf for run in runs):
-            raise ValueError("a run without noise")
-        if limit is None:
-            return Ledger(place, runs)
-        return Ledger(place, runs, Limit(float(limit["epsilon"]), float(limit["delta"])))
-    except (OSError, ValueError, KeyError, TypeError) as error:
+        document = convert(json.loads(Path(path).read_text(encoding="utf-8")), _Document, strict=False)
+        return Ledger(place, document.runs, document.limit)
+    except (OSError, ValueError) as error:
         raise DanceError(
             f"{escape_invisible(path)} cannot be read ({error}), so the budget of these images is unknown; "
             f"restore it from a copy"
         ) from None
 
 
-def _parse_record(
-    run: str, date: str, epsilon: float, delta: float, noise: float, files: Iterable[str] | None = None
-) -> RunRecord:
-    """Converts the fields of a run in a file. Damaged ones raise TypeError or ValueError."""
-    file_names = None if files is None else frozenset(map(str, files))
-    return RunRecord(str(run), str(date), float(epsilon), float(delta), float(noise), file_names)
-
-
 def write_ledger(ledger: Ledger) -> None:
     """Replaces the file. Raises DanceError if that is not possible."""
-    limit = None if ledger.limit is None else ledger.limit._asdict()
-    runs = []
-    for record in ledger.runs:
-        fields = asdict(record)
-        if record.files is None:
-            del fields["files"]
-        else:
-            fields["files"] = sorted(record.files)
-        runs.append(fields)
-    text = json.dumps({"version": _VERSION, "limit": limit, "runs": runs}, indent=1)
+    document = asdict(_Document(1, ledger.limit, ledger.runs))
+    for run in document["runs"]:
+        if run["files"] is None:
+            del run["files"]
+    text = json.dumps(document, indent=1, default=sorted)
     path = ledger_path(ledger.place)
     try:
         write_atomic(Path(os.path.realpath(path)), f"{text}\n".encode())

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Sequence
 from dataclasses import replace
@@ -51,21 +50,12 @@ def _check_private_settings(config: RunConfig) -> RunConfig:
         text = f"expected a positive number of at least {LEAST_EPSILON}, for example 1, got {epsilon!r}"
         raise refusal("epsilon", text)
     config = replace(config, epsilon=float(epsilon), delta=checked_delta(config.delta))
-    for name, value in config.to_json().items():  # the result is saved with them, after the budget is spent
-        _check_json(name, value)
     if config.codec is not None:
         raise refusal("codec", f"{config.codec} has no effect on noisy sums, which are packed; drop it")
     if config.secure_sums and config.d_nodes < 3:
         text = f"with {config.d_nodes} nodes each can subtract its own part; use 3 or more, or drop it"
         raise refusal("secure_sums", text)
     return config
-
-
-def _check_json(name: str, value: object) -> None:
-    try:
-        json.dumps(value, allow_nan=False)
-    except (TypeError, ValueError):
-        raise refusal(name, f"{value!r} cannot be saved; give a str, an int or a finite float") from None
 
 
 def checked_delta(delta: object) -> float:
