@@ -187,9 +187,14 @@ def attach(
     arguments.check_no_sync_batch_norm("generator", generators, spec.sync_batch_norm_remedy)
     arguments.check_no_sync_batch_norm("discriminator", discriminators, spec.sync_batch_norm_remedy)
     min_nodes = choose_min_nodes(min_nodes, "min_sites", min_sites)
-    arguments.check_arguments(every, weight, min_nodes)
-    arguments.check_extra_steps(extra_steps)
-    arguments.check_sectors(sectors)
+    arguments.check_arguments(
+        weight,
+        every=every,
+        min_nodes=min_nodes,
+        extra_steps=extra_steps,
+        patience_s=patience_s,
+        sectors=sectors,
+    )
     if not isinstance(share_data, bool):  # a text such as "no" must not count as consent
         raise ValueError(f"attach: expected share_data to be True or False, got {share_data!r}")
     codecs, gradient_codec = spec.parse_codec(codec)

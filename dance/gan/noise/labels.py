@@ -15,6 +15,8 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from dance.base.records import Count
+
 _MAX_INPUTS = 4
 _MAX_WIDTH = 1024  # of an input that may have labels
 _KEYS_PER_INPUT = 2 * _MAX_WIDTH
@@ -29,8 +31,8 @@ class LabelCounts:
     """How often the first calls of the generator at one site have had each label."""
 
     calls: int
-    rows: int
-    counts: dict[int, int]
+    rows: Count
+    counts: dict[int, Count]
 
 
 def needs_more_labels(labels: LabelCounts) -> bool:

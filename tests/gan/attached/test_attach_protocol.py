@@ -32,7 +32,7 @@ from dance.gan.attached.protocol.requests import (
 )
 
 SIZE = protocol.GeneratorSize(modules=1, parameters=2)
-HEADER = protocol.Header(live_calls=[7], wait_ms=5)
+HEADER = protocol.Header(live_calls=[7])
 MODES = CallModes([True], [True, False], [(0, "temperature", 0.5)], "bfloat16", is_grad_enabled=True)
 CALL = Call(7, MODES, None, ([torch.ones(1)], {"label": 3}))
 GRADIENTS = Gradients([[(7, 0)]], True, 1.0, [0], [[torch.ones(1)]])
@@ -68,10 +68,10 @@ def test_all_requests_arrive_as_they_were_sent():
 @pytest.mark.parametrize(
     ("invalid_request", "reason"),
     [
-        (Begin(10, math.nan, 0, 0), "weight nan"),
-        (Begin(-1, 1.0, 0, 0), "length -1"),
-        (Done("yes"), "got `str`"),
-        (Norms(None), "got `null`"),
+        (Begin(10, math.nan, 0, 0), "weight: .*nan"),
+        (Begin(-1, 1.0, 0, 0), "loader_length: .*-1"),
+        (Done("yes"), "got 'yes'"),
+        (Norms(None), "got None"),
         (replace(CALL, inputs=None), "payload of type NoneType"),
         (replace(CALL, modes=replace(MODES, training=[])), "1 modules"),
         (replace(CALL, modes=replace(MODES, autocast_dtype="float3")), "float3"),
@@ -94,8 +94,8 @@ def test_an_invalid_request_names_its_site(invalid_request, reason):
         [],
         [[[], 0]],
         [None, [0, 0, "Close", {}], None],
-        [{"live_calls": [], "wait_ms": 0}, [0, 0, "Rest", {}], None],
-        [{"live_calls": [], "wait_ms": 0}, [0, -2, "Close", {}], None],
+        [{"live_calls": []}, [0, 0, "Rest", {}], None],
+        [{"live_calls": []}, [0, -2, "Close", {}], None],
     ],
 )
 def test_a_malformed_message_is_refused(message):

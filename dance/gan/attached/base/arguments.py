@@ -8,15 +8,17 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TypeVar, cast, get_args
+from typing import TypedDict, TypeVar, cast, get_args
 
 from torch import Tensor, nn
 from torch.jit._script import RecursiveScriptModule
 from torch.optim import Optimizer
 
+from dance.base.read_text import add_error_context
+from dance.base.records import Count, Positive, PositiveInt, convert
 from dance.batch_norm.finding import is_batch_norm, is_scripted_norm
 from dance.codecs import Like
-from dance.gan.attached.base.codecs import Codecs
+from dance.gan.attached.base.codecs import Codecs, count_bits
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import (
@@ -31,7 +33,6 @@ from dance.gan.attached.base.rules import (
 from dance.gan.attached.base.sector_marks import SectorKind
 
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
-_COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
 _T = TypeVar("_T")
 
 
@@ -301,16 +302,21 @@ def _is_unfrozen(norm: nn.Module, unfrozen: set[Tensor]) -> bool:
 def find_coarse_codec(codecs: Codecs) -> str | None:
     """Returns the codec that the script has set for discriminators, if it is too coarse for their mean."""
     codec = codecs.fixed_codecs.get("discriminator", MEAN_CODEC)
-    is_coarse = codec.packet_nbytes(_COMPARISON_NUMEL) < MEAN_CODEC.packet_nbytes(_COMPARISON_NUMEL)
-    return str(codec) if is_coarse else None
+    return str(codec) if count_bits(codec) < count_bits(MEAN_CODEC) else None
 
 
-def check_arguments(every: int | None, weight: float | str, min_nodes: int) -> None:
+class _Arguments(TypedDict):
+    every: PositiveInt | None
+    min_nodes: PositiveInt
+    extra_steps: Count
+    patience_s: Positive | None
+    sectors: SectorKind | None
+
+
+def check_arguments(weight: float | str, **arguments: object) -> None:
     """Raises ValueError if one of these arguments of `attach` has an invalid value."""
-    if isinstance(min_nodes, bool) or not isinstance(min_nodes, int) or min_nodes < 1:
-        raise ValueError(f"attach: expected min_nodes to be a number of sites, at least 1, got {min_nodes!r}")
-    if every is not None and not (isinstance(every, int) and every >= 1):
-        raise ValueError(f"attach: expected `every` to be a number of batches, at least 1, got {every!r}")
+    with add_error_context("attach: "):
+        convert(arguments, _Arguments)
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
 
@@ -324,28 +330,13 @@ def check_min_nodes(options: Options, num_sites: int) -> None:
         )
 
 
-def check_sectors(sectors: str | None) -> None:
-    """Raises ValueError unless ``sectors`` is a kind of sectors, or None."""
-    if sectors not in (None, "directions", "halves"):
-        raise ValueError(f'attach: expected sectors "directions", "halves" or None, got {sectors!r}')
-
-
-def check_extra_steps(extra_steps: int) -> None:
-    """Raises ValueError unless ``extra_steps`` is a count."""
-    if isinstance(extra_steps, bool) or not isinstance(extra_steps, int) or extra_steps < 0:
-        raise ValueError(f"attach: expected extra_steps to be a number of batches, got {extra_steps!r}")
-
-
 def check_pipeline_options(options: Options) -> None:
-    """Raises ValueError unless the options of a pipeline are valid, and come with one."""
+    """Raises ValueError unless the options of a pipeline come with one."""
     if options.await_hub and not options.outlives_hub:
         raise ValueError(
             'attach: await_hub=True needs a pipeline and checkpoints; pass method="ac-gan", pipeline="auto", '
             "checkpoints=FOLDER"
         )
-    patience_s = options.patience_s
-    if patience_s is not None and not (type(patience_s) in (int, float) and 0 < patience_s < math.inf):
-        raise ValueError(f"attach: expected patience_s to be a number of seconds above 0, got {patience_s!r}")
     for name in ("recompute", "patience_s", "fill_links", "independent_samples", "check_inputs"):
         value = getattr(options, name)
         if value and options.choice.pipeline is None:

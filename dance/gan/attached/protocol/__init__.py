@@ -2,5 +2,5 @@
 
 `requests` has a dataclass for each request, and the decoder that validates them. A reply has the samples, or
 the error that a site has caused (`failures`), and any change in the division of the noise (`noise_division`).
-`records` turns the dataclasses into dictionaries, and checks the received ones.
+`records` turns the dataclasses into dictionaries.
 """

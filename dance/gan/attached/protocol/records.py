@@ -1,13 +1,9 @@
-"""Turns the dataclasses of messages into dictionaries, and checks received ones against the annotations."""
+"""Turns the dataclasses of messages into dictionaries."""
 
 from __future__ import annotations
 
 from dataclasses import is_dataclass
-from typing import Any, TypeVar
-
-import msgspec
-
-_T = TypeVar("_T")
+from typing import Any
 
 
 def to_dict(record: Any) -> dict[str, object]:
@@ -23,11 +19,3 @@ def _unfold(value: object) -> object:
 
 def _is_record(value: object) -> bool:
     return type(value).__module__.startswith("dance.") and is_dataclass(value)
-
-
-def decode(value_type: type[_T], value: object) -> _T:
-    """Returns ``value`` as ``value_type``, or raises ValueError."""
-    try:
-        return msgspec.convert(value, value_type)
-    except msgspec.ValidationError as error:  # which is no ValueError in all versions
-        raise ValueError(str(error)) from error

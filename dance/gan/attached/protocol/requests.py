@@ -9,7 +9,6 @@ Parameters and modules are named by their index in ``generator.parameters()`` an
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ from typing import NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from torch import Tensor
 
+from dance.base.records import Count, NonNegative, convert
 from dance.errors import PeerError
 from dance.gan.attached.base.modes import CallModes, Hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK
@@ -26,7 +26,7 @@ from dance.gan.attached.base.trees import DTYPES, map_tensors
 from dance.gan.attached.links.peer_links import Part
 from dance.gan.attached.protocol.failures import Failure
 from dance.gan.attached.protocol.noise_division import Division
-from dance.gan.attached.protocol.records import decode, to_dict
+from dance.gan.attached.protocol.records import to_dict
 from dance.gan.attached.sharing.mean import Mean, WeightChange
 from dance.gan.noise.labels import LabelCounts
 
@@ -43,8 +43,8 @@ _T = TypeVar("_T")
 class Begin:
     """Begins an epoch. The answer is an `EpochPlan`, or None if the script of rank 0 has ended."""
 
-    loader_length: int
-    weight: float  # the site's share in the result; 0 without data
+    loader_length: Count
+    weight: NonNegative  # the site's share in the result; 0 without data
     step: int
     public_seed: int  # from `tell_seed`
     has_failed: bool = False  # whether its script has ended after a `Failure`, so that it only follows
@@ -210,7 +210,6 @@ class Header:
     """The counters that a site reports with every message."""
 
     live_calls: list[int]  # the numbers of the calls that it can still send feedback for
-    wait_ms: int  # for the G-Node and for neighbours, so far
     weight_change: WeightChange | None = None  # of the discriminator, if a round is due
     uses_sectors: bool = False
     labels: LabelCounts | None = None  # if a report is due
@@ -299,8 +298,7 @@ class RequestDecoder:
         with blame_sender(site):
             if len(message) < 3 or len(message) % 2 == 0:
                 raise ValueError("expected a header, and two parts per request")
-            header = decode(Header, message[0])
-            check_labels(header.labels)
+            header = convert(message[0], Header)
             descriptions = message[1::2]
             payloads = message[2::2]
             return header, list(map(self._decode_request, descriptions, payloads))
@@ -334,7 +332,7 @@ def encode_receipt(receipt: Receipt | None) -> Part:
 def decode_answer(answer_type: type[_T], value: object) -> _T:
     """Inverts `encode_answer`. Raises PeerError if ``value`` is not of ``answer_type``."""
     with blame_sender(MAIN_RANK):
-        return decode(answer_type, value)
+        return convert(value, answer_type)
 
 
 @contextmanager
@@ -356,7 +354,7 @@ def _decode_envelope(description: object, payload: object) -> Envelope:
                 raise ValueError(f"a {name} with a payload of type {type(payload).__name__}")
             if payload is not None:
                 values = {**values, _PAYLOAD_FIELDS[name]: payload}
-            return Envelope(epoch, step, decode(_REQUEST_TYPES[name], values))
+            return Envelope(epoch, step, convert(values, _REQUEST_TYPES[name]))
         case _:
             raise ValueError("an unknown request")
 
@@ -366,26 +364,18 @@ def _replace_payload(envelope: Envelope, payload: object) -> Envelope:
     request = envelope.request
     match request:
         case Call():
-            request = replace(request, inputs=decode(cast("type[Inputs]", Inputs), payload))
+            request = replace(request, inputs=convert(payload, cast("type[Inputs]", Inputs)))
         case Gradients():
-            request = replace(request, feedback=decode(list[list[Tensor]], payload))
+            request = replace(request, feedback=convert(payload, list[list[Tensor]]))
             _check_feedback(request)
         case _:
             return envelope
     return Envelope(envelope.epoch, envelope.step, request)
 
 
-def check_labels(labels: LabelCounts | None) -> None:
-    if labels is not None and min(labels.rows, *labels.counts.values(), 0) < 0:
-        raise ValueError("a negative count of labels")
-
-
 def check_request(request: Request, size: GeneratorSize) -> None:
     """Raises ValueError for values that have the right type, but cannot be executed."""
     match request:
-        case Begin():
-            if request.loader_length < 0 or not 0 <= request.weight < math.inf:
-                raise ValueError(f"a loader of length {request.loader_length} and weight {request.weight}")
         case Call():
             _check_modes(request.modes, size)
         case Gradients():

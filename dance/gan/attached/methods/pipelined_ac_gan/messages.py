@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias, TypeVar, get_args
 
+from dance.base.records import convert
 from dance.errors import PeerError
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.links.peer_links import Part
@@ -25,7 +26,7 @@ from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
 )
 from dance.gan.attached.protocol.failures import Failure
 from dance.gan.attached.protocol.noise_division import Division
-from dance.gan.attached.protocol.records import decode, to_dict
+from dance.gan.attached.protocol.records import to_dict
 from dance.gan.attached.protocol.requests import (
     Begin,
     Call,
@@ -38,7 +39,6 @@ from dance.gan.attached.protocol.requests import (
     Leftover,
     Step,
     blame_sender,
-    check_labels,
     check_request,
 )
 from dance.gan.noise.labels import LabelCounts
@@ -174,8 +174,6 @@ def decode_site_message(
         head, *requests = parts
         message = _decode_named(_HEAD_TYPES, head)
         match message:
-            case Hello():
-                check_request(message.begin, size)
             case PreviewRequest():
                 check_request(message.call, size)
             case ReportHead():
@@ -186,13 +184,12 @@ def decode_site_message(
 def _add_requests(
     head: ReportHead, parts: Sequence[object], size: GeneratorSize, known: KnownFeedback
 ) -> StepReport:
-    check_labels(head.labels)
     calls = {}
     updates: list[Update] = []
     for part in parts:
         match part:
             case [int(step), values]:
-                calls[step] = decode(Call, values)
+                calls[step] = convert(values, Call)
                 check_request(calls[step], size)
             case _:
                 updates.append(known.restore(_decode_named(_UPDATE_TYPES, part)))
@@ -203,7 +200,7 @@ def _add_requests(
 def _decode_named(types: Mapping[str, type[_T]], part: object) -> _T:
     match part:
         case [str(name), values] if name in types:
-            return decode(types[name], values)
+            return convert(values, types[name])
     raise ValueError(f"expected one of {', '.join(types)}")
 
 
