@@ -33,7 +33,11 @@ from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.notes import NoteStore
 from dance.gan.attached.cluster.private_world import find_script_group
-from dance.gan.attached.diagnostics.habits import refuse_idle_loop, refuse_main_in_body
+from dance.gan.attached.diagnostics.habits import (
+    refuse_idle_loop,
+    refuse_main_in_body,
+    warn_about_repeated_epochs,
+)
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.evaluation.board import Board
 from dance.gan.attached.evaluation.evaluator import Evaluation, Evaluator
@@ -96,6 +100,7 @@ class AttachedGan:
         self._lasting_notes = lasting_notes  # of a run to which sites can return
         self._checkpoints = builder.checkpoints
         self._resumed_batches = resumed_batches  # of the first epoch, before the checkpoint was saved
+        self._must_read_epoch = role.progress.epoch > 0  # or a resumed script would repeat its epochs
         self._is_main = self.rank == MAIN_RANK
         self._is_alone = builder.is_alone
         self._attendance = builder.attendance or Attendance()
@@ -126,7 +131,7 @@ class AttachedGan:
         self._loop = Loop(
             role, self._watch, self._script, self._sample_norms, self._checkpoints, self._resumed_batches
         )
-        self._sizes = LoaderSizes(role, self._loop, self._lengths, self._weight)
+        self._sizes = LoaderSizes(role, self._loop, self._watch, self._lengths, self._weight)
         is_served = self._layout == "model-parallel"
         joint_models = self._generators if is_served else role.models
         joint_optimizers = () if self._is_alone else joint_models.optimizers
@@ -186,6 +191,7 @@ class AttachedGan:
     @property
     def epoch(self) -> int:
         """The number of loops over `batches` that have ended; a resumed script starts with this epoch."""
+        self._must_read_epoch = False
         return self._loop.epoch
 
     @property
@@ -194,6 +200,7 @@ class AttachedGan:
 
         It is equal at all ranks, also after a resume or a return. An extra step repeats the last number.
         """
+        self._must_read_epoch = False  # the script may count steps instead
         return self._progress.step
 
     def randn(self, *size: int | Sequence[int], **options: Any) -> Tensor:
@@ -476,6 +483,8 @@ class AttachedGan:
             loader = ()
         elif length == 0 and not (may_serve and isinstance(loader, (list, tuple))):
             self._sizes.name_empty_loader()
+        if self._must_read_epoch:
+            warn_about_repeated_epochs(self.epoch)
         self._role.use_sampler(sampler)
         if self._board is not None:
             self._board.pass_epoch(self._loop.next_epoch)
@@ -607,8 +616,8 @@ class AttachedGan:
             compression), ``wait_s`` (seconds spent waiting for peers) and ``codecs`` (the last one for each
             kind of tensor). The model parallel layout adds ``bytes_received``, ``messages_sent`` and
             ``links``: for each peer, the estimated ``mbps`` towards it, the ``codecs``, and as ``coding``
-            each kind's ``format``, ``bits_per_value`` and ``rms_error`` in its own units.
-            ``link_mbps``, ``link_is_lower_bound``,
+            each kind's ``format``, ``bits_per_value`` and ``rms_error`` in its own units. The data parallel
+            layout adds ``skew``, once it is measured. ``link_mbps``, ``link_is_lower_bound``,
             ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
             A ``pipeline`` adds its present ``lag`` and ``gossip_every``, and at rank 0 ``site_wait_s``.
         """
@@ -668,4 +677,4 @@ class AttachedGan:
             self._role.close(failed=failed or self._loop.in_epoch)
             self._losses.close()  # after the last updates of a pipeline
         if self._steps.report is not None:
-            self._steps.report.log_total()
+            self._steps.report.log_total(self._compute_step_shares(), self._attendance.first_step)

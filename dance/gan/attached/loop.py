@@ -136,7 +136,7 @@ class Loop:
             self.in_epoch = True
             if length and self._role.has_joined:  # the epoch may have begun without this rank
                 self._first_step = min(self._first_step, until_step - length)
-            self._watch.begin_epoch()
+            self._watch.begin_epoch(length, until_step - self._first_step)
         return until_step
 
     def _explain_skipping(self) -> None:

@@ -44,7 +44,8 @@ def read_epochs(loaders, **options):
 @pytest.mark.parametrize(("length", "counts"), [(64, [4, 4]), (3, [4, 4]), (64, [4, 50, 2]), (4, [4, 3, 4])])
 def test_one_process_reads_what_the_plain_script_does(length, counts):
     loaders = [Loader(length, count) for count in counts]
-    assert read_epochs(loaders) == ([list(loader) for loader in loaders], counts[-1])
+    with pytest.warns(UserWarning, match=f"is {length}, but"):
+        assert read_epochs(loaders) == ([list(loader) for loader in loaders], counts[-1])
 
 
 def test_an_endless_loader_is_cut_at_its_length():
@@ -85,7 +86,8 @@ def test_a_resumed_epoch_has_only_the_remaining_batches(tmp_path):
         gan.close()
         return gan.step
 
-    train(6)
+    with pytest.warns(UserWarning, match="is 64, but"):
+        train(6)
     assert train(None) == 8
 
 
@@ -93,7 +95,10 @@ def read_unequal_loaders(rank):
     count = 3 + rank
     for layout in ("model-parallel", "data-parallel"):
         for length in (16 * count, count - 1):
-            (first, second), epoch_length = read_epochs([Loader(length, count)] * 2, layout=layout, every=2)
+            with pytest.warns(UserWarning, match=f"yielded {count} batches"):
+                (first, second), epoch_length = read_epochs(
+                    [Loader(length, count)] * 2, layout=layout, every=2
+                )
             assert first[:count] == list(range(count))
             assert len(first) <= (5 if layout == "model-parallel" else 6)  # that layout ends with a round
             assert len(second) == epoch_length == 5

@@ -32,7 +32,7 @@ from dance.gan.attached.protocol.requests import (
 )
 
 SIZE = protocol.GeneratorSize(modules=1, parameters=2)
-HEADER = protocol.Header(live_calls=[7])
+HEADER = protocol.Header(live_calls=[7], wait_ms=5)
 MODES = CallModes([True], [True, False], [(0, "temperature", 0.5)], "bfloat16", is_grad_enabled=True)
 CALL = Call(7, MODES, None, ([torch.ones(1)], {"label": 3}))
 GRADIENTS = Gradients([[(7, 0)]], True, 1.0, [0], [[torch.ones(1)]])
@@ -94,8 +94,8 @@ def test_an_invalid_request_names_its_site(invalid_request, reason):
         [],
         [[[], 0]],
         [None, [0, 0, "Close", {}], None],
-        [{"live_calls": []}, [0, 0, "Rest", {}], None],
-        [{"live_calls": []}, [0, -2, "Close", {}], None],
+        [{"live_calls": [], "wait_ms": 0}, [0, 0, "Rest", {}], None],
+        [{"live_calls": [], "wait_ms": 0}, [0, -2, "Close", {}], None],
     ],
 )
 def test_a_malformed_message_is_refused(message):

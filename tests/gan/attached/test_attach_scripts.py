@@ -126,6 +126,7 @@ def test_rank_0_reports_progress_and_a_careful_script_gets_no_warning(layout):
     assert sites == [""] * 3
     assert "attach:" not in main
     assert "steps per second" in main
+    assert max(range(4), key=lambda site: main.count(f"slowest site: {site}")) == 2
     assert "in total 8 steps" in main
 
 

@@ -17,6 +17,7 @@ from processes import run_ranks, wait_for
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan import attach
+from dance.gan.attached.methods.pipelined_ac_gan import watches
 
 pytestmark = pytest.mark.processes
 STEPS, EPOCHS, LAG = 12, 4, 2
@@ -223,6 +224,23 @@ def test_the_others_go_on_without_a_late_site_until_it_has_caught_up(
     for site_steps, _, bias in sites:
         assert site_steps == steps
         assert bias == pytest.approx(1.5 if main_has_data else 2, abs=0.01)  # the gossip has kept the mean
+
+
+def wait_to_be_named(rank, stuck_site, folder):
+    mock.patch.object(watches, "STALL_S", 0.1).start()
+    logging.getLogger("dance.gan").addHandler(logging.FileHandler(folder / "log"))
+    g, d = mlp(4, 8, 3), mlp(3, 8, 1)
+    gan = attach(g, d, *adams(g, d), method="ac-gan", pipeline=LAG, main_has_data=True, every=1)
+    for batch, _ in gan.samples(range(STEPS), lambda _: torch.zeros(2, 4)):
+        if (rank, batch) == (stuck_site, 4):
+            wait_for(lambda: f"for site {rank};" in (folder / "log").read_text())
+    gan.close()
+
+
+@pytest.mark.parametrize("stuck_site", [0, 2])
+def test_a_stuck_site_is_named(stuck_site, tmp_path):
+    run_ranks(wait_to_be_named, 3, stuck_site, tmp_path)
+    assert "patience_s" in (tmp_path / "log").read_text()
 
 
 def train_with_patience(rank, is_late_between_epochs, folder):

@@ -165,7 +165,7 @@ def activations_and_versions(rank):
             fake.sum().backward()
         assert rank or g[-1].bias.grad.tolist() == pytest.approx([6 * 12] * 3)
         script.g_adam.step()
-        script.finish()
+        assert ("is short of memory" in script.finish()) == (rank == free_nbytes == 0)
         assert rank or (max(counts), len({weight.data_ptr() for weight in versions})) == (most, 1)
 
 
@@ -397,10 +397,12 @@ def lost_parts_are_named(rank):
     g = mlp(4, 8, 3)
     g[-1].register_forward_pre_hook(lambda layer, inputs: setattr(layer, "penalty", inputs[0].mean()))
     script = Script(g, main_has_data=False)
-    for _, fake in script.samples():
-        descend(script.g_adam, fake.sum())
+    for batch, fake in script.samples():
+        if batch % 2 == rank % 2:
+            descend(script.g_adam, fake.sum())
     log = script.finish()
-    assert rank or "gan.add_generator_loss" in log
+    for text in () if rank else ("gan.add_generator_loss", "by gan.step"):
+        assert text in log
 
 
 def a_changed_container_is_refused(rank):
@@ -412,6 +414,13 @@ def a_changed_container_is_refused(rank):
         with pytest.raises(ValueError, match=r"generator\.settings"):
             descend(script.g_adam, fake.sum())
     script.finish()
+
+
+def a_collective_is_named(rank):
+    script = Script(mlp(4, 8, 3))
+    for _ in script.samples():
+        dist.barrier()
+    assert "a collective in every step" in script.finish()
 
 
 def what_batch_norm_sees(rank):
@@ -442,7 +451,7 @@ def full_memory_holds_the_lag(rank):
         mock.patch.object(memory, "_read_free_nbytes", return_value=free_nbytes).start()
         script = Script(mlp(4, 8, 3), pipeline="auto")
         assert max(script.gan.stats()["lag"] for _ in script.samples()) == lag
-        script.finish()
+        assert ("recompute=True" in script.finish()) == (rank == lag == 0)
 
 
 def short_messages_are_timed(rank):
@@ -484,6 +493,7 @@ def hidden_noise_is_named(rank):
         reused_tensors,
         lost_parts_are_named,
         a_changed_container_is_refused,
+        a_collective_is_named,
         what_batch_norm_sees,
         one_nan_costs_one_step,
         full_memory_holds_the_lag,

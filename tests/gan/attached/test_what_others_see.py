@@ -54,7 +54,8 @@ ROWS = {
     "The site's weight, which": "Begin(weight) Row(weight)",
     "Whether a step had": "ReportHead(has_lost_feedback) Gradients(inverse_scale) Step(steps_taken)",
     "Times of computing, waiting": (
-        "ReportHead(busy_us wait_ms clock_offset_s) LinkReport(estimate is_lower_bound speedup share)"
+        "ReportHead(busy_us wait_ms clock_offset_s) Header(wait_ms) LinkReport(estimate "
+        "is_lower_bound speedup share) Row(wait_ms)"
     ),
     "torch's seed if it": "Begin(public_seed) Row(seed)",
     "The whole random state": "Call(random_state)",

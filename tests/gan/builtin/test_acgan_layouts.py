@@ -260,6 +260,14 @@ def test_the_layout_decides_at_the_first_exchange_when_two_count(
         assert adaptive(replace(TINY, acgan=settings), rounds=20).switched == expected
 
 
+def test_a_run_that_ends_before_the_layout_decides_is_told_so(caplog: pytest.LogCaptureFixture) -> None:
+    adaptive(replace(TINY, rounds=800))
+    assert "decides after 800 rounds" in caplog.text
+    caplog.clear()
+    adaptive(replace(TINY, rounds=801))
+    assert not caplog.text
+
+
 # ---- model parallel ----------------------------------------------------------------------------------------
 
 

@@ -32,7 +32,7 @@ class BatchCount:
         self._was_empty = False
 
     def record_pass(self, num_batches: int) -> None:
-        """Adopts the ``num_batches`` of a complete pass."""
+        """Adopts the ``num_batches`` of a complete pass, and warns the first time that they differ."""
         if self.length is None and num_batches == 0 and not self._was_empty:
             self._was_empty = True
             logging.getLogger("dance.gan").warning(
@@ -41,6 +41,13 @@ class BatchCount:
             )
         if self.length in (None, num_batches):
             return
+        if not self.must_find_end:
+            warnings.warn(
+                f"attach: len(loader) is {self.length}, but the loader has yielded {num_batches} batches. "
+                "Epochs follow the batches, at the latest from the next one on. If a schedule uses "
+                "len(gan.batches(loader)), let __len__ count batches",
+                stacklevel=2,
+            )
         self.must_find_end = True
         if num_batches > 0:  # a length of 0 would keep the loader from being read again
             self.length = num_batches

@@ -133,6 +133,10 @@ class Role:
         """How much each site counts (``weights``, by rank), and its part of the noise distribution."""
         self.norm = AllSitesNorm([])
         """The BatchNorm layers that see all sites, whose offsets are in every checkpoint."""
+        self.site_waits: dict[int, float] = {}
+        """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
+        self.site_paces: dict[int, float] = {}
+        """With extra steps, the batches that each site has lately trained on per step."""
         self.site_steps = Counter[int]()
         """The steps in which each site has trained, if this role counts them."""
         self.missed_steps = Counter[int]()

@@ -303,13 +303,14 @@ class DNode(Role):
             if isinstance(envelope.request, Gradients):
                 for outputs in envelope.request.outputs:
                     live_calls.update(call_number for call_number, _ in outputs)
+        wait_ms = round(1000 * self._links.wait_s)
         last_envelope = self._queue[-1]
         weight_change = None
         labels = None
         if isinstance(last_envelope.request, Call) and not last_envelope.is_evaluation:
             weight_change = self.sharing.take_change()
             labels = self._labels.take_report(self.progress.step)
-        return Header(sorted(live_calls), weight_change, self.sectors.is_used, labels)
+        return Header(sorted(live_calls), wait_ms, weight_change, self.sectors.is_used, labels)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Reports the ``length`` of the loader and this site's share, ``weight``, and follows the G-Node's

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 import torch
 
 from dance.gan.attached.base.role import LOG, EpochAndStep
+from dance.gan.attached.base.rules import Choice
 
 _PUBLIC_SEEDS = 100_000
 
@@ -21,10 +22,24 @@ def log_catch_up(points: Mapping[int, EpochAndStep]) -> None:
     LOG.warning(f"dance.gan: resumed {listing}; all continue with epoch {epoch}, at step {step}")
 
 
+def log_method_change(saved_method: Mapping[str, object], choice: Choice) -> None:
+    """Logs if a run resumes under another method."""
+    saved_name = saved_method["name"]
+    if saved_name != choice.name:
+        LOG.warning(f'dance.gan: the method changes from "{saved_name}" to "{choice.name}"')
+
+
 def log_replicas(rank: int) -> None:
     LOG.warning(
         f"dance.gan: at rank {rank} BatchNorm sees only the batch of its GPU, because it is within "
         "nn.DataParallel; start a process for each GPU to let the rules for BatchNorm apply"
+    )
+
+
+def log_skipped_gossip(sites: list[int], step: int) -> None:
+    LOG.warning(
+        f"dance.gan: in step {step} only the sites {sites} have stepped their discriminators. AC-GAN skips "
+        'the gossip of every such step; if that is frequent, pass method="auto"'
     )
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import defaultdict
+from collections.abc import Mapping
 
 from dance.base.write_text import format_bytes
 from dance.gan.attached.base.role import LOG, Role
@@ -27,6 +29,7 @@ class Report:
         self._first_step = role.progress.step
         self._last_line_s = self._start_s
         self._last_line_step = self._first_step
+        self._last_line_waits: dict[int, float] = {}
         self._logged_method: Method | None = None
 
     def _log_method(self) -> None:
@@ -37,7 +40,7 @@ class Report:
             LOG.warning("dance.gan: %s", method)
 
     def log_if_due(self) -> None:
-        """Logs speed, traffic and codecs, once per interval while the run advances."""
+        """Logs speed, traffic, codecs and the slowest site, once per interval while the run advances."""
         self._log_method()
         now_s = time.monotonic()
         step = self._role.progress.step
@@ -48,20 +51,40 @@ class Report:
         parts = [f"step {step}", f"{rate:.2f} steps per second", f"{format_bytes(stats['bytes_sent'])} sent"]
         parts += _describe_codecs(stats) + _describe_images(stats)
         parts += self._role.describe_choices()
+        slowest_site = self._find_slowest_site(stats["nodes"])
+        if slowest_site is not None:
+            parts.append(f"slowest site: {slowest_site}")
         LOG.warning("dance.gan: %s", ", ".join(parts))
         self._last_line_s = now_s
         self._last_line_step = step
+        self._last_line_waits = dict(self._role.site_waits)
 
-    def log_total(self) -> None:
-        """Logs the steps and the time since this report began, and rank 0's bytes."""
+    def _find_slowest_site(self, live_ranks: tuple[int, ...]) -> int | None:
+        """Returns the site with the fewest extra steps, or else the shortest recent wait, of several."""
+        waits = {}
+        for site, wait_s in self._role.site_waits.items():
+            earlier_wait_s = self._last_line_waits.get(site, 0.0)
+            if site in live_ranks and wait_s >= earlier_wait_s:  # a restarted site counts from 0 again
+                waits[site] = wait_s - earlier_wait_s
+        if len(waits) < 2:
+            return None
+        return min(waits, key=lambda site: (self._role.site_paces.get(site, 1.0), waits[site]))
+
+    def log_total(self, step_shares: Mapping[int, float], first_step: int | None) -> None:
+        """Logs the steps and the time since this report began, rank 0's bytes, and the sites' shares.
+
+        The shares count from ``first_step``, which is earlier if this rank has joined a run in progress.
+        """
+        steps = "the steps" if first_step == self._first_step else f"the run's steps from step {first_step}"
         self._log_method()
         stats = self._role.stats()
         LOG.warning(
-            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)%s",
+            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)%s%s",
             self._role.progress.step - self._first_step,
             time.monotonic() - self._start_s,
             format_bytes(stats["bytes_sent"]),
             format_bytes(stats["raw_bytes"]),
+            _format_shares(step_shares, steps),
             "".join(f"; {phrase}" for phrase in self._role.describe_choices() + _describe_images(stats)),
         )
 
@@ -94,3 +117,15 @@ def _describe_kind(stats: RankStats, kind: str) -> str:
 
 def _format_range(values: list[float]) -> str:
     return " to ".join(dict.fromkeys([f"{min(values):.3g}", f"{max(values):.3g}"]))
+
+
+def _format_shares(step_shares: Mapping[int, float], steps: str) -> str:
+    """Returns the clause with each site's share of the steps, which is rounded down."""
+    sites_by_percent = defaultdict(list)
+    for site, share in step_shares.items():
+        sites_by_percent[int(100 * share)].append(str(site))
+    parts = [
+        f"{percent} % at site{'s' * (len(sites) > 1)} {', '.join(sites)}"
+        for percent, sites in sites_by_percent.items()
+    ]
+    return f"; share of {steps}: {' and '.join(parts)}" if parts else ""

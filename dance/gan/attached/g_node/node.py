@@ -24,9 +24,10 @@ from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.role import MAIN_RANK, Progress, Role
+from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Progress, Role
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster, MainStatus, check_main_is_present
+from dance.gan.attached.diagnostics.advice import log_skipped_gossip
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.generator import ServedGenerator
 from dance.gan.attached.g_node.joining import JoiningState
@@ -64,6 +65,7 @@ from dance.gan.attached.sharing.mean import MeanHub
 _PATIENCE_S = 5.0
 _PATIENCE_FACTOR = 3
 _RECENT_WAITS = 32
+_STALL_S = 60.0  # a longer wait for a site is logged
 
 
 class GNodeState(ModelState):
@@ -102,11 +104,16 @@ class GNode(Role):
         self._division = DivisionHub()
         self._epochs = EpochPlanner(self, self._turns, self._division)
         self._last_site_steps: dict[int, int] = {}
+        self._has_skipped_gossip = False
         self._main_step = OUTSIDE_LOOP  # the last batch in which rank 0 has stepped
         self._main_waits_s: deque[float] = deque([0.0], maxlen=_RECENT_WAITS)
+        self._wait_start_s: float | None = None  # of a wait for sites that is in progress
+        self._has_explained_stall = False
         self._standby_error: PeerError | None = None  # that the standby thread has met
         self._is_closing = False
-        self.standby = Standby(self._serve_independent_calls)
+        self.busy_s = 0.0
+        """The time spent on executing requests."""
+        self.standby = Standby(self._serve_independent_calls, self._explain_stall)
 
     @property
     def has_discriminator_offsets(self) -> bool:
@@ -193,6 +200,23 @@ class GNode(Role):
             result = self._generator.forward_on_copy(site, head.request)
             self._reply({site: result})
 
+    def _explain_stall(self) -> None:
+        """Logs once that a site has long been silent within an epoch. The standby thread runs this."""
+        start_s = self._wait_start_s
+        if start_s is None or self._has_explained_stall or self._epochs.until_step is None:
+            return
+        if time.monotonic() < start_s + _STALL_S:
+            return
+        site = self._links.awaited_peer or min(self._list_silent_sites(), default=None)
+        self._has_explained_stall = True
+        remedy = f"move that after the loop over gan.batches, or {GIVE_MAIN_DATA}"
+        if MAIN_RANK in self._queues:
+            remedy = "let all ranks take the same steps, and draw samples in eval mode under torch.no_grad()"
+        LOG.warning(
+            f"dance.gan: rank 0 has waited {_STALL_S:g} s for site {site}. If that site is in a "
+            f"collective of the script, {remedy}"
+        )
+
     def close(self, *, failed: bool) -> None:
         """Leaves the run.
 
@@ -263,8 +287,10 @@ class GNode(Role):
 
     def _serve(self, sites: Sequence[int], *, is_aside: bool = False) -> None:
         """Executes and answers the next requests of ``sites``, which are of one type."""
+        start_s = time.monotonic()
         requests = {site: self._queues[site][0].request for site in sites}
         self._reply(self._execute(requests, is_aside))
+        self.busy_s += time.monotonic() - start_s
 
     def _execute(self, requests: Mapping[int, Request], is_aside: bool) -> Mapping[int, Answer]:
         """Returns the answers by site. Requests that run aside, those of a late site, take no step."""
@@ -300,8 +326,13 @@ class GNode(Role):
 
     def _may_gossip(self, requests: Mapping[int, Aggregate]) -> bool:
         """Returns whether all sites wait for a round of AC-GAN's gossip, so that none waits in vain."""
-        is_due = any(not request.is_idle for request in requests.values())
-        return is_due and len(requests) >= len(self._queues)
+        ready_sites = [site for site, request in requests.items() if not request.is_idle]
+        if ready_sites and len(requests) < len(self._queues):
+            if not self._has_skipped_gossip:
+                log_skipped_gossip(ready_sites, self.progress.step)
+            self._has_skipped_gossip = True
+            return False
+        return bool(ready_sites)
 
     def _backward(self, requests: Mapping[int, Gradients]) -> bool:
         """Backpropagates the sites' gradients, and returns whether their GradScalers may take the step."""
@@ -355,10 +386,14 @@ class GNode(Role):
             raise self._standby_error
         earlier_wait_s = self._links.wait_s
         sites = self._list_silent_sites()
-        if deadline_s is None:
-            self._links.wait_for_all(sites)
-        else:
-            sites = self._links.wait_for_any(sites, deadline_s)
+        self._wait_start_s = time.monotonic()
+        try:
+            if deadline_s is None:
+                self._links.wait_for_all(sites)
+            else:
+                sites = self._links.wait_for_any(sites, deadline_s)
+        finally:
+            self._wait_start_s = None
         self._receive(sites)
         # On a slow link heartbeats queue behind messages, which must not make this rank count as lost.
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
@@ -377,6 +412,7 @@ class GNode(Role):
         self._generator.free_graphs(site, header.live_calls)
         self._queues[site].extend(envelopes)
         self._replies[site] = []
+        self.site_waits[site] = header.wait_ms / 1000
         if header.weight_change is not None:
             self._mean_hub.add(site, header.weight_change)
         if header.labels is not None:

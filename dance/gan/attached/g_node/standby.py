@@ -27,9 +27,11 @@ class Standby:
     """Calls ``serve`` repeatedly while no thread is inside `pause`.
 
     ``serve`` must not wait for a message. It gets the GPU and the stream of the script.
+    ``check_stall`` is called now and then, also during a pause.
     """
 
-    def __init__(self, serve: Callable[[], None]) -> None:
+    def __init__(self, serve: Callable[[], None], check_stall: Callable[[], None] = lambda: None) -> None:
+        self._check_stall = check_stall
         self._serve = serve
         self._stream: torch.cuda.Stream | None = None
         self._lock = threading.RLock()
@@ -54,9 +56,10 @@ class Standby:
         self._thread.join()
 
     def _poll(self) -> None:
-        """Runs the thread until `stop`: it serves when that is due."""
+        """Runs the thread until `stop`: it serves when that is due, and checks for a stall."""
         wait_s = _GRACE_S
         while not self._stop_event.wait(wait_s):
+            self._check_stall()
             if not self._lock.acquire(timeout=_GRACE_S):
                 continue
             try:

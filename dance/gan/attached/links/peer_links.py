@@ -85,6 +85,8 @@ class Links:
         self.codecs = codecs
         self.traffic = Traffic()  # counts by node and kind; all messages here count under the kind ""
         self.wait_s = 0.0
+        self.awaited_peer: int | None = None
+        """The peer for whose message a thread is waiting."""
         self._progress = progress
         self.rates = LinkRates(node)
         self.matcher = Matcher()
@@ -277,8 +279,10 @@ class Links:
         start_s = time.monotonic()
         try:
             for peer in peers:
+                self.awaited_peer = peer
                 messages[peer] = channels.receive(peer)
         finally:  # a lost peer or Ctrl-C must not discard the messages of the others
+            self.awaited_peer = None
             self.wait_s += time.monotonic() - start_s
             with defer_interrupt():
                 self._decode_messages(messages)

@@ -59,6 +59,7 @@ class MainSite(DNode):
             sectors=g_node.sectors,
         )
         self.models = generator + discriminator
+        self.site_waits = g_node.site_waits
         self.site_steps = g_node.site_steps
         self._g_node = g_node
         self._nodes = cluster.group.nodes
@@ -72,6 +73,9 @@ class MainSite(DNode):
 
     def _deliver(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
         """Hands requests to the local G-Node instead of sending them, and returns its answers."""
+        # The other sites wait while the generator runs, so that time does not make rank 0 the slowest.
+        wait_s = self._links.wait_s + self._g_node.busy_s
+        header = replace(header, wait_ms=round(1000 * wait_s))
         # The script's generator has stubs that make requests; the G-Node needs it without them.
         with self._generator.lend():
             return self._g_node.serve_main(header, envelopes)

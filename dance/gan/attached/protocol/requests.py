@@ -210,6 +210,7 @@ class Header:
     """The counters that a site reports with every message."""
 
     live_calls: list[int]  # the numbers of the calls that it can still send feedback for
+    wait_ms: int  # for the G-Node and for neighbours, so far
     weight_change: WeightChange | None = None  # of the discriminator, if a round is due
     uses_sectors: bool = False
     labels: LabelCounts | None = None  # if a report is due

@@ -43,7 +43,7 @@ from dance.policy import Auto
 
 # `LocalSGD.sync` warns if compression has left a part of the change unsent. Here the next round sends it.
 # It also warns if dance's own tables outweigh small networks.
-_IGNORED_WARNINGS = "local_sgd: (after sync|buffers that change, such as 'summaries)"
+_IGNORED_WARNINGS = "local_sgd: (after sync|buffers that change, such as '(sketches|summaries))"
 _AUTO_CODECS = ("int8", "int4:block=256", "eden:bits=3")  # with error feedback, more bits gain nothing
 _FIRST_ROUND_S = 15.0  # assumed until a round has been timed
 
@@ -157,8 +157,12 @@ class Averager:
         shares = {site: weight / float(paces[site]) for site, weight in site_weights.items()}
         return num_ranks * shares[self.rank] / sum(shares.values())
 
-    def add_local_change(self, scale: float, drift: DriftCorrection | None) -> None:
-        """Adds ``scale`` times the change of the networks to the shared copy, unless it is not finite."""
+    def add_local_change(self, scale: float, drift: DriftCorrection | None) -> Tensor:
+        """Adds ``scale`` times the change of the networks to the shared copy, unless it is not finite.
+
+        Returns:
+            The unscaled change of the weights without corrections, or zeros if it was dropped.
+        """
         weight_change = self.compute_weight_change()
         statistics_change = weights.compute_change(self.get_statistics(), self.shared_state.statistics)
         if not are_finite([weight_change, statistics_change]):
@@ -174,6 +178,7 @@ class Averager:
         self.shared_state.parts.include_moving(weight_change)
         self.shared_state.frozen.write_flags(self.models.trained_parameters(), weight_change)
         self.shared_state.untrained.add_local_change(scale, len(self.nodes))
+        return weight_change
 
     def update_norms(self) -> None:
         """Gives BatchNorm the mean of the summaries, which also sets its running statistics."""
@@ -218,6 +223,7 @@ class Averager:
         while self._has_copied_pending_round():
             peer_rows = self.shared_state.rows.clone()
             self.shared_state.rows.zero_()
+            self.shared_state.sketches.zero_()
             self.local_sgd.sync()
             if not self.shared_state.read_rows():  # that peer is gone
                 self.shared_state.rows.copy_(peer_rows)

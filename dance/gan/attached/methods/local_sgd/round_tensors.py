@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.base import weights
+from dance.gan.attached.diagnostics.skew_meter import SkewMeter
 from dance.gan.attached.methods.local_sgd.frozen_spans import FrozenSpans
 from dance.gan.attached.methods.local_sgd.summary_table import SummaryTable
 from dance.gan.attached.methods.local_sgd.untrained import UntrainedParameters
@@ -29,10 +30,10 @@ _DIGITS = 2
 # A row of the table is a header of two values, and then the digits of each field of `Row`.
 _HEADER = 0
 _FIRST_FIELD = 1
-_FIELDS = 6  # the flags share one
+_FIELDS = 7  # the flags share one; stored states fix this number
 _SITE_WEIGHT = 0  # in the header: the weight of the row's site, which every sender fills in
 _MARKER = 1  # in the header: 1 in the sender's own row
-_SAVED_TABLES = ("statistics", "paces", "is_moving")
+_SAVED_TABLES = ("statistics", "rows", "sketches", "paces", "is_moving")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +46,7 @@ class Row:
     is_done: bool  # whether the rank needs no more batches in this epoch
     weight: float  # 0 at a rank without data
     seed: int = 0  # in an epoch's first round the result of `tell_seed`
+    wait_ms: int = 0  # in its later rounds the rank's total wait
     is_halved: bool  # as in `Sectors`: whether the noise is divided into halves
     uses_sectors: bool  # so that a rank without data knows the method too
 
@@ -61,6 +63,7 @@ class RoundTensors(nn.Module):
         vector: The trained parameters of all networks. Its ``parts`` are the parameters of this module.
         statistics: Their floating-point buffers, such as the running means of BatchNorm, as one vector.
         rows: The table of each rank's `Row`.
+        sketches: The table in which `SkewMeter` compares the directions of the sites' updates.
         summaries: The table for the layers of BatchNorm that see all sites.
         untrained: The parameters that no optimizer has.
         paces: The batches that each rank trains on per counted step, if ranks train on while a round waits.
@@ -68,6 +71,7 @@ class RoundTensors(nn.Module):
 
     statistics: Tensor
     rows: Tensor
+    sketches: Tensor
     paces: Tensor
 
     def __init__(
@@ -89,6 +93,7 @@ class RoundTensors(nn.Module):
         self.register_buffer("statistics", weights.flatten(statistics, self.vector.device))
         row_length = _FIRST_FIELD + _FIELDS
         self.register_buffer("rows", self.vector.new_zeros(world_size, row_length, _DIGITS, device="cpu"))
+        self.register_buffer("sketches", self.vector.new_zeros(world_size, SkewMeter.WIDTH, device="cpu"))
         self.summaries = SummaryTable(norm)
         self.untrained = untrained
         for index, constant in enumerate(constants):  # `LocalSGD` copies these from rank 0, once
@@ -145,13 +150,13 @@ class RoundTensors(nn.Module):
 def _list_numbers(row: Row) -> list[float]:
     flags = 4 * row.uses_sectors + 2 * row.is_halved + row.is_done
     progress = [row.epoch, row.step, row.until_step, flags]
-    return [*progress, row.seed, row.weight]
+    return [*progress, row.seed, row.weight, row.wait_ms]
 
 
 def _decode_row(digits: Tensor) -> Row:
     """Returns the row whose fields have these pairs of digits. Rounding removes the error of the mean."""
     numbers = [round(high_digit) * _BASE + low_digit for high_digit, low_digit in digits.tolist()]
-    epoch, step, until_step, flags, seed, weight = numbers
+    epoch, step, until_step, flags, seed, weight, wait_ms = numbers
     uses_sectors, other_flags = divmod(round(flags), 4)
     is_halved, is_done = divmod(other_flags, 2)
     return Row(
@@ -163,4 +168,5 @@ def _decode_row(digits: Tensor) -> Row:
         uses_sectors=bool(uses_sectors),
         seed=round(seed),
         weight=weight,
+        wait_ms=round(wait_ms),
     )

@@ -44,6 +44,7 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
 )
 from dance.gan.attached.methods.pipelined_ac_gan.quorum import Standing, decide
 from dance.gan.attached.methods.pipelined_ac_gan.tuner import Tuner
+from dance.gan.attached.methods.pipelined_ac_gan.watches import StallWatch, TurnWatch
 from dance.gan.attached.methods.spec import RankSetup
 from dance.gan.attached.protocol.noise_division import DivisionHub
 from dance.gan.attached.protocol.requests import (
@@ -67,12 +68,13 @@ class PipelinedGNode(Role):
         self._links = links
         self._has_main_site = False
         self._options = setup.options
-        self._site_waits: dict[int, float] = {}  # the seconds that each site has waited for others
+        self._stalls = StallWatch()
+        self._turns = TurnWatch()
         self._flights = Flights()
         self._round_start_s = time.monotonic()
         self._patience_s: float | None = None  # until all sites of a group have agreed on their epoch
         self.generator = LookAheadGenerator(setup.generators, setup.options, setup.progress)
-        self.mailboxes = Mailboxes(links, setup.cluster, self.generator)
+        self.mailboxes = Mailboxes(links, setup.cluster, self.generator, self._check_stall)
         self._tuner = Tuner(setup, links)
         self._division = DivisionHub()
         self._epochs = EpochPlanner(self, TurnOrder(extra_steps=0), self._division)
@@ -110,6 +112,7 @@ class PipelinedGNode(Role):
             return True
         if not self._is_closing:
             self._cluster.check_membership()
+        self._stalls.record_round()
         with defer_interrupt():
             if is_round:
                 self.mailboxes.pop(messages)
@@ -120,6 +123,7 @@ class PipelinedGNode(Role):
                 return False
             else:
                 self._answer_hellos(messages)
+        self._stalls.restart_clock()  # a long pass, as for compiling, is no site's fault
         return True
 
     def _collect_messages(self) -> dict[int, SiteMessage]:
@@ -184,6 +188,12 @@ class PipelinedGNode(Role):
         for site, start in starts.items():
             self._flights.add(site, Flight(start.first_step - 1, start.tuning.lag, is_start=True))
 
+    def _check_stall(self) -> None:
+        """Runs in the standby thread. If rank 0 waits for nobody within an epoch, it is stuck itself."""
+        site = self._links.awaited_peer or next(iter(self.mailboxes.awaited_sites), MAIN_RANK)
+        if site != MAIN_RANK or self._flights:
+            self._stalls.check(site)
+
     def _run_round(self, reports: Mapping[int, StepReport]) -> None:
         """Updates the generator on the feedback that has arrived, and fills those sites' pipelines again."""
         self._round_start_s = time.monotonic()
@@ -217,6 +227,7 @@ class PipelinedGNode(Role):
     def _update(self, step: int, reports: Mapping[int, StepReport], due: Mapping[int, Flight]) -> None:
         sampled_sites = [site for site, flight in due.items() if flight.has_samples]
         timely_sites = [site for site in reports if due[site].step >= step]
+        self._turns.check(reports, set(sampled_sites).intersection(timely_sites))
         if any(
             report.end_step is None or report.end_step > due[site].step for site, report in reports.items()
         ):
@@ -284,7 +295,7 @@ class PipelinedGNode(Role):
 
     def _read_counters(self, reports: Mapping[int, StepReport]) -> None:
         for site, report in reports.items():
-            self._site_waits[site] = report.wait_ms / 1000
+            self.site_waits[site] = report.wait_ms / 1000
             self.sectors.is_used = self.sectors.is_used or report.uses_sectors
             if report.labels is not None:
                 self._division.add_labels(site, report.labels)
@@ -349,6 +360,7 @@ class PipelinedGNode(Role):
 
     def move_to(self, progress: Progress) -> None:
         """Adopts the ``progress`` with which the script of rank 0 begins an epoch."""
+        self._stalls.record_round()
         self.progress.epoch = progress.epoch
         self.progress.step = progress.step
         self._epochs.ended_epochs = progress.epoch
@@ -369,6 +381,7 @@ class PipelinedGNode(Role):
         if roster.statuses and MAIN_RANK not in roster.statuses:
             self._join_run(find_run_status(roster))
         self._patience_s = None
+        self._stalls.record_round()
         self._flights.lanes.clear()
         self.generator.free_graphs(self.mailboxes.queues)
         for site in roster.joined:
@@ -399,7 +412,7 @@ class PipelinedGNode(Role):
         self.generator.load_state_dict(cast(PipelinedGNodeState, state))
 
     def describe_choices(self) -> list[str]:
-        wait_s = fmean(self._site_waits.values() or [0.0])
+        wait_s = fmean(self.site_waits.values() or [0.0])
         gossip = describe_interval(self._tuner.gossip_every)
         return [
             f"lag {self._tuner.lag}",
@@ -413,7 +426,7 @@ class PipelinedGNode(Role):
             **stats,
             "lag": self._tuner.lag,
             "gossip_every": self._tuner.gossip_every,
-            "site_wait_s": dict(self._site_waits),
+            "site_wait_s": dict(self.site_waits),
         }
 
     def close(self, *, failed: bool) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -94,12 +94,15 @@ class Uplink:
 class Mailboxes:
     """The G-Node's end, with a queue for each site. The messages of a site at rank 0 are never encoded."""
 
-    def __init__(self, links: Links, cluster: Cluster, generator: LookAheadGenerator) -> None:
+    def __init__(
+        self, links: Links, cluster: Cluster, generator: LookAheadGenerator, check_stall: Callable[[], None]
+    ) -> None:
         self.absent_sites: set[int] = set()
         """That were late. Their reports are dropped."""
+        self.awaited_sites: list[int] = []
         self.queues: dict[int, deque[SiteMessage]] = {}
         self.main_replies: deque[Reply] = deque()
-        self.standby = Standby(self._read_arrived)
+        self.standby = Standby(self._read_arrived, check_stall)
         """Answers previews while the script of rank 0 is elsewhere. Pause it to use this object."""
         self._links = links
         self._cluster = cluster
@@ -124,9 +127,9 @@ class Mailboxes:
 
     def wait_for_all(self, sites: Collection[int]) -> None:
         with self._wait():
-            while silent_sites := self._find_silent(sites):
-                self._links.wait_for_all(silent_sites)
-                self._read(silent_sites)
+            while self._find_silent(sites):
+                self._links.wait_for_all(self.awaited_sites)
+                self._read(self.awaited_sites)
 
     def wait_for_any(self, sites: Collection[int], deadline_s: float) -> bool:
         """Reads from those of ``sites`` whose queue is empty; returns False if nothing has come in time."""
@@ -136,7 +139,8 @@ class Mailboxes:
         return bool(senders)
 
     def _find_silent(self, sites: Collection[int]) -> list[int]:
-        return [site for site in self.peers if site in sites and not self.queues[site]]
+        self.awaited_sites = [site for site in self.peers if site in sites and not self.queues[site]]
+        return self.awaited_sites
 
     @contextmanager
     def _wait(self) -> Iterator[None]:
@@ -146,6 +150,7 @@ class Mailboxes:
         while senders := self._links.wait_for_any(self.absent_sites, 0.0):
             self._read(senders)
         yield
+        self.awaited_sites = []
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
 
     def peek(self, sites: Collection[int]) -> dict[int, SiteMessage]:

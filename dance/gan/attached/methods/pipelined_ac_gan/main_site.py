@@ -86,6 +86,7 @@ class PipelinedMainSite(PipelinedDNode):
         self._g_node = g_node
         self._uplink = _LocalUplink(self._g_node, partial(self._run_g_node, self._g_node.serve))
         self.models = setup.generators + setup.discriminators
+        self.site_waits = self._g_node.site_waits
         self.missed_steps = self._g_node.missed_steps
         self._is_serving = False
         self._step_hook = setup.generators.optimizers[0].register_step_post_hook(self._notice_step)

@@ -1,13 +1,20 @@
-"""Names a change of the generator that would be lost in a pipeline."""
+"""Names the habits of a script, and the sites, that a pipeline would otherwise put up with in silence."""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from torch import nn
 
 from dance.gan.attached.base import trees
+from dance.gan.attached.base.role import LOG, Notices
 from dance.gan.attached.g_node.forward_guards import list_own_attributes
+from dance.gan.attached.methods.pipelined_ac_gan.messages import StepReport
+
+STALL_S = 20.0
+_DISAGREEMENTS = 3  # in a row; a single one may be a batch that a site has skipped
 
 
 class ContainerWatch:
@@ -34,3 +41,48 @@ def _describe(container: object) -> str | None:
     with suppress(ValueError):
         return repr(trees.split(container)[0])
     return None
+
+
+class TurnWatch:
+    """At the G-Node: sites that step the generator in different batches."""
+
+    def __init__(self) -> None:
+        self._notices = Notices()
+        self._num_disagreements = 0
+
+    def check(self, reports: Mapping[int, StepReport], sampled_sites: Collection[int]) -> None:
+        sites = {site for site in sampled_sites if site in reports and not reports[site].has_lost_feedback}
+        stepping = {site for site in sites if reports[site].has_step}
+        if stepping:
+            self._num_disagreements = 0 if stepping == sites else self._num_disagreements + 1
+        if self._num_disagreements == _DISAGREEMENTS:
+            self._notices.log_once(
+                "turns",
+                f"the sites {sorted(stepping)} step the generator in other batches than "
+                f"{sorted(sites - stepping)}, so it takes more updates, each from a part of the sites. "
+                "Decide by gan.step, and not by a counter of your own",
+            )
+
+
+class StallWatch:
+    """At the G-Node: a step that takes very long. A run whose steps all do so gets one line."""
+
+    def __init__(self) -> None:
+        self._last_round_s = time.monotonic()
+        self._named_site: int | None = None
+
+    def record_round(self) -> None:
+        if time.monotonic() < self._last_round_s + STALL_S:
+            self._named_site = None
+        self.restart_clock()
+
+    def restart_clock(self) -> None:
+        self._last_round_s = time.monotonic()
+
+    def check(self, awaited_site: int) -> None:
+        if awaited_site != self._named_site and time.monotonic() > self._last_round_s + STALL_S:
+            self._named_site = awaited_site
+            LOG.warning(
+                f"dance.gan: the run has waited {STALL_S:g} s for site {awaited_site}; look at its loader "
+                "and its log. With patience_s in attach, the others go on without any late site but rank 0"
+            )

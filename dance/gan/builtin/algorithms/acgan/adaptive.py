@@ -12,6 +12,7 @@ The ``reference`` is the average of the last exchange.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -24,7 +25,10 @@ from dance.gan.builtin.algorithms.acgan.model_parallel import ModelParallel
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
+from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node_data import NodeData
+
+_LOG = logging.getLogger("dance.gan")
 
 WINDOW = 2  # the last measurements, which are noisy, that are averaged
 
@@ -39,6 +43,8 @@ class Adaptive(Algorithm):
         self.generators = self.layout.generators
         self.discriminators = self.layout.discriminators
         self.decides_after = decides_after(config.acgan)
+        if HUB in self.network.local_nodes:
+            _warn_of_idle_settings(config)
         self.skews: list[float] = []
         self.switched: int | None = None
 
@@ -107,3 +113,28 @@ def decides_after(settings: AcganConfig) -> int:
     """Returns the rounds until the decision, at an exchange; the first, barely trained models are ignored."""
     exchanges = max(math.ceil(settings.switch_after / settings.sync_period), 1 + WINDOW)
     return exchanges * settings.sync_period
+
+
+def _warn_of_idle_settings(config: RunConfig) -> None:
+    """Warns of a run that ends before it decides, and of settings that apply only after a switch."""
+    settings = config.acgan
+    default = AcganConfig()
+    if config.d_nodes > 1 and config.rounds <= decides_after(settings):
+        _LOG.warning(
+            f"ac-gan: the adaptive layout decides after {decides_after(settings)} rounds whether it goes "
+            f"model parallel, and this run has {config.rounds}; take more --rounds, a smaller "
+            "--acgan.switch-after and --acgan.sync-period, or --layout model-parallel for non-IID data"
+        )
+    flags = []
+    if config.g_nodes > 1:
+        flags.append("--g-nodes")
+    for name in ("order", "attachment", "fake_batch_size", "feedback_weights"):
+        if getattr(settings, name) != getattr(default, name):
+            flag = "--acgan." + name.replace("_", "-")
+            flags.append(flag)
+    if flags:
+        _LOG.warning(
+            "ac-gan: %s: of use only once the adaptive layout has gone model parallel, as it does on skewed "
+            "data; to have it from the start use --layout model-parallel",
+            ", ".join(flags),
+        )
