@@ -1,6 +1,7 @@
 """Helpers for all other packages: files, text, processes, snapshots, and lazy imports.
 
 files, store, packing                atomic writes, the checkpoint store, and states as safetensors
+changes                              the files of a command, which appear wholly or not at all
 snapshot, other_world                snapshots of per-rank state, and their refusal by all ranks
 read_text, write_text, charts        users' text files, the escaping of their text, and charts
 records                              typed records from JSON

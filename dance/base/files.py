@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import hashlib
+import itertools
 import json
 import math
 import os
 import re
 import socket
 import time
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -19,6 +22,8 @@ from dance.errors import DanceError
 
 _LOCK_FILE = ".running"
 _MAX_LOCK_NBYTES = 4096
+_PNG_END = b"\0\0\0\0IEND\xaeB`\x82"
+_SEAL = re.compile(rb"<!-- dance [0-9a-f]{16} -->\n\Z|.{4}tEXtdance\0[0-9a-f]{16}.{4}(?=.{12}\Z)", re.DOTALL)
 _REMEDIES = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "the disk is full; free some space"),
     **dict.fromkeys((errno.EACCES, errno.EPERM, errno.EROFS), "get permission to write there"),
@@ -67,6 +72,28 @@ def write_private_file(path: Path, data: bytes) -> None:
     with explain_write_errors(path.parent):
         path.parent.mkdir(0o700, parents=True, exist_ok=True)
     write_atomic(path, data)
+
+
+def seal(data: bytes) -> bytes:
+    """Adds its digest to a PNG file or a page, by which `is_edited` knows it."""
+    digest = hashlib.blake2b(data, digest_size=8).hexdigest().encode()
+    if not data.endswith(_PNG_END):
+        return data + b"<!-- dance %s -->\n" % digest
+    text = b"dance\0" + digest
+    chunk = len(text).to_bytes(4, "big") + b"tEXt" + text + zlib.crc32(b"tEXt" + text).to_bytes(4, "big")
+    return data.removesuffix(_PNG_END) + chunk + _PNG_END
+
+
+def is_edited(path: Path) -> bool:
+    """Returns whether a file is there that differs from what `seal` has returned."""
+    data = path.read_bytes() if path.is_file() else None
+    return data is not None and seal(_SEAL.sub(b"", data)) != data
+
+
+def locate_earlier(path: Path) -> Path:
+    """Returns a free name for an earlier version of a file."""
+    paths = (path.with_suffix(f".earlier{number}{path.suffix}") for number in itertools.count(1))
+    return next(path for path in paths if not os.path.lexists(path))
 
 
 def make_folder(folder: Path) -> None:

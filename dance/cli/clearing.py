@@ -39,5 +39,5 @@ examples:
     config = parse(ClearConfig, "dance clear", description, arguments)
     from dance.gan.clearing import applying
 
-    applying.clear(config.drawn, config.verdicts)
+    applying.clear(config.drawn, config.verdicts, aside=config.aside)
     return 0

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dance.base.changes import Change, change_files
 from dance.base.files import write_file
-from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.progress import Progress
 from dance.base.threads import limit_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.cli.parsing import parse
+from dance.errors import DanceError
 
 if TYPE_CHECKING:
     import torch
@@ -59,8 +60,6 @@ class SampleConfig:
 @dataclass(frozen=True)
 class _Drawn:
     generator: TrainedGenerator
-    count: int
-    stopped: bool
     site_names: Sequence[str] = ()
     all_classes: bool = False
     notes: Sequence[str] = ()
@@ -80,42 +79,78 @@ examples:
     if config.number < 1:
         raise ValueError(f"--number: expected at least 1, got {config.number}")
     from dance.gan.common.devices import choose_device
-    from dance.gan.sampling import check_free
+    from dance.gan.fitting.card import locate_outer_card
+    from dance.gan.fitting.config import PRIVATE
+    from dance.gan.sampling import FILE_FORMATS, add_output
     from dance.gan.styled.crossing import check_all_classes
-    from dance.gan.styled.pairs import PAIRS
     from dance.gan.styled.runs import read_info
 
     device = choose_device(config.device, None)
     limit_torch_threads()
     run = Path(config.run).expanduser()
     out = Path(config.out or run / "generated")
-    check_free(out)
+    if not run.exists():
+        raise DanceError(f"{run} does not exist; give the --out folder of a run")
     info = read_info(run)
     if config.all_classes:
         check_all_classes(run, info)
+    with change_files(out) as change:
+        is_beside = out.suffix not in FILE_FORMATS and (info is None or not config.card_inside)
+        card = _add_outer_card(change, out, is_needed=info is not None) if is_beside else None
+        lines = _draw(config, run, info, out, add_output(change, out), card, device)
+        if (
+            card
+            and (earlier := locate_outer_card(out)).exists()
+            and earlier.read_bytes() != card.read_bytes()
+        ):
+            lines.insert(0, f"the earlier card is now {change.keep(earlier, earlier.parent / PRIVATE)}")
+    for line in lines:
+        print(escape_invisible(line))
+    return 0
+
+
+def _add_outer_card(change: Change, out: Path, *, is_needed: bool) -> Path | None:
+    """Returns where to write the card beside a folder. It replaces only that of an earlier set."""
+    from dance.gan.fitting.card import is_card, locate_outer_card
+
+    card = locate_outer_card(out)
+    if not is_needed and not os.access(card.parent, os.W_OK):
+        return None
+    return change.add(card, replaces=is_card(card))
+
+
+def _draw(
+    config: SampleConfig,
+    run: Path,
+    info: RunInfo | None,
+    out: Path,
+    path: Path,
+    outer_card: Path | None,
+    device: torch.device,
+) -> list[str]:
+    """Writes to ``path`` what will become ``out``, and returns the lines to print."""
+    from dance.gan.fitting.card import CARD, write_plain_card
+    from dance.gan.styled.pairs import PAIRS
+
     is_class_grid = config.all_classes and out.suffix == ".png" and not (config.site or config.classes)
     if info is not None and is_class_grid:
-        _draw_class_grid(config, run, info, out)
-        return 0
+        step, lines = _draw_class_grid(config, run, info, path)
+        return [*lines, f"the classes in all styles, after {step} rounds of training: {out}"]
     if info is not None and config.masks and (run / PAIRS).exists() and out.suffix not in (".png", ".pt2"):
-        drawn = _draw_pairs(config, run, info, out, device)
+        drawn = _draw_pairs(config, run, info, path, device)
     else:
-        drawn = _draw_images(config, run, info, out, device)
-    if info is not None and drawn.count:
-        _describe_files(config, run, info, drawn, out)
-    elif drawn.count and out.is_dir():
-        _mark_folder(run, drawn.generator, out)
-    if drawn.stopped:
-        content = f"stopped by Ctrl-C: {drawn.count:,} of {config.number:,} images"
-    elif drawn.count:
-        content = f"{drawn.count:,} images"
-    else:
-        content = "the generator"
-    print(escape_invisible(f"{content}, after {drawn.generator.round} rounds of training: {out}"))
-    return EXIT_INTERRUPTED if drawn.stopped else 0
+        drawn = _draw_images(config, run, info, path, device)
+    lines = []
+    if info is not None and out.suffix != ".pt2":
+        lines = _describe_files(config, run, info, drawn, out, outer_card or path / CARD)
+    elif outer_card is not None:
+        write_plain_card(outer_card, run, drawn.generator)
+    content = "the generator" if out.suffix == ".pt2" else f"{config.number:,} images"
+    return [*lines, f"{content}, after {drawn.generator.round} rounds of training: {out}"]
 
 
-def _draw_class_grid(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> None:
+def _draw_class_grid(config: SampleConfig, run: Path, info: RunInfo, out: Path) -> tuple[int, list[str]]:
+    """Returns the step, and the lines to print."""
     from dance.gan.fitting.known_copies import refuse_copies
     from dance.gan.fitting.outputs import draw_class_grid
     from dance.gan.styled.crossing import describe_unlinked_sites
@@ -125,10 +160,10 @@ def _draw_class_grid(config: SampleConfig, run: Path, info: RunInfo, out: Path) 
     if not config.allow_copies:
         refuse_copies(run, info, step)
     write_file(out, draw_class_grid(net, info))
+    lines = ["each site has a row, and a frame marks a class that it lacks, which nobody could check"]
     if warning := describe_unlinked_sites(info.sites):
-        print(escape_invisible(f"warning: {warning}"))
-    print("each site has a row, and a frame marks a class that it lacks, which nobody could check")
-    print(escape_invisible(f"the classes in all styles, after {step} rounds of training: {out}"))
+        lines.insert(0, f"warning: {warning}")
+    return step, lines
 
 
 def _draw_images(
@@ -146,10 +181,10 @@ def _draw_images(
     if out.suffix != ".pt2":  # an exported program must open without a GPU
         generator.to(device)
     with Progress("sampling", config.number) as progress:
-        result = write_sample(
+        write_sample(
             generator, out, config.number, seed=config.seed, classes=classes, progress=progress.update
         )
-    return _Drawn(generator.cpu(), result.count, result.stopped, names, all_classes)
+    return _Drawn(generator.cpu(), names, all_classes)
 
 
 def _choose_all_classes(config: SampleConfig, info: RunInfo, site_names: Sequence[str]) -> bool:
@@ -179,10 +214,11 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, devic
     pairs.segmenter.to(device)
     blocks = pairs.draw(config.number, sites, config.seed, classes, all_classes=all_classes)
     with Progress("sampling", config.number) as progress:
-        result = write_pairs(pairs, generator, blocks, out, progress.update)
-    note = f"{result.num_from_sites:,} masks are from the sites' own segmenters"
-    if result.count > result.num_from_sites:
-        note += f", and {result.count - result.num_from_sites:,} from the hub's, which has learned from those"
+        cases = write_pairs(pairs, generator, blocks, out, progress.update)
+    num_from_sites = sum(case.is_from_site for case in cases)
+    note = f"{num_from_sites:,} masks are from the sites' own segmenters"
+    if len(cases) > num_from_sites:
+        note += f", and {len(cases) - num_from_sites:,} from the hub's, which has learned from those"
     notes = [note, *pairs.legend.describe_values()]
     drawn_names = {name for number in sites for name in info.sites[number].class_names}
     missing_names = [name for name in info.class_names if name not in drawn_names]
@@ -193,24 +229,19 @@ def _draw_pairs(config: SampleConfig, run: Path, info: RunInfo, out: Path, devic
         )
     if (step := load_fitted(run, info).round) != pairs.step:
         notes.append(f"the run is at step {step}; for its pairs, finish `dance fit --masks`")
-    site_names = [info.sites[number].name for number in sites]
-    return _Drawn(generator.cpu(), result.count, result.stopped, site_names, all_classes, notes)
+    site_names = list(dict.fromkeys(case.site for case in cases))
+    return _Drawn(generator.cpu(), site_names, all_classes, notes)
 
 
-def _mark_folder(run: Path, generator: TrainedGenerator, out: Path) -> None:
-    """A folder from `dance train` holds only images, but `dance clear` must know it by a card."""
-    from dance.gan.fitting.card import locate_outer_card, write_plain_card
-
-    card = locate_outer_card(out)
-    if os.access(card.parent, os.W_OK):
-        write_plain_card(card, run, generator)
-
-
-def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Drawn, out: Path) -> None:
+def _describe_files(
+    config: SampleConfig, run: Path, info: RunInfo, drawn: _Drawn, out: Path, card: Path
+) -> list[str]:
+    """Writes the card of a folder, and returns the lines to print."""
     from dance.gan.fitting.card import CARD, describe_crossing, describe_values, locate_outer_card, write_card
     from dance.gan.fitting.failures import find_failures
     from dance.gan.fitting.history import History
     from dance.gan.fitting.known_copies import describe_copies
+    from dance.gan.sampling import FILE_FORMATS
     from dance.gan.styled import Generator
 
     net = drawn.generator.get_submodule("module.net")
@@ -227,26 +258,24 @@ def _describe_files(config: SampleConfig, run: Path, info: RunInfo, drawn: _Draw
         class_names,
         all_classes=drawn.all_classes,
     )
-    for text in (*describe_copies(history, info, drawn.generator.round), *failures.describe(run)):
-        print(escape_invisible(f"warning: {text}"))
+    warnings = [*describe_copies(history, info, drawn.generator.round), *failures.describe(run)]
+    is_folder = out.suffix not in FILE_FORMATS
     values = describe_values(info, drawn.generator, drawn.site_names, out)
     notes = [*drawn.notes, *filter(None, [values])]
-    if out.is_dir() and drawn.generator.value_range is not None and info.channels == 1:
+    if is_folder and drawn.generator.value_range is not None and info.channels == 1:
         notes.append(
             "the files have more than 8 bits, which the default loader of ImageFolder clips at 255; give it "
             "loader=PIL.Image.open"
         )
     notes += describe_crossing(info, drawn.site_names, class_names, all_classes=drawn.all_classes)
-    for note in notes:
-        print(escape_invisible(note))
-    if out.is_dir():
-        notes += [f"warning: {text}" for text in failures.describe(Path(run.resolve().name))]
-        path = out / CARD
-        if not config.card_inside:
-            path = locate_outer_card(out)
-        write_card(path, run, info, drawn.generator, drawn.site_names, notes)
-        remedy = "; --no-card-inside leaves only images there" if path.parent == out else ""
-        print(escape_invisible(f"{path} describes the images{remedy}"))
+    lines = [*(f"warning: {text}" for text in warnings), *notes]
+    if not is_folder:
+        return lines
+    notes += [f"warning: {text}" for text in failures.describe(Path(run.resolve().name))]
+    write_card(card, run, info, drawn.generator, drawn.site_names, notes)
+    if config.card_inside:
+        return [*lines, f"{out / CARD} describes the images; --no-card-inside leaves only images there"]
+    return [*lines, f"{locate_outer_card(out)} describes the images"]
 
 
 def _parse_class(text: str, names: Sequence[str]) -> int:

@@ -10,7 +10,6 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -18,14 +17,16 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dance.base.files import explain_write_errors, write_file
+from dance.base.changes import Change
+from dance.base.files import write_file
 from dance.base.write_text import make_file_name
 from dance.data.common.reading import read_memory_limit
 from dance.errors import DanceError
 from dance.gan.common.pictures import are_points, column_names, columns_for, png_of, samples_png
-from dance.gan.common.trained import BLOCK, TrainedGenerator, export, fits_16_bits
+from dance.gan.common.trained import TrainedGenerator, export, fits_16_bits
 
 _PROGRAM = ".pt2"
+FILE_FORMATS = (".npz", ".png", _PROGRAM)
 # Endings that ask for a file, not for a folder of that name.
 _FILE_SUFFIXES = re.compile(
     r"\.(png|jpe?g|webp|gif|tiff?|np[yz]|zip|pt[2h]?|onnx|safetensors)", re.IGNORECASE
@@ -37,15 +38,18 @@ _RESERVED_NAME = re.compile(
 )
 _MIN_COPIES = 2  # of all images in memory, while one file is made of them
 _UINT16_MAX = 65_535
-_Blocks = Iterable[tuple[torch.Tensor, torch.Tensor | None]]  # batches of up to `BLOCK` images, with labels
+_Blocks = Iterable[tuple[torch.Tensor, torch.Tensor | None]]  # batches of images, with labels
 
 
-@dataclass(frozen=True, kw_only=True)
-class SampleResult:
-    """The result of `write_sample`; after Ctrl-C, `count` is less than requested."""
-
-    count: int
-    stopped: bool
+def add_output(change: Change, out: Path) -> Path:
+    """Returns where to write ``out``. Raises DanceError if that is taken, or names an unknown format."""
+    if out.suffix == _PROGRAM:
+        change.add(out.with_suffix(".safetensors"))
+    if out.suffix in FILE_FORMATS:
+        return change.add(out)
+    if _FILE_SUFFIXES.fullmatch(out.suffix) and not out.is_dir():
+        raise DanceError(f"{out}: cannot write {out.suffix}; give a folder, FILE.png, FILE.npz or FILE.pt2")
+    return change.add_folder(out)
 
 
 def write_sample(
@@ -56,96 +60,64 @@ def write_sample(
     seed: int = 0,
     classes: Sequence[int] = (),
     progress: Callable[[int], None] = lambda _: None,
-) -> SampleResult:
+) -> None:
     """Samples images from `seed`, and writes them in the format that `out` names.
 
-    out: a folder that is new or empty, FILE.npz (`images`, `labels`, `class_names`), FILE.png (all of them
-    side by side), or FILE.pt2 (the generator, without any image). progress: called with the images so far.
-    Ctrl-C ends it early: the images so far are written. Raises DanceError if `out` is in use,
-    the disk is full, or points in the plane would become PNG files.
+    out: from `add_output`; a folder, FILE.npz (`images`, `labels`, `class_names`), FILE.png (all of them side
+    by side), or FILE.pt2 (the generator, without any image). progress: called with the images so far.
+    Raises DanceError if points in the plane would become PNG files.
     """
-    check_free(out)
     if out.suffix == _PROGRAM:
         export(generator, out.parent, out.name)
-        return SampleResult(count=0, stopped=False)
+        return
     check_fits_memory(generator, out, num_images)
     blocks = generator.blocks(num_images, seed=seed, classes=classes)
-    if out.suffix in (".npz", ".png"):
-        return _write_one_file(generator, blocks, out, progress)
-    if are_points(generator.image_shape):
+    if out.suffix in FILE_FORMATS:
+        _write_one_file(generator, blocks, out, progress)
+    elif are_points(generator.image_shape):
         raise DanceError(f"{out}: the generator draws points in the plane, no pictures; use --out FILE.npz")
-    digits = max(4, len(str(num_images - 1)))
-    return _write_folder(generator, blocks, out, digits, progress)
+    else:
+        _write_folder(generator, blocks, out, max(4, len(str(num_images - 1))), progress)
 
 
 def _write_folder(
     generator: TrainedGenerator, blocks: _Blocks, out: Path, digits: int, progress: Callable[[int], None]
-) -> SampleResult:
-    """Writes a file per image, named by its index with `digits` digits, until the end or Ctrl-C."""
+) -> None:
+    """Writes a file per image, named by its index with `digits` digits."""
     folders = _class_folders(out, generator)
     count = 0
-    try:
-        for images, labels in blocks:
-            arrays = to_pixel_values(images, generator.value_range)
-            for array, label in zip(arrays, _list_labels(images, labels), strict=True):
-                suffix, data = encode_image(array, generator)
-                write_image(folders[label] / f"{count:0{digits}d}{suffix}", data)
-                count += 1
-            progress(count)
-    except KeyboardInterrupt:
-        return SampleResult(count=count, stopped=True)
-    return SampleResult(count=count, stopped=False)
+    for images, labels in blocks:
+        arrays = to_pixel_values(images, generator.value_range)
+        for array, label in zip(arrays, _list_labels(images, labels), strict=True):
+            suffix, data = encode_image(array, generator)
+            write_image(folders[label] / f"{count:0{digits}d}{suffix}", data)
+            count += 1
+        progress(count)
 
 
 def _write_one_file(
     generator: TrainedGenerator, blocks: _Blocks, out: Path, progress: Callable[[int], None]
-) -> SampleResult:
-    """Collects images until the end or Ctrl-C, and writes them as one picture or one .npz."""
-    is_picture = out.suffix == ".png"
+) -> None:
+    """Collects the images, and writes them as one picture or one .npz."""
     tensors = []
     arrays = []
     all_labels: list[int] = []
-    stopped = False
-    try:
-        for images, labels in blocks:
-            if is_picture:
-                tensors.append(images.cpu())
-            else:
-                arrays.append(to_pixel_values(images, generator.value_range))
-            all_labels += _list_labels(images, labels)
-            progress(len(all_labels))
-    except KeyboardInterrupt:
-        stopped = True
-    if all_labels:
-        num_blocks = math.ceil(len(all_labels) / BLOCK)  # Ctrl-C may have left a block without its labels
-        if is_picture:
-            data = _encode_grid(torch.cat(tensors[:num_blocks]), all_labels, generator.class_names)
+    for images, labels in blocks:
+        if out.suffix == ".png":
+            tensors.append(images.cpu())
         else:
-            data = _encode_npz(arrays[:num_blocks], all_labels, generator.class_names)
-        write_file(out, data)
-    return SampleResult(count=len(all_labels), stopped=stopped)
+            arrays.append(to_pixel_values(images, generator.value_range))
+        all_labels += _list_labels(images, labels)
+        progress(len(all_labels))
+    if tensors:
+        write_file(out, _encode_grid(torch.cat(tensors), all_labels, generator.class_names))
+    else:
+        write_file(out, _encode_npz(arrays, all_labels, generator.class_names))
 
 
 def _list_labels(images: torch.Tensor, labels: torch.Tensor | None) -> list[int]:
     """Returns a label per image; without classes all are 0."""
     return [0] * len(images) if labels is None else labels.tolist()
-
-
-def check_free(out: Path) -> None:
-    """Raises DanceError if files would replace or mix with others at `out`, or for an unknown format."""
-    if out.is_dir() and out.suffix not in (".npz", ".png", _PROGRAM):
-        with explain_write_errors(out):
-            if next(out.iterdir(), None) is None:
-                return
-        raise DanceError(f"{out} has files in it; choose another --out, or empty it first")
-    files = [out]
-    if out.suffix == _PROGRAM:
-        files.append(out.with_suffix(".safetensors"))
-    for file in files:
-        if file.exists():
-            raise DanceError(f"{file} exists; choose another --out, or remove it first")
-    if out.suffix not in (".npz", ".png", _PROGRAM) and _FILE_SUFFIXES.fullmatch(out.suffix):
-        raise DanceError(f"{out}: cannot write {out.suffix}; give a folder, FILE.png, FILE.npz or FILE.pt2")
 
 
 def to_pixel_values(images: torch.Tensor, value_range: tuple[float, float] | None) -> NDArray[Any]:
@@ -224,15 +196,9 @@ def check_fits_memory(generator: TrainedGenerator, out: Path, num_images: int) -
 
 
 def write_image(path: Path, data: bytes) -> None:
-    """Writes a whole file or none. Unlike `write_atomic` it does not wait for the disk, as there are many."""
-    temporary_path = path.with_suffix(".tmp")
-    with explain_write_errors(path):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            temporary_path.write_bytes(data)
-            os.replace(temporary_path, path)
-        finally:
-            temporary_path.unlink(missing_ok=True)
+    """Writes a file of a `Change`. Unlike `write_file` it does not wait for the disk, as there are many."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)
 
 
 def _encode_npz(blocks: Sequence[NDArray[Any]], labels: Sequence[int], names: Sequence[str]) -> bytes:

@@ -53,6 +53,12 @@ class PixelStats:
         self.is_integer &= other.is_integer
 
 
+def check_range(flag: str, value_range: tuple[float, float] | None) -> None:
+    black, white = value_range or (0, 1)
+    if not -math.inf < black < white < math.inf:
+        raise ValueError(f"{flag}: expected finite values, black below white, got {black} {white}")
+
+
 def normalize(values: NDArray[Any], value_range: tuple[float, float]) -> NDArray[np.float32]:
     """Maps `value_range` linearly to float32 from -1 (black) to 1 (white), and clips values outside."""
     low, high = value_range

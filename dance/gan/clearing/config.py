@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dance.data.common.value_range import check_range
 from dance.data.sites.layout import Layout
 
 
@@ -21,13 +22,22 @@ class CheckConfig(Layout):
     """This site's name in the run; None: that of the folder."""
     labels: bool | None = None
     """Read the folder's classes, within which membership is tested; None: as the run did."""
+    image_range: tuple[float, float] | None = None
+    """Values of black and white in real images of more than 8 bits; None: as the run had them."""
     out: str = "runs/check"
     """Folder for the verdict, SITE.json, and for a private page of the nearest pairs."""
+
+    def check(self) -> None:
+        """Raises ValueError for an invalid setting."""
+        check_range("--image-range", self.image_range)
+        super().check()
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClearConfig:
     drawn: str
-    """Folder that the sites have checked. Samples are moved out of it, into `private` beside it."""
+    """Folder that the sites have checked."""
     verdicts: tuple[str, ...]
     """The sites' files from `dance check`."""
+    aside: str | None = None
+    """Folder for the removed samples and the earlier card; None: `private` beside the set."""

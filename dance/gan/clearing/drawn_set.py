@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import shutil
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from dance.base.files import explain_write_errors, write_file
+from dance.base.changes import LOCK, Change
+from dance.base.files import write_file
 from dance.base.progress import track_progress
 from dance.base.read_text import read_text
 from dance.data.common.download import compute_sha256
@@ -23,6 +25,7 @@ _IMAGES = "imagesTr"
 _MASKS = "labelsTr"
 _DATASET = "dataset.json"
 _CASES = "cases.json"
+_DRAWN_NAME = re.compile(r"([^/]+/)?\d{4,}\.(png|tif)|imagesTr/site\d+_\d{5,}_0000\.(png|tif)")
 _SYSTEM_FILES = (".ds_store", "thumbs.db", "desktop.ini")
 
 
@@ -60,31 +63,40 @@ class DrawnSet:
     def digest(self) -> str:
         return hashlib.sha256(json.dumps(self.digests, sort_keys=True).encode()).hexdigest()
 
-    def move(self, samples: Collection[str], target: Path) -> DrawnSet:
-        """Moves samples with their masks into a folder whose parent is private, and returns the rest."""
-        names = {*samples, *map(_name_mask, samples)} & self.digests.keys()
-        rest = DrawnSet(self.root, {name: x for name, x in self.digests.items() if name not in names})
-        for name in names:
-            with explain_write_errors(target / name):
-                target.parent.mkdir(0o700, exist_ok=True)
-                (target / name).parent.mkdir(parents=True, exist_ok=True)
-        if (self.root / _DATASET).exists():
-            rest._renew_tables()
-        for name in names:
-            with explain_write_errors(self.root / name):
-                shutil.move(self.root / name, target / name)
-        return rest
+    @property
+    def has_drawn_names(self) -> bool:
+        """Whether all samples are named as `dance sample` names them."""
+        return all(map(_DRAWN_NAME.fullmatch, self.samples))
 
-    def _renew_tables(self) -> None:
+    def leave_out(self, samples: Collection[str]) -> DrawnSet:
+        """Returns the set without these samples and their masks."""
+        names = {*samples, *map(_name_mask, samples)}
+        return DrawnSet(self.root, {name: x for name, x in self.digests.items() if name not in names})
+
+    def reduce_to(self, rest: DrawnSet, change: Change, aside: Path) -> list[str]:
+        """Moves all other files into ``aside``. Returns the subfolders that go too, as none may be empty."""
+        paths = {self.root / name for name in self.digests.keys() - rest.digests.keys()}
+        for path in sorted(paths):
+            copy_path = aside / path.relative_to(self.root)
+            copy_path.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(path, copy_path)
+        folders = {x for x in {path.parent for path in paths} if paths.issuperset(x.iterdir())}
+        for path in sorted(folders | {path for path in paths if path.parent not in folders}):
+            change.remove(path)
+        if paths and (self.root / _DATASET).is_file():
+            rest._renew_tables(change)
+        return sorted(folder.name for folder in folders)
+
+    def _renew_tables(self, change: Change) -> None:
         cases = {_name_case(name) for name in self.samples}
         with reading(self.root / _DATASET, "draw the set again"):
             tables = {_DATASET: json.loads(read_text(self.root / _DATASET)) | {"numTraining": len(cases)}}
-        if (self.root / _CASES).exists():
+        if (self.root / _CASES).is_file():
             with reading(self.root / _CASES, "draw the set again"):
                 rows = json.loads(read_text(self.root / _CASES))
                 tables[_CASES] = {case: row for case, row in rows.items() if case in cases}
         for name, table in tables.items():
-            write_file(self.root / name, json.dumps(table, indent=1).encode())
+            write_file(change.add(self.root / name, replaces=True), json.dumps(table, indent=1).encode())
 
 
 def _list_files(root: Path) -> list[str]:
@@ -95,7 +107,7 @@ def _list_files(root: Path) -> list[str]:
             file for file in files if file.lower() not in _SYSTEM_FILES and not file.startswith("._")
         ]
         names += [Path(folder, file).relative_to(root).as_posix() for file in own_files]
-    return sorted(set(names).difference((CARD, _DATASET, _CASES)))
+    return sorted(set(names).difference((CARD, _DATASET, _CASES, LOCK)))
 
 
 def _name_case(sample: str) -> str:

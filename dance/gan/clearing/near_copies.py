@@ -13,11 +13,13 @@ from PIL import Image
 from torch import Tensor
 
 from dance.data.common.reading import thin_out
-from dance.gan.clearing.details import Matches, extract_details, match_details
+from dance.gan.clearing.details import Matches, extract_details, group_repeats, match_details
 from dance.gan.common.copies import MIN_RELIABLE_IMAGES, list_turns
 from dance.gan.styled.students import from_bytes, to_bytes
 
 _DUPLICATE_ISOLATION = 0.45
+_LEAST_LIKENESS = 0.64  # below this, a sample is not isolated even from unrelated images
+_CERTAIN_LIKENESS = 0.995
 _CHANCE_SHARE = 0.01  # of the images of other patients, which may count as copies
 _PATIENT_STEP = 5
 _CONTROL_IMAGES = 200
@@ -56,25 +58,39 @@ def find_near_copies(
     limits = _adapt_limits(real, patients)
     rng = torch.Generator().manual_seed(0)
     planted = torch.stack([disguise(read_real(x), rng) for x in thin_out(range(len(real)), _CONTROL_IMAGES)])
-    are_found = limits.mark(match_details(extract_details(planted), real, "looking for planted copies"))
-    matches = match_details(samples, real, "looking for copies")
+    are_found = limits.mark(_match_distinct(extract_details(planted), real, "looking for planted copies"))
+    matches = _match_distinct(samples, real, "looking for copies")
     return NearCopies(matches, limits, len(planted), int(are_found.sum()))
+
+
+def _match_distinct(queries: Tensor, real: Tensor, title: str) -> Matches:
+    """The repeats of a real image count once, or they would hide the isolation of its copies."""
+    matches = match_details(queries, real, title)
+    may_hide = (matches.likeness > _LEAST_LIKENESS) & (matches.isolation > _DUPLICATE_ISOLATION)
+    groups = group_repeats(real, matches.rows[may_hide])
+    are_hidden = may_hide & (groups.bincount(minlength=len(real))[groups[matches.rows]] > 1)
+    if are_hidden.any() and len(distinct_rows := torch.unique(groups)) > 1:
+        isolation = match_details(queries[are_hidden], real[distinct_rows], title).isolation
+        matches.isolation[are_hidden] = torch.minimum(matches.isolation[are_hidden], isolation)
+    return matches
 
 
 def _adapt_limits(real: Tensor, patients: Sequence[str]) -> Limits:
     """Demands closer copies of simple images, such as digits, which are like other patients' by chance."""
     some_patients = set(sorted(set(patients))[::_PATIENT_STEP])
     is_query = torch.tensor([patient in some_patients for patient in patients])
-    if int((~is_query).sum()) < MIN_RELIABLE_IMAGES:
+    rows = torch.tensor(thin_out(is_query.nonzero()[:, 0].tolist(), _CONTROL_IMAGES))
+    groups = group_repeats(real, rows)
+    is_key = ~is_query & ~torch.isin(groups, groups[rows])  # a repeat is no other patient's image
+    if int(is_key.sum()) < MIN_RELIABLE_IMAGES:
         return Limits()
-    rows = thin_out(is_query.nonzero()[:, 0].tolist(), _CONTROL_IMAGES)
-    matches = match_details(real[rows], real[~is_query], "comparing patients")
+    matches = _match_distinct(real[torch.unique(groups[rows])], real[is_key], "comparing patients")
     are_others = matches.isolation > _DUPLICATE_ISOLATION
     if not are_others.any():
         return Limits()
     isolation = float(matches.isolation[are_others].quantile(_CHANCE_SHARE))
     likeness = float(matches.likeness[are_others].quantile(1 - _CHANCE_SHARE))
-    return Limits(min(Limits.isolation, isolation), max(Limits.likeness, likeness))
+    return Limits(min(Limits.isolation, isolation), min(max(Limits.likeness, likeness), _CERTAIN_LIKENESS))
 
 
 def disguise(image: Tensor, rng: torch.Generator) -> Tensor:

@@ -10,7 +10,7 @@ from pathlib import Path
 from PIL import Image
 from torch import Tensor
 
-from dance.base.files import write_private_file
+from dance.base.files import seal
 from dance.data.sites.layout import locate_site
 from dance.gan.clearing.near_copies import NearCopies
 from dance.gan.clearing.real_images import RealImages
@@ -34,9 +34,9 @@ class _Pair:
     isolation: float
 
 
-def write_page(
-    path: Path, verdict: Verdict, copies: NearCopies, samples: Samples, real: RealImages, folder: str
-) -> None:
+def render_page(
+    verdict: Verdict, copies: NearCopies, samples: Samples, real: RealImages, folder: str
+) -> bytes:
     def make_pair(row: int) -> _Pair:
         real_row = int(copies.matches.rows[row])
         page = real.images[real_row].page
@@ -58,7 +58,7 @@ def write_page(
         copies=[make_pair(row) for row in order[are_copies][:_MAX_PAIRS].tolist()],
         others=[make_pair(row) for row in order[~are_copies][:_MAX_PAIRS].tolist()],
     )
-    write_private_file(path, page.encode())
+    return seal(page.encode())
 
 
 def _encode(image: Tensor) -> str:

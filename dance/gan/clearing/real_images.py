@@ -69,7 +69,9 @@ def read_real_images(config: CheckConfig, origin: Origin | None, site: OriginSit
     layout = _find_layout(config, origin, site)
     value_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
     labels = (site.has_labels or layout.names_classes) if config.labels is None else config.labels
-    index = index_folder(config.folder, labels=labels, value_range=value_range, layout=layout)
+    index = index_folder(
+        config.folder, labels=labels, value_range=config.image_range or value_range, layout=layout
+    )
     for text in (
         *(f"left out: {text}" for text in index.left_out),
         *map("warning: {}".format, index.warnings),

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from dance.base.read_text import read_text
+import msgspec
+
+from dance.base.read_text import read_json
 from dance.data.common.reading import reading
 from dance.errors import DanceError
 
@@ -111,16 +112,11 @@ def parse_verdict(stored: Mapping[str, Any]) -> Verdict:
     """Reverses `store_verdict`."""
     if stored["version"] != _VERSION:
         raise DanceError("a later version of dance has written this verdict; upgrade dance")
-    test = stored["membership"]
-    aucs = {view: test[view] and Auc(**test[view]) for view in ("pixels", "features")}
-    values = {name: value for name, value in stored.items() if name not in ("version", "findings")}
-    verdict = Verdict(**values | {"membership": Membership(**test | aucs)})
-    if not all(isinstance(text, str) for text in (verdict.site, verdict.digest, *verdict.remove)):
-        raise ValueError("a name is no text")
-    verdict.describe()  # fails for anything but numbers
-    return verdict
+    if unknown_names := stored.keys() - {"version", "findings", *Verdict.__dataclass_fields__}:
+        raise ValueError(f"unknown key {min(unknown_names)!r}")  # as when a site misspells `remove`
+    return msgspec.convert(stored, Verdict)
 
 
 def read_verdict(path: Path) -> Verdict:
     with reading(path, "give the file SITE.json that `dance check` has written"):
-        return parse_verdict(json.loads(read_text(path)))
+        return parse_verdict(read_json(path))

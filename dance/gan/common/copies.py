@@ -33,7 +33,7 @@ _ROUNDING_TOLERANCE = 2e-3
 
 
 class Nearest(NamedTuple):
-    """For each image: its isolation, the ten nearest training images, and its own turn that matches each."""
+    """For each image: its isolation, the nearest training images, and its own turn that matches each."""
 
     isolation: Tensor
     rows: Tensor
@@ -107,6 +107,7 @@ def find_nearest(
     *,
     turns: bool = False,
     shifts: int = 3,
+    count: int = _NEIGHBOURS,
 ) -> Nearest:
     """Compares images (n, c, h, w) with training images by their pixels.
 
@@ -120,7 +121,7 @@ def find_nearest(
     height, width = train_images.shape[2:]
     margin = min(height, width) // 8
     views = list_turns(images) if turns else [images, images.flip(3)]
-    shortlists = _find_shortlists(views, train_images, margin, train_indices, shifts)
+    shortlists = _find_shortlists(views, train_images, margin, train_indices, shifts, count)
 
     # The centre of a training image is compared with every window of that size in the image.
     centres = train_images[:, :, margin : height - margin, margin : width - margin]
@@ -133,7 +134,7 @@ def find_nearest(
         distances[row], best_windows[row] = window_distances.min(1)
     best_views = best_windows // (2 * margin + 1) ** 2
     isolation = _compute_isolation(distances, shortlists.shape[1], images.flatten(1).norm(dim=1))
-    order = distances.argsort(1)[:, :_NEIGHBOURS]
+    order = distances.argsort(1)[:, :count]
     return Nearest(isolation, shortlists.gather(1, order), best_views.gather(1, order))
 
 
@@ -145,7 +146,12 @@ def _standardize(images: Tensor) -> Tensor:
 
 
 def _find_shortlists(
-    views: Sequence[Tensor], train_images: Tensor, margin: int, train_indices: Tensor | None, shifts: int
+    views: Sequence[Tensor],
+    train_images: Tensor,
+    margin: int,
+    train_indices: Tensor | None,
+    shifts: int,
+    count: int,
 ) -> Tensor:
     """Returns for each image the indices of the training images with the nearest thumbnails.
 
@@ -165,7 +171,7 @@ def _find_shortlists(
     train_thumbnails = crop_thumbnails(train_images, reach, reach)
     train_half_squares = train_thumbnails.square().sum(1) / 2
     num_candidates = len(train_images) if train_indices is None else len(train_images) - 1
-    length = min(_SHORTLIST_LENGTH, num_candidates)
+    length = min(max(_SHORTLIST_LENGTH, count), num_candidates)
 
     shortlists = train_images.new_empty((len(views[0]), length), dtype=torch.long)
     for index, thumbnails in enumerate(torch.stack(variants, 1)):

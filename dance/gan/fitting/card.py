@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -27,6 +28,12 @@ _HEAD = (
 )
 _CHECKS = "Checks of these files by the sites; a passed test is no guarantee:"
 _ORIGIN = "For dance check: "
+STATE = "For dance clear: "
+_FORMER_CLAIM = f"{_MARK}. They show no real patient, and"  # of version 0.12
+_CHECK_LINE = re.compile(
+    r"Do not publish this set: |(Not c|C)hecked by: |It is unknown which other sites |"
+    r"  .*, (copies|control|membership): |Without the copies that |Its digest is |An AUC of 0.5 means "
+)
 
 
 @dataclass(frozen=True)
@@ -124,12 +131,12 @@ def locate_outer_card(folder: Path) -> Path:
 
 def find_card(folder: Path) -> Path | None:
     """Returns the card within a set or beside it. Only a folder that `dance sample` has written has one."""
-    for path in (folder / CARD, locate_outer_card(folder)):
-        if path.is_file():
-            with reading(path, "get it from the hub again"):
-                if _MARK.encode() in path.read_bytes().replace(b"\0", b""):  # also in UTF-16
-                    return path
-    return None
+    return next(filter(is_card, (folder / CARD, locate_outer_card(folder))), None)
+
+
+def is_card(path: Path) -> bool:
+    with reading(path, "get it from the hub again"):
+        return path.is_file() and _MARK.encode() in path.read_bytes().replace(b"\0", b"")  # also in UTF-16
 
 
 def read_origin(folder: Path) -> Origin | None:
@@ -147,19 +154,25 @@ def read_section(card: Path, prefix: str) -> str | None:
     return next((x.removeprefix(prefix) for x in _read_lines(card) if x.startswith(prefix)), None)
 
 
-def renew_checks(card: Path, checks: Sequence[str], last_line: str) -> None:
-    """Replaces the card's checks, and the head of version 0.12, which claimed too much."""
-    lines = _read_lines(card)
-    origin = [line for line in lines if line.startswith(_ORIGIN)]
-    start = len(_HEAD) if lines[0].startswith(_MARK) else 0
-    body = lines[start : lines.index(_CHECKS) if _CHECKS in lines else None]
-    gap = [] if body[-1:] == [""] else [""]
-    _write_lines(card, [*_HEAD, *body, *gap, _CHECKS, *checks, "", *origin, last_line])
+def renew_checks(card: Path | None, checks: Sequence[str], state: str) -> bytes:
+    """Returns the card with other checks, and with all lines that a user has added. None begins a card."""
+    lines = _read_lines(card) if card else list(_HEAD)
+    lines[0] = lines[0].replace(_FORMER_CLAIM, f"{_MARK}, and")
+    if _CHECKS not in lines:
+        lines += ["", _CHECKS, ""]
+    start = lines.index(_CHECKS) + 1
+    end = next(
+        (row for row in range(start, len(lines)) if lines[row].startswith((_ORIGIN, STATE))), len(lines)
+    )
+    own_lines = [line for line in lines[start:end] if not _CHECK_LINE.match(line)]
+    lines[start:end] = [*map(escape_invisible, checks), *own_lines]
+    lines = [*(line for line in lines if not line.startswith(STATE)), STATE + state]
+    return "".join(f"{line}\n" for line in lines).encode()
 
 
 def _read_lines(card: Path) -> list[str]:
     with reading(card, "get it from the hub again"):
-        return read_text(card).splitlines()
+        return read_text(card).split("\n")
 
 
 def _write_lines(path: Path, lines: Sequence[str]) -> None:

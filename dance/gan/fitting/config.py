@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
+from dance.data.common.value_range import check_range
 from dance.data.scans.slices import CT_WINDOW
 from dance.data.sites.layout import FOLDER_OPTIONS, Layout
 
@@ -88,11 +88,7 @@ class FitConfig(Layout):
             if type(value) is not int or not least <= value <= most:
                 raise ValueError(f"{name_flag(name)}: expected {least} to {most:,}, got {value!r}")
         for name in ("image_range", "ct_window"):
-            black, white = getattr(self, name) or (0, 1)
-            if not -math.inf < black < white < math.inf:
-                raise ValueError(
-                    f"{name_flag(name)}: expected finite values, black below white, got {black} {white}"
-                )
+            check_range(name_flag(name), getattr(self, name))
         super().check()
         names = self.site_names
         are_names = all(isinstance(name, str) and name.strip() for name in names)

@@ -46,7 +46,8 @@ class _LateFile(logging.Handler):
     def open(self) -> None:
         with suppress(OSError):
             self._path.parent.mkdir(0o700, exist_ok=True)
-            if not self._path.exists():  # runs up to version 0.13 have it beside the generator
+            is_run = self._path.parent.with_name("fit.json").exists()
+            if is_run and not self._path.exists():  # runs up to version 0.13 have it beside the generator
                 self._path.parent.with_name(self._path.name).rename(self._path)
         self._is_open = True
         self._write()

@@ -12,6 +12,8 @@ from dataclasses import asdict, replace
 from itertools import combinations
 from pathlib import Path
 
+import msgspec
+
 from dance.base.files import write_file
 from dance.base.outbox import note_sent
 from dance.base.transcript import say
@@ -22,7 +24,15 @@ from dance.errors import PeerError
 from dance.gan.fitting.inheriting import describe_parent
 from dance.gan.fitting.preparing import Work, find_earlier_run
 from dance.gan.styled.crossing import describe_unlinked_sites
-from dance.gan.styled.runs import DESCRIPTION, MAX_CLASSES, RunInfo, SiteInfo, read_info, write_folders
+from dance.gan.styled.runs import (
+    DESCRIPTION,
+    MAX_CLASSES,
+    RunInfo,
+    SiteInfo,
+    check_num_classes,
+    read_info,
+    write_folders,
+)
 
 _WAIT_S = 600.0
 _POLL_S = 0.2
@@ -72,6 +82,7 @@ def _begin_run(work: Work, members: Members) -> RunInfo:
         layout=copy_layout(config) if folders else None,
         parent=describe_parent(config),
     )
+    check_num_classes("the run", len(info.class_names))
     write_file(Path(config.out, DESCRIPTION), info.to_json().encode())
     if info.class_names:
         say(f"classes: {', '.join(info.class_names)}")
@@ -105,8 +116,7 @@ def _read_sites(work: Work, members: Members) -> list[SiteInfo]:
     for rank, name in enumerate(work.site_names, 1):
         note = _read_note(members, rank)
         with _blaming(name):
-            sites.append(SiteInfo(**json.loads(note) | {"name": name}))
-            sites[-1].check()
+            sites.append(msgspec.convert(json.loads(note) | {"name": name}, SiteInfo))
     owners = {"the hub": work.networks} | {site.name: site.networks for site in sites}
     for (first, own), (second, other) in combinations(owners.items(), 2):
         for network in own.keys() & other.keys():
@@ -123,16 +133,12 @@ def _read_run(work: Work, members: Members) -> RunInfo:
     note = _read_note(members, 0)
     with _blaming("the hub"):
         info = RunInfo.parse(note)
-        for site in info.sites:
-            site.check()
         agreed = (work.config.image_size, work.config.pad, list(work.site_names))
         if (info.image_size, info.pad, [site.name for site in info.sites]) != agreed:
             raise ValueError("it differs from the run's settings")
         own_classes = {name for site in info.sites for name in site.class_names}
         if sorted(info.class_names) != sorted(own_classes) or len(own_classes) > MAX_CLASSES:
             raise ValueError(f"its classes are not those of its sites, or more than {MAX_CLASSES:,}")
-        if not isinstance(info.number, int):
-            raise ValueError("the fault is in its number")
     return info
 
 
@@ -140,7 +146,7 @@ def _read_run(work: Work, members: Members) -> RunInfo:
 def _blaming(sender: str) -> Iterator[None]:
     try:
         yield
-    except (ValueError, TypeError, LookupError, AttributeError) as error:
+    except (ValueError, TypeError, LookupError, msgspec.ValidationError) as error:
         raise ValueError(
             f"{sender} has sent an invalid description ({str(error)[:200]}); "
             "install the same version at all sites"

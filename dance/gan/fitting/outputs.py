@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from pathlib import Path
 
 import torch
 
-from dance.base.files import write_file
+from dance.base.files import explain_write_errors, is_edited, locate_earlier, seal, write_file
 from dance.base.transcript import say
 from dance.gan.common.pictures import rows_png
 from dance.gan.common.trained import PROGRAM, export, export_parameters
+from dance.gan.fitting.config import PRIVATE
+from dance.gan.fitting.history import HISTORY
 from dance.gan.loading import load_generator
 from dance.gan.styled import Generator
-from dance.gan.styled.runs import DESCRIPTION, WEIGHTS, RunInfo, wrap_generator
+from dance.gan.styled.pairs import PAIRS
+from dance.gan.styled.runs import BEST, DESCRIPTION, WEIGHTS, RunInfo, read_info, wrap_generator
 from dance.gan.styled.variety import draw_row
 
 PICTURE = "samples.png"
+PAGE = "report.html"
 MAX_GRID_SIDE = 12  # in sites and in classes
 _COLUMNS = 12
 _PAIR_SAMPLES = 2
@@ -23,11 +29,34 @@ _FRAME_COLOUR = (1.0, -0.1, -1.0)
 _FRAME_SHARE = 1 / 20  # of the side
 
 
+def check_owned(run: Path) -> None:
+    """Raises ValueError for a file that a run would replace, in a folder that no run has described."""
+    generator_files = (DESCRIPTION, WEIGHTS, PROGRAM, PICTURE)
+    for folder, names in ((run, (*generator_files, PAGE, HISTORY, PAIRS)), (run / BEST, generator_files)):
+        paths = [folder / name for name in names if os.path.lexists(folder / name)]
+        if paths and read_info(folder) is None:
+            raise ValueError(f"--out: a run would replace {paths[0]}; move it, or choose another folder")
+
+
+def renew_file(path: Path, data: bytes | None) -> None:
+    """Replaces or removes a run's picture or page. An edited one may show copies, and is kept in private."""
+    with explain_write_errors(path):
+        if is_edited(path):
+            is_best = path.parent.name == BEST and (path.parent.parent / DESCRIPTION).exists()
+            private_folder = (path.parent.parent if is_best else path.parent) / PRIVATE
+            private_folder.mkdir(0o700, exist_ok=True)
+            say(f"the earlier {path} is now {shutil.move(path, locate_earlier(private_folder / path.name))}")
+        if data is None:
+            path.unlink(missing_ok=True)
+        else:
+            write_file(path, seal(data))
+
+
 def save_generator(folder: Path, net: Generator, info: RunInfo, step: int) -> None:
     """Writes a generator that is on the CPU, and a picture with a row of its samples for each site."""
     (folder / PROGRAM).unlink(missing_ok=True)  # that of a run which has since been continued
+    write_file(folder / DESCRIPTION, info.to_json().encode())  # first, as it claims the other names
     export_parameters(wrap_generator(net, info, step), folder / WEIGHTS)
-    write_file(folder / DESCRIPTION, info.to_json().encode())
     rows = {}
     for site in info.styles:
         names = site.class_names[:_COLUMNS]
@@ -35,13 +64,13 @@ def save_generator(folder: Path, net: Generator, info: RunInfo, step: int) -> No
         labels = classes[torch.arange(_COLUMNS) * len(classes) // _COLUMNS]
         title = f"{site.name}: {', '.join(names)}" if names else site.name
         rows[title] = draw_row(net, info.find_site(site.name), labels).cpu()
-    write_file(folder / PICTURE, rows_png(rows))
+    renew_file(folder / PICTURE, rows_png(rows))
 
 
 def remove_samples(folder: Path) -> None:
     """Leaves only the weights, from which dance draws nothing if they copy training images."""
-    for name in (PICTURE, PROGRAM):
-        (folder / name).unlink(missing_ok=True)
+    renew_file(folder / PICTURE, None)
+    (folder / PROGRAM).unlink(missing_ok=True)
 
 
 def export_generator(run: Path) -> None:

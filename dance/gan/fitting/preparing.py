@@ -19,9 +19,10 @@ from dance.gan.common.pretrained import WEIGHTS as NETWORK_FILE
 from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.folders import keep_range
 from dance.gan.fitting.inheriting import check_resumed_parent, describe_parent
+from dance.gan.fitting.outputs import check_owned
 from dance.gan.fitting.records import compare_with_record
 from dance.gan.styled.legend import adopt_numbers
-from dance.gan.styled.runs import WEIGHTS, RunInfo, read_info
+from dance.gan.styled.runs import WEIGHTS, RunInfo, check_num_classes, read_info
 
 RANK_MODULE = "dance.gan.fitting.rank"
 MAX_RESTARTS = 3
@@ -37,6 +38,10 @@ class Work:
     networks: dict[str, str]  # the SHA-256 of the pretrained weights that this machine uses
     shares_style: bool = False
     divides_cores: bool = field(default_factory=lambda: "OMP_NUM_THREADS" not in os.environ)
+
+    def __post_init__(self) -> None:
+        for name, index in self.indexes.items():
+            check_num_classes(name, len(index.class_names))
 
     def write(self, private_folder: Path) -> str:
         """Returns the file from which this machine's ranks read it."""
@@ -99,6 +104,7 @@ def find_earlier_run(config: FitConfig) -> RunInfo | None:
     if info is None:
         if (out / "config.json").exists() or any(out.glob("generator.*")):
             raise ValueError(f"--out: {out} holds another kind of run; choose another")
+        check_owned(out)
         describe_parent(config)  # refuses a wrong folder before any process starts
         return None
     if info.recipient is not None:
@@ -107,6 +113,8 @@ def find_earlier_run(config: FitConfig) -> RunInfo | None:
             "inherit this generator with --start-from"
         )
     check_resumed_parent(config, info)
+    if config.evaluate:
+        check_owned(out)
     for flag, earlier, present in (
         ("--image-size", info.image_size, config.image_size),
         ("--pad", info.pad, config.pad),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import itertools
 import os
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -14,7 +13,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.base.files import explain_write_errors, write_private_file
+from dance.base.files import explain_write_errors, locate_earlier, write_private_file
 from dance.base.transcript import say
 from dance.data.common.class_names import sort_classes
 from dance.data.common.images import format_count
@@ -124,8 +123,7 @@ def write_table(config: FitConfig, folder: SiteFolder) -> Path | None:
     data = format_site_table(complete_rows(folder.survey.table.rows, folder.index))
     with explain_write_errors(path):
         if path.exists() and path.read_bytes() != data:
-            other_paths = (path.with_suffix(f".earlier{number}.csv") for number in itertools.count(1))
-            say(f"  the earlier table is now {path.rename(next(x for x in other_paths if not x.exists()))}")
+            say(f"  the earlier table is now {path.rename(locate_earlier(path))}")
     write_private_file(path, data)
     return path
 

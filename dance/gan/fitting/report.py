@@ -24,13 +24,19 @@ from dance.gan.fitting.failures import Failures, find_failures
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.history import HISTORY, History, is_sound
 from dance.gan.fitting.known_copies import describe_class_copies, describe_copies, has_copies
-from dance.gan.fitting.outputs import MAX_GRID_SIDE, PICTURE, draw_class_grid, remove_samples
+from dance.gan.fitting.outputs import (
+    MAX_GRID_SIDE,
+    PAGE,
+    PICTURE,
+    draw_class_grid,
+    remove_samples,
+    renew_file,
+)
 from dance.gan.fitting.status import MIN_STEP_SHARE
 from dance.gan.styled import Generator
 from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
 from dance.gan.styled.runs import BEST, RunInfo, SiteInfo
 
-PAGE = "report.html"
 _FULL_STEPS = 4000  # shorter runs give a first look
 _MAX_COLOUR = 0.06  # 15 real images reach about half of this
 _MIN_SCORED_IMAGES = 50
@@ -174,7 +180,7 @@ class Report:
             unlinked_sites=describe_unlinked_sites(self._info.sites),
             draw_chart=self._draw_chart,
         )
-        write_file(self._folder / PAGE, page.encode())
+        renew_file(self._folder / PAGE, page.encode())
 
     def _list_flaws(self, scores: Scores, step_shares: Mapping[int, float]) -> list[str]:
         texts = []

@@ -25,8 +25,9 @@ from dance.gan.fitting.config import FitConfig
 from dance.gan.fitting.failures import Failures
 from dance.gan.fitting.findings import Findings
 from dance.gan.fitting.known_copies import describe_class_copies
+from dance.gan.fitting.outputs import PAGE
 from dance.gan.fitting.questions import Respondent
-from dance.gan.fitting.report import PAGE, Report, Traffic, format_scores
+from dance.gan.fitting.report import Report, Traffic, format_scores
 from dance.gan.fitting.site import Site
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo

@@ -7,7 +7,7 @@ page or a program of the hub's making.
 from __future__ import annotations
 
 import json
-import shutil
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -23,15 +23,15 @@ from dance.gan.fitting.annotating import MAX_MASK_CLASSES
 from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.history import History
 from dance.gan.fitting.known_copies import describe_copies
-from dance.gan.fitting.outputs import export_generator, save_generator
+from dance.gan.fitting.outputs import PAGE, check_owned, export_generator, remove_samples, save_generator
 from dance.gan.fitting.questions import Respondent
-from dance.gan.fitting.report import PAGE, Report, Traffic
+from dance.gan.fitting.report import Report, Traffic
 from dance.gan.fitting.site import Site
 from dance.gan.styled import Generator
 from dance.gan.styled.generator import transfer_weights
 from dance.gan.styled.legend import Legend
 from dance.gan.styled.pairs import PAIRS, Pairs
-from dance.gan.styled.runs import BEST, WEIGHTS, RunInfo, load_network, read_info
+from dance.gan.styled.runs import BEST, DESCRIPTION, WEIGHTS, RunInfo, load_network, read_info
 from dance.gan.styled.students import Student
 
 _Weights = dict[str, Tensor]
@@ -150,6 +150,7 @@ class Receiver:
                 raise ValueError(
                     f"{self.out} holds the copy of {earlier_info.recipient}; choose another --out"
                 )
+            check_owned(self.out)
             self._unpack(_Parcel(*fields), name)  # type: ignore[arg-type]  # the next line catches wrong types
         except (DanceError, ValueError, TypeError, LookupError, AttributeError, RuntimeError) as error:
             say(f"warning: the hub's generator was not saved: {str(error)[:300]}")
@@ -171,7 +172,11 @@ class Receiver:
 
         (self.out / PAIRS).unlink(missing_ok=True)
         if read_info(self.out / BEST) is not None:
-            shutil.rmtree(self.out / BEST)
+            remove_samples(self.out / BEST)
+            for file_name in (WEIGHTS, DESCRIPTION):
+                (self.out / BEST / file_name).unlink(missing_ok=True)
+            with suppress(OSError):  # the site may keep its own files there
+                (self.out / BEST).rmdir()
         save_generator(self.out, net, info, step)
         if best_net is not None:
             save_generator(self.out / BEST, best_net, info, int(history.best_step or 0))

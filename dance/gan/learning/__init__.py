@@ -9,5 +9,6 @@
     distortions            changes that keep a classifier from relying on a site's scale or colours
     own_images, colours    the site's folder as the run read it, and the standardization of its colours
     model, predicting      the network as a file, and its results for new images
+    ranges                 notices pictures of another depth
     exported               the parts of that file, read without running its program
 """

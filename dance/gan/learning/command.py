@@ -12,12 +12,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from dance.base.files import make_folder
+from dance.base.changes import change_files, locate_lock
 from dance.base.progress import track_progress
 from dance.base.transcript import say
 from dance.base.write_text import print_rows
 from dance.data import FolderIndex
-from dance.data.sites.layout import Layout, is_table
+from dance.data.sites.layout import is_table
 from dance.gan.common.devices import choose_device
 from dance.gan.common.rows import join_rows
 from dance.gan.common.torch_defaults import plain_torch, seeded
@@ -25,7 +25,7 @@ from dance.gan.fitting.failures import find_failures
 from dance.gan.fitting.history import History
 from dance.gan.learning.config import LearnConfig, make_config
 from dance.gan.learning.model import About, SiteModel, load_model, save_model
-from dance.gan.learning.own_images import find_layout, find_style, index_like_run
+from dance.gan.learning.own_images import find_style, index_new_images
 from dance.gan.learning.predicting import locate_predictions, write_predictions
 from dance.gan.learning.recipe import Recipe, has_masks, open_run
 from dance.gan.styled.crossing import join_names
@@ -83,8 +83,8 @@ def learn(run: str | Path, folder: str | Path, **settings: Any) -> Learned:
         The network that it has written to ``out``, and its scores.
 
     Raises:
-        ValueError: A setting is invalid, ``out`` exists, or the folder does not suit the run.
-        DanceError: The folder or the run cannot be read.
+        ValueError: A setting is invalid, ``out`` exists, or a folder does not suit the run.
+        DanceError: A folder or the run cannot be read, or a file cannot be written. Then none is.
 
     Example::
 
@@ -96,41 +96,38 @@ def learn(run: str | Path, folder: str | Path, **settings: Any) -> Learned:
     info = open_run(config.run)
     site = find_style(config, info)
     out = Path(config.out)
-    if out.exists() and config.predict is None:
-        raise ValueError(f"--out: {out} exists; choose another, or remove it first")
-    new_images = _index_new_images(config, info, site)
-    if out.exists():
-        network, about = _reuse_model(config, info, site)
-        learned = Learned(network, about.class_names)
-    else:
-        make_folder(out.parent)
-        learned, about = _train_and_score(config, info, Recipe(config), device)
-    if new_images is not None and config.predict is not None:
-        path = locate_predictions(out, config.predict, segments=about.segments)
-        root = Path(config.predict).absolute()
-        if is_table(root):
-            paths = [os.path.dirname(image.page.path) for image in (*new_images.train, *new_images.test)]
-            root = Path(os.path.commonpath(paths))
-        count = write_predictions(learned.network, about, new_images, root, path, pad=info.pad)
-        say(f"the predictions for {count:,} images: {path}")
+    segments = has_masks(config)
+    results = None if config.predict is None else locate_predictions(out, config.predict, segments=segments)
+    only_predicts = out.exists() and not locate_lock(out).exists()  # several folders may then go at once
+    lines = []
+    with change_files(results if results and only_predicts else out) as change:
+        if out.exists() and results is None:
+            raise ValueError(f"--out: {out} exists; choose another, or remove it first")
+        if config.predict is not None and results is not None:
+            if results.is_file():
+                raise ValueError(f"--predict: {results} exists; remove it first")
+            new_images = index_new_images(config, config.predict, info, site)
+            results_path = change.add_folder(results) if segments else change.add(results)
+        if out.exists():
+            network, about = _reuse_model(config, info, site)
+            learned = Learned(network, about.class_names)
+        else:
+            learned, about = _train_and_score(config, info, device, change.add(out))
+            lines.append(f"the network, for torch.export.load: {out}")
+        if config.predict is not None:
+            root = _find_root(config.predict, new_images)
+            count = write_predictions(learned.network, about, new_images, root, results_path, pad=info.pad)
+            lines.append(f"the predictions for {count:,} images: {results}")
+    for line in lines:
+        say(line)
     return learned
 
 
-def _index_new_images(config: LearnConfig, info: RunInfo, site: SiteInfo) -> FolderIndex | None:
-    """Finds any mistake before the training. Of the site's layout, it takes only the choice of scans."""
-    if config.predict is None:
-        return None
-    path = locate_predictions(Path(config.out), config.predict, segments=has_masks(config))
-    if path.exists():
-        raise ValueError(f"--predict: {path} exists; remove it first")
-    layout = find_layout(config, info, site)
-    return index_like_run(
-        config.predict,
-        site,
-        Layout(modality=layout.modality, channel=layout.channel),
-        labels=False,
-        screens=False,
-    )
+def _find_root(folder: str, index: FolderIndex) -> Path:
+    """Returns the folder at which the names of the predicted files begin."""
+    if not is_table(folder):
+        return Path(folder).absolute()
+    return Path(os.path.commonpath([os.path.dirname(x.page.path) for x in (*index.train, *index.test)]))
 
 
 def _reuse_model(config: LearnConfig, info: RunInfo, site: SiteInfo) -> tuple[nn.Module, About]:
@@ -142,16 +139,15 @@ def _reuse_model(config: LearnConfig, info: RunInfo, site: SiteInfo) -> tuple[nn
 
 
 def _train_and_score(
-    config: LearnConfig, info: RunInfo, recipe: Recipe, device: torch.device
+    config: LearnConfig, info: RunInfo, device: torch.device, out: Path
 ) -> tuple[Learned, About]:
-    """Writes the network before it trains the one for comparison, which Ctrl-C may therefore end."""
+    recipe = Recipe(config)
     _announce(config, info, recipe)
     held_out = recipe.own.held_out
     model = _train(config, recipe, recipe.draw_batches(), device, "training")
     shape = [info.channels, info.image_size, info.image_size]
     about = About(info.number, recipe.site.name, recipe.class_names, recipe.segments, shape)
-    save_model(model, about, Path(config.out))
-    say(f"the network, for torch.export.load: {config.out}")
+    save_model(model, about, out)
     scores = []
     if held_out is not None:
         scores = _score(model, held_out, recipe.class_names)

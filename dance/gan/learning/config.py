@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from dance.data.common.value_range import check_range
 from dance.data.sites.layout import Layout
 
 
@@ -24,6 +25,8 @@ class LearnConfig(Layout):
     """This site's name in the run; None: that of the folder, or of the copy's recipient."""
     predict: str | None = None
     """Folder of new images. Their table or masks are written beside --out; if that exists, it is reused."""
+    image_range: tuple[float, float] | None = None
+    """Values of black and white in the images of --predict, or else in the site's; None: the run's."""
     steps: int = 1000
     """Training steps."""
     masks: bool = True
@@ -53,6 +56,7 @@ class LearnConfig(Layout):
                 raise ValueError(f"--{name}: expected {least} to {2**32 - 1:,}, got {value!r}")
         if not self.out.endswith(".pt2"):
             raise ValueError(f"--out: expected a file such as model.pt2, got {self.out}")
+        check_range("--image-range", self.image_range)
         super().check()
 
 

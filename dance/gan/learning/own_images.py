@@ -24,6 +24,7 @@ from dance.data.surveys import Survey
 from dance.gan.fitting.records import keep_training_side, read_settings
 from dance.gan.fitting.site import share_out
 from dance.gan.learning.config import LearnConfig
+from dance.gan.learning.ranges import are_clipped, find_stray, measure_levels
 from dance.gan.styled.crossing import join_names
 from dance.gan.styled.legend import adopt_numbers, list_mask_classes
 from dance.gan.styled.pairs import Pairs
@@ -71,11 +72,27 @@ def find_layout(config: LearnConfig, info: RunInfo, site: SiteInfo) -> Layout:
     )
 
 
-def index_like_run(
-    folder: str, site: SiteInfo, layout: Layout, *, labels: bool, masks: bool = False, screens: bool = True
-) -> FolderIndex:
-    value_range = (site.value_range[0], site.value_range[1]) if site.value_range else None
-    index = Survey(folder, value_range, layout, wants_masks=masks).make_index(labels, screens=screens)
+def index_new_images(config: LearnConfig, folder: str, info: RunInfo, site: SiteInfo) -> FolderIndex:
+    """Takes only the choice of scans from the site's layout. Raises ValueError for another range."""
+    layout = find_layout(config, info, site)
+    value_range = config.image_range or site.black_and_white
+    survey = Survey(folder, value_range, Layout(modality=layout.modality, channel=layout.channel))
+    index = _check_index(folder, site, survey.make_index(False, screens=False))
+    if config.image_range is not None or index.value_range is None:
+        return index
+    if levels := [x for x in measure_levels(index, count=None) if x.takes_range]:
+        own_index = Survey(config.folder, site.black_and_white, layout).make_index(False, screens=False)
+        if stray := find_stray(levels, measure_levels(own_index)):
+            black, white = index.value_range
+            raise ValueError(
+                f"--predict: in the range {black:g} to {white:g}, {stray} than those of {config.folder}; "
+                "give the new images' black and white with --image-range LOW HIGH, even if they are these, "
+                "and keep each depth in a folder of its own"
+            )
+    return index
+
+
+def _check_index(folder: str, site: SiteInfo, index: FolderIndex) -> FolderIndex:
     for text in index.left_out:
         say(f"{folder}: left out: {text}")
     for text in index.warnings:
@@ -92,9 +109,17 @@ def read_own_images(config: LearnConfig, info: RunInfo, site: SiteInfo, pairs: P
     """Raises ValueError for a class that the run lacks, or annotations that lie on no image."""
     layout = find_layout(config, info, site)
     segments = pairs is not None
-    index = index_like_run(config.folder, site, layout, labels=bool(site.class_names), masks=segments)
+    value_range = (config.predict is None and config.image_range) or site.black_and_white
+    survey = Survey(config.folder, value_range, layout, wants_masks=segments)
+    index = _check_index(config.folder, site, survey.make_index(bool(site.class_names)))
     if index.refusal:
         raise ValueError(index.refusal)
+    if value_range and are_clipped(measure_levels(index)):
+        black, white = value_range
+        raise ValueError(
+            f"most images of {config.folder} lie outside of the range {black:g} to {white:g}; "
+            "give theirs with --image-range LOW HIGH, and without --predict"
+        )
     if pairs is not None:
         index = _number_like_run(config.folder, adopt_numbers(index, info), pairs)
     index = keep_training_side(index, Path(config.run), info.number, info.find_site(site.name))

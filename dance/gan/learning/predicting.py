@@ -39,7 +39,7 @@ def locate_predictions(model_path: Path, folder: str, *, segments: bool) -> Path
 def write_predictions(
     model: nn.Module, about: About, index: FolderIndex, root: Path, out: Path, *, pad: bool
 ) -> int:
-    """Returns the number of images. After Ctrl-C, the results so far are written."""
+    """Returns the number of images."""
     channels, side, _ = about.image_shape
     fit = Fit(size=side, channels=channels, value_range=index.value_range, pad=pad)
     images = sorted([*index.train, *index.test])
@@ -56,13 +56,11 @@ def write_predictions(
             write_image(out / names[page], png_of(_draw_mask(logits, page, pad)))
         return len(pages)
     rows = []
-    try:
-        for page, logits in results:
-            name = about.class_names[int(logits.argmax())]
-            shares = [f"{x:.4f}" for x in logits.softmax(0).tolist()]
-            rows.append([os.path.relpath(page.path, root), str(page.number), name, *shares])
-    finally:
-        write_file(out, format_table(["file", "slice", "predicted class", *about.class_names], rows))
+    for page, logits in results:
+        name = about.class_names[int(logits.argmax())]
+        shares = [f"{x:.4f}" for x in logits.softmax(0).tolist()]
+        rows.append([os.path.relpath(page.path, root), str(page.number), name, *shares])
+    write_file(out, format_table(["file", "slice", "predicted class", *about.class_names], rows))
     return len(pages)
 
 

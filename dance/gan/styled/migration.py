@@ -16,4 +16,4 @@ _FIRST_RECIPE = {
 
 def convert_description(values: Mapping[str, Any]) -> dict[str, Any]:
     """Takes the stored fields of a `RunInfo`."""
-    return {**_FIRST_RECIPE, "layout": None, "parent": None, **values}
+    return {**_FIRST_RECIPE, **values}

@@ -8,7 +8,9 @@ import os
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+from typing import Annotated
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -25,40 +27,44 @@ BEST = "best"  # the subfolder with the generator of the best scores
 DESCRIPTION = "fit.json"
 WEIGHTS = "generator.safetensors"
 MAX_CLASSES = 10_000
-_MAX_NAME_LENGTH = 4096
 _FOLDERS = "private/folders"  # in JSON, with the layout; both may name patients, unlike the description
 _VERSION = 1
+_Name = Annotated[str, msgspec.Meta(max_length=4096)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class SiteInfo:
     """What a site tells the others of its images."""
 
-    name: str
+    name: _Name
     channels: int
-    class_names: list[str]
+    class_names: Annotated[list[_Name], msgspec.Meta(max_length=MAX_CLASSES)]
     value_range: list[float] | None
     holds_out: bool
-    unit: str = ""  # of the range
+    unit: _Name = ""  # of the range
     num_scored: int | None = None  # the images that give its scores, if it shares these
-    networks: dict[str, str] = field(default_factory=dict)  # the SHA-256 of its pretrained weights, by name
+    networks: dict[_Name, _Name] = field(default_factory=dict)  # the SHA-256 of its pretrained weights
     has_layout: bool = False  # whether a table or flags say how its images are read
 
-    def check(self) -> None:
-        """Raises ValueError for a description that no folder gives."""
-        black, white = self.value_range or (0, 1)
-        texts = [self.name, self.unit, *self.class_names, *self.networks, *self.networks.values()]
-        flaws = {
-            "channels": self.channels not in (1, 3),
-            "range": not -math.inf < black < white < math.inf,
-            f"classes, of which {MAX_CLASSES:,} are allowed": not isinstance(self.class_names, list)
-            or len(self.class_names) > MAX_CLASSES,
-            "names": not all(isinstance(text, str) and len(text) <= _MAX_NAME_LENGTH for text in texts),
-            "number of held-out images": not isinstance(self.num_scored, int | None),
-        }
-        for part, is_wrong in flaws.items():
-            if is_wrong:
-                raise ValueError(f"the fault is in its {part}")
+    def __post_init__(self) -> None:
+        black, white = self.black_and_white or (0, 1)
+        if self.channels not in (1, 3) or not -math.inf < black < white < math.inf:
+            raise ValueError("the fault is in its channels or its range")
+
+    @property
+    def black_and_white(self) -> tuple[float, float] | None:
+        if not self.value_range:
+            return None
+        black, white = self.value_range
+        return black, white
+
+
+def check_num_classes(owner: str, count: int) -> None:
+    if count > MAX_CLASSES:
+        raise ValueError(
+            f"--labels: {owner} has {count:,} classes, and a run takes {MAX_CLASSES:,}; name them with "
+            "--label-level or --label-column, or drop the flag"
+        )
 
 
 @dataclass(frozen=True)
@@ -124,10 +130,7 @@ class RunInfo:
         values = convert_description(json.loads(text))
         if values.pop("version") != _VERSION:
             raise DanceError("a later version of dance has made this run; upgrade dance")
-        sites = [SiteInfo(**site) for site in values["sites"]]
-        layout = Layout(**values["layout"]) if values["layout"] else None
-        parent = Parent(**values["parent"]) if values["parent"] else None
-        return RunInfo(**values | {"sites": sites, "layout": layout, "parent": parent})
+        return msgspec.convert(values, RunInfo)
 
 
 def read_info(folder: Path) -> RunInfo | None:
@@ -199,10 +202,8 @@ def wrap_generator(
 ) -> TrainedGenerator:
     """Returns a generator of one site's images, or of all sites' in equal shares."""
     sites = info.styles if site is None else [info.find_style(site)]
-    value_range = None
-    if sites[0].value_range and all(each.value_range == sites[0].value_range for each in sites):
-        black, white = sites[0].value_range
-        value_range = (black, white)
+    is_shared = all(each.value_range == sites[0].value_range for each in sites)
+    value_range = sites[0].black_and_white if is_shared else None
     shape = (info.channels, info.image_size, info.image_size)
     mixture = SiteMixture(net, info, sites, all_classes)
     unit = sites[0].unit if value_range and all(each.unit == sites[0].unit for each in sites) else ""

@@ -14,13 +14,14 @@ import numpy as np
 import pytest
 import torch
 
+from dance.base.changes import change_files
 from dance.errors import DanceError
 from dance.gan.builtin.output import report
 from dance.gan.builtin.output.progress import describe_metrics
 from dance.gan.builtin.output.report import RunWriter
 from dance.gan.common import pictures
 from dance.gan.common.trained import TrainedGenerator
-from dance.gan.sampling import write_sample
+from dance.gan.sampling import add_output, write_sample
 
 Image = pytest.importorskip("PIL.Image")
 
@@ -206,12 +207,7 @@ def test_images_that_fill_the_disk(small_disk: Path) -> None:
     module = torch.nn.Unflatten(1, (1, 8, 8))
     module.noise_size = 64  # type: ignore[assignment]
     generator = TrainedGenerator(module, (1, 8, 8))
-    with pytest.raises(DanceError, match="the disk is full"):
-        write_sample(generator, small_disk / "drawn", 500)
-    written = list((small_disk / "drawn").iterdir())
-    assert written
-    for path in written:  # none is cut short
-        Image.open(path).load()
-    with pytest.raises(DanceError, match="the disk is full"):
-        write_sample(generator, small_disk / "drawn.npz", 5000)
-    assert not (small_disk / "drawn.npz").exists()
+    for out in (small_disk, small_disk / "drawn", small_disk / "drawn.npz"):
+        with pytest.raises(DanceError, match="the disk is full"), change_files(out) as change:
+            write_sample(generator, add_output(change, out), 5000)
+        assert not list(small_disk.iterdir())

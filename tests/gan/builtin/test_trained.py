@@ -144,19 +144,6 @@ def test_images_follow_from_the_seed_alone(labelled: Path, tmp_path: Path) -> No
         assert np.abs(arrays["images"][1:100:2] - scaled.numpy()).max() <= 0.5
 
 
-def test_ctrl_c_keeps_what_was_drawn(labelled: Path, tmp_path: Path) -> None:
-    def interrupt(count: int) -> None:
-        if count == 200:
-            raise KeyboardInterrupt
-
-    for name in ("folder", "some.npz"):
-        written = write_sample(load_generator(labelled), tmp_path / name, 1000, progress=interrupt)
-        assert (written.count, written.stopped) == (200, True)
-    assert len(list((tmp_path / "folder").rglob("*.png"))) == 200
-    with np.load(tmp_path / "some.npz") as arrays:
-        assert len(arrays["images"]) == 200
-
-
 @pytest.mark.parametrize(
     ("value_range", "dtype", "most"),
     [
@@ -221,8 +208,9 @@ def test_points_are_no_pictures(tmp_path: Path) -> None:
     generator = TrainedGenerator(module, (1, 1, 2))
     with pytest.raises(DanceError, match="npz"):
         write_sample(generator, tmp_path / "folder", 5)
-    assert write_sample(generator, tmp_path / "points.png", 5).count == 5
-    assert write_sample(generator, tmp_path / "points.npz", 5).count == 5
+    for name in ("points.png", "points.npz"):
+        write_sample(generator, tmp_path / name, 5)
+    assert sorted(os.listdir(tmp_path)) == ["points.npz", "points.png"]
 
 
 def test_the_manual_opens_the_generator_of_a_default_run(

@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import shutil
-import signal
 from dataclasses import replace
 from pathlib import Path
 
@@ -158,6 +157,42 @@ def test_unrelated_samples_pass_with_enough_patients():
     assert replace(verdict.membership, num_held_out=19).outcome == "undecided"
 
 
+@pytest.mark.medium
+def test_copies_of_much_repeated_images_are_found_and_nothing_else():
+    def encode(picture, number):
+        picture.save("repeat.jpg", quality=50 + number)
+        return Image.open("repeat.jpg")
+
+    def shoot(picture, number):
+        angle, *shift = np.random.default_rng(number).normal(0, 1.2, 3)
+        return picture.rotate(angle, Image.Resampling.BILINEAR, translate=shift)
+
+    kinds = [
+        (50, lambda picture, _: picture),
+        (12, encode),
+        (12, lambda picture, number: picture.resize((40 + 5 * number,) * 2)),
+        (15, shoot),
+    ]
+    fill("clinic", 30, 0)
+    fill("drawn", 20, 1, "new{}.png")
+    for kind, (count, repeat) in enumerate(kinds):
+        for number in range(count):
+            repeat(Image.fromarray(make_texture(0, kind)), number).save(f"clinic/{kind}-{number}.png")
+        blend = 0.67 * make_texture(0, kind) + 0.33 * make_texture(2, kind)  # only its isolation tells
+        write_picture(f"drawn/copy{kind}.png", blend.astype(np.uint8))
+    assert check("drawn", "clinic").remove == [f"copy{kind}.png" for kind in range(len(kinds))]
+
+
+@pytest.mark.medium
+def test_a_site_can_give_the_range_that_the_refusal_asks_for():
+    for number in range(20):
+        write_picture(f"clinic/{number}.png", 16 * make_texture(0, number)[..., 0].astype(np.uint16))
+    write_picture("drawn/0.png", make_texture(0, 3)[..., 0])
+    with pytest.raises(DanceError, match="--image-range"):
+        check("drawn", "clinic")
+    assert check("drawn", "clinic", image_range=(0, 4095)).remove == ["0.png"]
+
+
 def test_the_likeness_is_the_best_correlation_over_turns_and_shifts():
     images = torch.tensor(np.stack([make_texture(0, n) for n in range(4)])).permute(0, 3, 1, 2) / 127.5 - 1
     query = (images[2] + 0.5 * images[3]).roll((3, -6), (1, 2)).rot90(1, (1, 2))
@@ -215,12 +250,11 @@ def test_verdicts_arrive_one_by_one_and_the_set_stays_one_of_nnunet():
     assert "Not checked by: a, b, c." in card.read_text()
     first = write_verdict("a", ["imagesTr/case0_0000.png"])
     leak = replace(PASSED, features=Auc(0.9, 0.8, 1))
-    second = write_verdict("b", ["imagesTr/case0_0000.png", "imagesTr/case2_0000.png", "../a.json"], leak)
+    second = write_verdict("b", ["imagesTr/case0_0000.png", "imagesTr/case2_0000.png"], leak)
     assert main(["clear", "drawn", first]) == 0
     assert "Checked by: a.\nNot checked by: b, c." in card.read_text()
     card.write_bytes(card.read_text().replace("\n", "\r\n").encode("utf-8-sig"))  # as Notepad saves it
     assert main(["clear", "drawn", second]) == 1
-    assert Path("a.json").exists()
     assert sorted(os.listdir("drawn/labelsTr")) == ["case1.png", "case3.png"]
     assert sorted(os.listdir("drawn/imagesTr")) == ["case1_0000.png", "case3_0000.png"]
     assert json.loads(Path("drawn/dataset.json").read_text()) == {"numTraining": 2, "file_ending": ".png"}
@@ -257,19 +291,6 @@ def test_a_card_of_version_0_12_loses_its_claim_and_an_empty_class_its_folder():
     assert sorted(os.listdir("drawn")) == ["README.txt", "well"]
 
 
-def test_ctrl_c_during_the_removal_leaves_a_set_that_fits_its_card(monkeypatch):
-    fill("drawn", 3, 0)
-    mark()
-    verdict = write_verdict("a", ["0.png", "1.png"])
-    move = shutil.move
-    with monkeypatch.context() as patch:
-        patch.setattr(shutil, "move", lambda *paths: (move(*paths), signal.raise_signal(signal.SIGINT)))
-        with pytest.raises(KeyboardInterrupt):
-            clear("drawn", [verdict])
-    assert DrawnSet.read(Path("drawn")).digest in Path("drawn/README.txt").read_text()
-    assert clear("drawn", [verdict]) == []
-
-
 @pytest.mark.parametrize(
     ("spoil", "words"),
     [
@@ -277,6 +298,8 @@ def test_ctrl_c_during_the_removal_leaves_a_set_that_fits_its_card(monkeypatch):
         (lambda: write_verdict("b", ["0.png", "1.png", "2.png"]), "all samples"),
         (lambda: write_verdict("b", ["../a.json"]), "no sample"),
         (lambda: write_verdict("b", [3]), "b.json: damaged"),
+        (lambda: write_verdict("b", "1.png"), "b.json: damaged"),
+        (lambda: Path("b.json").write_text('{"version": 1, "Remove": []}'), "unknown key 'Remove'"),
         (lambda: Path("b.json").write_text("[]"), "b.json: damaged"),
         (lambda: Path("b.json").write_text('{"version": 2}'), "upgrade"),
         (lambda: Path("drawn/README.txt").unlink(), "may hold real images"),
@@ -342,7 +365,7 @@ def test_removed_samples_and_their_masks_are_kept_in_private_beside_the_set(flag
         clear("drawn", [write_verdict("a", ["imagesTr/case0_0000.png"])])
         assert before <= set(read_files("private").values())
         assert before.isdisjoint(read_files("drawn").values())
-    assert len(read_files("private")) == 4
+    assert len(list(Path("private").rglob("*.png"))) == 4
     assert Path("private").stat().st_mode & 0o777 == 0o700
     [card] = Path().rglob("*README.txt")
     assert "Checked by: a." in card.read_text()

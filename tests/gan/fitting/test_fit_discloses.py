@@ -197,6 +197,7 @@ def test_a_run_replaces_the_page_with_real_images_and_logs_all_lines(tmp_path, c
     page = fit(site, dry_run=True, **settings) / "private/images.html"
     png_start = base64.b64encode(b"\x89PNG\r\n").decode()
     assert png_start in page.read_text()
+    (tmp_path / "run/fit.json").write_text(describe_run({"a": []}).to_json())
     (tmp_path / "run/fit.log").write_text("of an earlier version\n")
     capfd.readouterr()
     run = fit(site, **settings)

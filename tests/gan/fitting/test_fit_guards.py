@@ -5,7 +5,9 @@ import json
 import math
 import re
 from dataclasses import replace
+from types import SimpleNamespace
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -14,6 +16,7 @@ from benchmarks.gpu.fit import COLOURS, write_discs
 from dance.gan import Scores, SiteScores, fit
 from dance.gan.fitting.guards import FeedbackLimit, LimitedGenerator, check_order, keep_hyperparameters
 from dance.gan.fitting.order import Order, weigh_classes_evenly
+from dance.gan.fitting.preparing import Work
 from dance.gan.fitting.report import Report
 from dance.gan.styled.runs import RunInfo, SiteInfo, read_info, write_folders
 
@@ -76,9 +79,17 @@ def test_an_impossible_score_is_named_and_does_not_freeze_the_best_generator(tmp
     [{"channels": 9}, {"value_range": [math.nan] * 2}, {"class_names": ["a"] * 10_001}, {"class_names": [1]}],
 )
 def test_a_description_is_bounded(change):
-    SITE.check()
-    with pytest.raises(ValueError, match="the fault is in"):
-        replace(SITE, **change).check()
+    stored = json.loads(RUN.to_json())
+    assert RunInfo.parse(json.dumps(stored)) == replace(RUN, folders=[])
+    stored["sites"][1] |= change
+    with pytest.raises(msgspec.ValidationError, match=r"sites\[1\]"):
+        RunInfo.parse(json.dumps(stored))
+
+
+def test_too_many_classes_are_named_before_any_process_starts():
+    index = SimpleNamespace(class_names=range(10_001))
+    with pytest.raises(ValueError, match="a has 10,001 classes, and a run takes 10,000"):
+        Work(None, ["a"], {"a": index}, False, False, {})
 
 
 def test_the_paths_of_the_folders_are_private(tmp_path):

@@ -11,6 +11,7 @@ import torch
 from ports import reserved_port
 from processes import HANGS_S, wait_for
 from safetensors.torch import load_file
+from scan_files import make_texture, write_picture
 from test_fit_invited import DIES
 from test_fit_teaches import fill
 
@@ -67,8 +68,11 @@ def test_a_run_reaches_its_sites_through_ctrl_c_and_the_loss_of_one(start, capsy
     finish(*parties, codes=[130] * 3)
     assert not Path("at-a/fit.json").exists()
 
+    write_picture("at-a/best/generated/0.png", make_texture(0))
+    Path("at-a/best/fit.json").write_text(Path("at-hub/fit.json").read_text())  # as of an earlier copy
     hub = start("hub", SHARES)
     finish(hub, start("a", AGREES), start("b", "--labels --masks", IS_LOST), codes=[0, 0, -9])
+    assert Path("at-a/best/generated/0.png").exists()
     assert "no generator has reached b" in Path("hub.log").read_text()
     for folder in ("", "best"):
         own, whole = (load_generator(Path(run, folder), site="a").sample(4) for run in ("at-a", "at-hub"))

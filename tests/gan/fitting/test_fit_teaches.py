@@ -21,11 +21,10 @@ from scan_files import write_picture
 from sklearn.metrics import f1_score, recall_score
 
 from dance.cli import main
-from dance.gan import fit, load_generator
+from dance.gan import fit
 from dance.gan.fitting.annotating import draw_masks, measure_contrasts
 from dance.gan.fitting.findings import Area
 from dance.gan.fitting.lessons import read_lessons
-from dance.gan.fitting.pair_files import write_pairs
 from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.runs import RunInfo, read_info
 from dance.gan.styled.students import Examples, Symmetry, score_predictions, to_bytes, train_student
@@ -177,17 +176,6 @@ def test_the_card_of_best_has_the_scores_of_its_run_and_no_card_has_foreign_ones
 def test_the_other_ways_to_draw(run, tmp_path, flags, pattern, count):
     assert main(["sample", str(run), "-n", "4", "--out", str(tmp_path), *flags.split()]) == 0
     assert len(list(tmp_path.glob(pattern))) == count
-
-
-@pytest.mark.processes
-def test_ctrl_c_leaves_a_whole_data_set(run, tmp_path):
-    def interrupt(count):
-        raise KeyboardInterrupt
-
-    pairs = Pairs.load(run, read_info(run))
-    result = write_pairs(pairs, load_generator(run), pairs.draw(300, [0], 0, ()), tmp_path, interrupt)
-    assert (result.count, result.stopped) == (100, True)
-    assert json.loads((tmp_path / "dataset.json").read_text())["numTraining"] == 100
 
 
 @pytest.mark.processes

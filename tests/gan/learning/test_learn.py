@@ -7,7 +7,9 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -19,13 +21,17 @@ from PIL import Image
 from processes import HANGS_S
 from scan_files import write_nifti, write_picture
 from sklearn.metrics import recall_score
+from stops import in_process, try_all_stops
 
 from dance.cli import main
 from dance.data import Layout, index_folder
+from dance.errors import DanceError
 from dance.gan import MixedBatches, learn
 from dance.gan.learning.colours import Colours
+from dance.gan.learning.config import LearnConfig
 from dance.gan.learning.distortions import distort
 from dance.gan.learning.model import About
+from dance.gan.learning.own_images import index_new_images
 from dance.gan.learning.predicting import write_predictions
 from dance.gan.styled import Muon
 from dance.gan.styled.generator import encode_conditions, exaggerate_classes
@@ -270,8 +276,8 @@ def test_mistakes_are_named_before_the_training(root, capsys, arguments, words):
     assert not Path("model.pt2").exists()
 
 
-@pytest.mark.parametrize(("call", "has_file"), [(1, False), (2, True)])
-def test_ctrl_c_leaves_a_whole_network_or_none(root, monkeypatch, call, has_file):
+@pytest.mark.parametrize("call", [1, 2])
+def test_ctrl_c_in_either_training_leaves_no_file(root, monkeypatch, call):
     calls = []
 
     def interrupt(*_):
@@ -282,7 +288,83 @@ def test_ctrl_c_leaves_a_whole_network_or_none(root, monkeypatch, call, has_file
 
     monkeypatch.setattr("dance.gan.learning.command.step_on_batches", interrupt)
     assert main(["learn", str(root / "run"), str(root / "tested"), "--site", "a"]) == 130
-    assert [path.name for path in Path().iterdir()] == ["model.pt2"] * has_file
+    assert os.listdir() == []
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("flags", [[], ["--no-masks"]])
+def test_each_stop_of_a_prediction(root, mask_run, flags):
+    command = ["learn", str(mask_run), str(root / "outlined"), "--site", "a", "--steps", "1", *flags]
+    assert main(command) == 0
+    for name in CLASSES[:2]:
+        write_picture(f"new/{name}.png", draw_image("a", name, 50)[0])
+    assert (
+        in_process(try_all_stops, partial(main, [*command, "--predict", "new"]), ["full disk", "SIGKILL"])
+        == 0
+    )
+
+
+def write_scenes(folder, convert, count=2):
+    for name in SITES["a"]:
+        for number in range(count):
+            write_picture(f"{folder}/{name}/{number}.tif", convert(draw_image("a", name, number)[0] / 255))
+
+
+def to_bits(bits):
+    return lambda values: (values * (2**bits - 1)).astype(np.uint8 if bits == 8 else np.uint16)
+
+
+def to_floats(black, white):
+    return lambda values: (black + values * (white - black)).astype(np.float32)
+
+
+@pytest.mark.parametrize(
+    ("value_range", "own", "new", "words"),
+    [
+        ([0, 4095], to_bits(12), to_bits(12), None),
+        ([0, 4095], to_bits(12), to_bits(8), None),
+        ([0, 2000], to_bits(12), to_bits(12), None),  # a window
+        ([0, 65535], to_bits(12), to_bits(12), None),  # dim images
+        (None, to_bits(8), to_bits(16), None),
+        ([0, 4095], to_bits(12), to_bits(16), "brighter"),
+        ([0, 4095], to_bits(12), to_bits(13), "brighter"),
+        ([0, 65535], to_bits(12), to_bits(16), "brighter"),
+        ([0, 65535], to_bits(16), to_bits(14), "darker"),
+        ([0, 4095], to_bits(12), to_floats(0, 1), "darker"),
+        ([0, 1], to_floats(0, 1), to_floats(-1, 1), "darker"),
+        ([0, 1], to_floats(0, 1), to_bits(8), "brighter"),
+        (None, to_bits(8), to_bits(12), "--image-range"),
+    ],
+)
+def test_a_new_image_of_another_depth_is_noticed_among_usual_ones(value_range, own, new, words):
+    info = describe_run(SITES, channels=1, value_range=value_range)
+    write_scenes("a", own)
+    write_scenes("new", own)
+    write_picture("new/odd.tif", new(draw_image("a", "disc", 50)[0] / 255))
+    with pytest.raises((ValueError, DanceError), match=words) if words else nullcontext():
+        assert (
+            len(index_new_images(LearnConfig(run="run", folder="a"), "new", info, info.sites[0]).train) == 5
+        )
+
+
+def test_the_range_of_new_images_can_be_given(root, capsys):
+    info = read_info(root / "run")
+    net, _ = load_network(root / "run", info)
+    write_run(Path("run"), describe_run(SITES, channels=1, value_range=[0, 4095]), net, {})
+    for folder, bits in (("a", 12), ("new", 16), ("far", 16)):
+        write_scenes(folder, to_bits(bits))
+    assert main(["learn", "run", "far", "--site", "a", "--steps", "1"]) == 2
+    assert "outside of the range 0 to 4095" in capsys.readouterr().err
+    assert MixedBatches("run", "far", site="a", image_range=(0, 65535)).class_names == CLASSES
+    command = ["learn", "run", "a", "--steps", "5", "--predict"]
+    assert main([*command, "new"]) == 2
+    assert "--image-range" in capsys.readouterr().err
+    assert main([*command, "new", "--image-range", "0", "65535"]) == main([*command, "a"]) == 0
+    own, new = (
+        np.loadtxt(f"model_{x}.csv", delimiter=",", skiprows=1, usecols=(3, 4, 5)) for x in ("a", "new")
+    )
+    assert new == pytest.approx(own, abs=0.01)
 
 
 def test_the_recipe_of_the_manual_trains_ones_own_network(root):
