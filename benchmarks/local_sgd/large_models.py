@@ -32,7 +32,6 @@ PLAIN, DDP = "plain training", "DDP"
 _SPARSE = "topk:ratio=0.015625,values=sign"
 HOOKS: dict[str, dict[str, Any]] = {
     "hook": {"codec": "int8"},
-    "hook, bfloat16 residuals": {"codec": "int8", "residual_dtype": "bfloat16"},
 }
 LOCAL: dict[str, dict[str, Any]] = {
     "local SGD": {"every": 1, "codec": "int8"},

@@ -47,11 +47,14 @@ MOVED_CLASSES = (
     ("report", "policy.log", "CallLog"),
     # Data parallel training
     ("ddp.powersgd", "ddp.powersgd_settings", "PowerSGD"),
-    ("ddp.powersgd", "ddp.stacks", "Stacks"),
+    ("ddp.powersgd", "ddp.migration", "Stacks"),
+    ("ddp.stacks", "ddp.migration", "Stacks"),
     ("elastic.local_sgd", "local_sgd.local", "ElasticLocalSGD=LocalSGD"),
+    ("integrations.overheads", "integrations.migration", "CollectiveWatch=Retired SocketCounter=Retired"),
     ("integrations.transformers", "integrations.callbacks", "DanceCallback"),
+    ("local_sgd.checks", "local_sgd.migration", "Resumed"),
     ("local_sgd.learning", "local_sgd.tuner", "Learning=Tuner"),
-    ("powersgd", "ddp.powersgd", "LowRank Matrix"),
+    ("powersgd", "ddp.powersgd", "LowRank"),
     ("powersgd", "ddp.powersgd_settings", "PowerSGD"),
     # Data
     ("data.folder_dataset", "data.sites.folder_dataset", "FolderDataset ImageReader MaskReader"),

@@ -6,21 +6,20 @@ The modules:
 
     hook, algorithm, parameters        `attach`, its ``codec`` argument, and each parameter's codec
     buckets, layout, reduction         the parts of buckets, their parameters, and their mean
-    overlap, futures, accumulation     buckets that travel together, callbacks, and accumulated steps
-    state, snapshot, stacks            the state between steps, its saved form, and its storage
+    overlap, futures                   buckets that travel together, and callbacks
+    state, snapshot                    the state between steps, and its saved form
     powersgd, powersgd_settings        PowerSGD; `orthonormal` has its Gram-Schmidt
     low_rank, timing, all_ranks_norm   the connections to `dance.lowrank`, `dance.pace` and `AllSitesNorm`
-    migration                          the snapshots of earlier releases
+    migration                          the snapshots and pickles of earlier releases
     masks                              the ranks' agreement on masked gradients
-    broadcast_buffers                  a warning about buffers that no hook can compress
 """
 
 from dance.errors import needed_by
 
 with needed_by(__name__):  # adds an install hint to the error if a package is missing
-    from dance.ddp.hook import attach, compress_hook
+    from dance.ddp.hook import attach
     from dance.ddp.powersgd_settings import PowerSGD
     from dance.ddp.snapshot import reshard
     from dance.ddp.state import CompressionState
 
-__all__ = ["CompressionState", "PowerSGD", "attach", "compress_hook", "reshard"]
+__all__ = ["CompressionState", "PowerSGD", "attach", "reshard"]

@@ -20,8 +20,7 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.codecs.base import DTYPES
-from dance.ddp.algorithm import Algorithm, warn_if_harmful
-from dance.ddp.broadcast_buffers import warn_of_broadcast_buffers
+from dance.ddp.algorithm import Algorithm
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket
 from dance.ddp.futures import run_after
 from dance.ddp.low_rank import announce_bucket, uses_low_rank
@@ -90,9 +89,7 @@ def attach(
         state.look_ahead.add_optimizers(optimizer)
     elif state.is_copy and state.look_ahead is not None and state.look_ahead.lacks_optimizer:
         raise ValueError("attach: a copy of a state does not know its optimizer; pass optimizer=optimizer")
-    if state.look_ahead is None:
-        warn_if_harmful(state.codec)
-    else:
+    if state.look_ahead is not None:
         state.look_ahead.check_parameters(ddp.parameters())
     try:
         state.check_loaded(ddp)  # raises if the state does not fit the model or its ranks
@@ -111,7 +108,6 @@ def attach(
     connect_ahead(ddp.process_group, state.codec, device, hierarchical=state.hierarchical, sites=state.sites)
     _register_hook(ddp, state)
     state.bind(ddp)
-    warn_of_broadcast_buffers(ddp, state.codec)
     return state
 
 
@@ -155,13 +151,6 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     If a gradient is not finite at any rank, it becomes NaN at all ranks, with
     everything that was encoded together with it, so that every rank's GradScaler skips the step. Residuals
     stay finite. Sparse, float64 and complex gradients are reduced uncompressed.
-
-    Args:
-        state: The state that was registered with this hook; each DDP module needs its own.
-        bucket: The gradients, as DDP passes them.
-
-    Returns:
-        A future of the bucket's buffer.
     """
     if state.is_closed:
         return _reduce_uncompressed(state.module.group, bucket)
@@ -179,10 +168,10 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
         _, group_state = get_group_and_state(state.group)
         stream = group_state.use_side_stream(device)
     with stream:
-        # The first bucket begins the step. The parameter tells whether gradients are being accumulated.
+        # The first bucket begins the step.
         if bucket.index() == 0 and not is_low_rank:
             state.low_rank.end_overlap()
-        state.begin(parameters[0])
+        state.begin(device)
         if description is None:
             future = _reduce_uncompressed(state.module.group, bucket)
         else:
@@ -216,8 +205,7 @@ def _finish_step(state: CompressionState) -> None:
         for batch in state.layout.regroup():
             futures.extend(reduce_batch(state, batch))
         state.layout.release(futures)  # completes the futures of the held buckets once these are done
-    if state.has_factors():
-        state.factors.finish()
+    state.factors.finish()
     if uses_low_rank(state):
         state.low_rank.finish_step()
     state.end_step()
@@ -230,7 +218,7 @@ def _describe_bucket(
     description = state.module.find_bucket(parameters)
     if description is not None:
         return description
-    names = state.names_of(parameters)
+    names = state.module.names_of(parameters)
     buffer = bucket.buffer()
     has_complex = any(param.is_complex() for param in parameters)  # pairs of floats in the buffer
     if has_complex or buffer.layout != torch.strided or buffer.dtype not in _COMPRESSIBLE_DTYPES:

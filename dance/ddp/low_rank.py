@@ -33,9 +33,7 @@ _BUCKET_NUMEL = 1 << 23  # holds one of DDP's usual buckets
 
 def uses_low_rank(state: CompressionState) -> bool:
     """Returns whether the present step is one of the codec "lowrank"."""
-    if not isinstance(state.codec, LowRankCodec) or state.step < state.start_step:
-        return False
-    return dist.get_world_size(state.module.group) > 1
+    return isinstance(state.codec, LowRankCodec) and dist.get_world_size(state.module.group) > 1
 
 
 def announce_bucket(state: CompressionState, buffer: torch.Tensor, *, is_first: bool) -> None:
@@ -43,7 +41,7 @@ def announce_bucket(state: CompressionState, buffer: torch.Tensor, *, is_first: 
     if is_first:
         assert state.look_ahead is not None
         outlook = make_outlook(state.module.budget, state.look_ahead, state.pace.clock.compute_s)
-        state.low_rank.begin_step(state.codec, outlook, _make_peers(state), buffer.device)
+        state.low_rank.begin_step(state.codec, outlook, make_peers(state), buffer.device)
         num_messages = _count_messages(state, buffer.device)
         state.low_rank.message_ends = list_message_ends(state.module.budget, num_messages)
     state.low_rank.rate.add_bucket(buffer.numel())
@@ -83,7 +81,7 @@ def start_tiles(
         residuals=_get_residuals(state, part, coding_device(grads.device)),
         budget=state.module.budget,
     )
-    peers = _make_peers(state)
+    peers = make_peers(state)
     future = state.low_rank.start(gradients, peers, weight=1.0 / peers.world)
     if batch.buffer is not None and len(part.runs) == 1:  # `take` has returned a view
         return future
@@ -108,7 +106,7 @@ def _get_residuals(
     return residuals
 
 
-def _make_peers(state: CompressionState) -> Peers:
+def make_peers(state: CompressionState) -> Peers:
     group, _ = get_group_and_state(state.group)
     return route_late_parts(partial(_make_group_peers, state), group, state.codec, state.module.device)
 

@@ -88,8 +88,8 @@ class MaskedParameters:
     def add_reduction(self, future: Future[Tensor]) -> None:
         self._futures.append(future)
 
-    def end_pass(self, group: dist.ProcessGroup | None) -> set[str]:
-        """Returns the parameters that turn out to be masked, whose gradients it has averaged exactly."""
+    def end_pass(self, group: dist.ProcessGroup | None) -> None:
+        """Finds the parameters that turn out to be masked, and averages their gradients exactly."""
         suspects = self._suspects
         futures = self._futures
         self._suspects = []
@@ -108,7 +108,6 @@ class MaskedParameters:
         self.is_watching = False
         self._num_passes += 1
         self.names |= new_names
-        return new_names
 
     def _find_unanimous(self, suspects: _Suspects, group: dist.ProcessGroup | None) -> list[str]:
         """A rank that has gone on to a later pass has found no such names, or it would be waiting."""

@@ -1,4 +1,4 @@
-"""Converts the snapshots of earlier releases on loading."""
+"""Converts the hook's snapshots and pickles from earlier releases on loading."""
 
 from __future__ import annotations
 
@@ -7,16 +7,44 @@ from typing import Any
 
 import torch
 
+from dance.base.snapshot import unwrap_snapshot
 from dance.codecs.feedback import ErrorFeedback
 from dance.ddp.buckets import is_permuted
 
 
 def convert_snapshot(entries: Mapping[str, Any]) -> dict[str, Any]:
-    """The policy's state was stored bare, and version 0.1 had residuals in the order of memory."""
+    """The policy's state was stored bare, and version 0.1 had residuals in the order of memory.
+
+    Up to version 0.13, residuals could be in bfloat16.
+    """
     policy = entries["policy"]
     if isinstance(policy, Mapping):
         policy = (policy,)
-    return {"by_shape": False, **entries, "policy": policy}
+    feedback = unwrap_snapshot(entries["residuals"])
+    feedback["residuals"] = {name: residual.float() for name, residual in feedback["residuals"].items()}
+    return {"by_shape": False, **entries, "policy": policy, "residuals": feedback}
+
+
+class Stacks:
+    """Up to version 0.13, held the factors in a pickle of `LowRank`, stacked by tuples of names."""
+
+    _stacks: dict[tuple[str, ...], torch.Tensor]
+
+    def unstack(self) -> dict[str, torch.Tensor]:
+        return {
+            name: row for names, stack in self._stacks.items() for name, row in zip(names, stack, strict=True)
+        }
+
+
+def convert_low_rank(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the factors in the attributes of a pickled `LowRank`."""
+    factors = {name: attributes.get(name, {}) for name in ("_factors", "_before")}
+    return {name: each.unstack() if isinstance(each, Stacks) else each for name, each in factors.items()}
+
+
+def convert_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Takes the arguments in a pickle, which had two more up to version 0.13."""
+    return {name: value for name, value in options.items() if name not in ("start_step", "residual_dtype")}
 
 
 def order_by_shape(residuals: ErrorFeedback, parameters: Mapping[str, torch.Tensor]) -> None:

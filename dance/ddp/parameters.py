@@ -16,11 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.ddp.buckets import Bucket
-from dance.distributed.torch_internals import all_ddp_modules
 from dance.lowrank.budget import Budget
 from dance.policy import Policy
 
-_MAX_SAMPLED_PARAMS = 512  # parameters checked per step, which takes 0.1 ms
 _COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the names of the module that it wraps
 _COMPARED_NUMEL = 1 << 20  # elements at which the sizes of two codecs are compared
 _VECTOR_CODEC = to_codec("bf16")
@@ -54,26 +52,6 @@ def find_ddp_module(module: object) -> DistributedDataParallel:
     raise ValueError(f"attach: expected a DistributedDataParallel, got {type_name}; {remedy}")
 
 
-class GroupRef:
-    """A weak reference to a process group (None: the default one), for state that callbacks use.
-
-    Callbacks are dropped on gloo's threads. If one held the last reference to its group, that thread would
-    destroy the group and so try to join itself, which aborts the process.
-    """
-
-    def __init__(self, group: dist.ProcessGroup | None = None) -> None:
-        self._group = None if group is None else weakref.ref(group)
-
-    def get(self) -> dist.ProcessGroup | None:
-        """Returns the group; ValueError if it was destroyed."""
-        if self._group is None:
-            return None
-        group = self._group()
-        if group is None:
-            raise ValueError("the process group is gone; do not destroy it while it is in use")
-        return group
-
-
 class ModuleRef:
     """A weak reference to the DDP module that a state is bound to, and the hook's per-step lookup tables.
 
@@ -82,7 +60,7 @@ class ModuleRef:
 
     def __init__(self) -> None:
         self._ddp: weakref.ref[DistributedDataParallel] | None = None
-        self._group = GroupRef()
+        self._group: weakref.ref[dist.ProcessGroup] | None = None
         self._params: dict[int, weakref.ref[torch.Tensor]] = {}  # by id
         self._names: dict[int, str] = {}  # by id of the parameter
         self.sizes: dict[str, int] = {}  # elements, by name
@@ -97,12 +75,16 @@ class ModuleRef:
 
     @property
     def group(self) -> dist.ProcessGroup | None:
-        return self._group.get()
+        """Is held weakly, or a callback on gloo's thread could end the group, which joins that thread."""
+        group = None if self._group is None else self._group()
+        if group is None and self.is_bound:
+            raise ValueError("the process group is gone; do not destroy it while it is in use")
+        return group
 
     def bind(self, ddp: DistributedDataParallel) -> None:
         """Refers to ``ddp`` from now on, and rebuilds the lookup tables for its parameters."""
         self._ddp = weakref.ref(ddp)
-        self._group = GroupRef(ddp.process_group)
+        self._group = weakref.ref(ddp.process_group)
         self.device = next(ddp.parameters()).device
         self._buckets = {}
         params = named_parameters(ddp)
@@ -116,17 +98,13 @@ class ModuleRef:
     def _get_ddp(self) -> DistributedDataParallel | None:
         return None if self._ddp is None else self._ddp()
 
-    def has(self, parameters: Sequence[torch.Tensor]) -> bool:
-        """Returns whether the module still exists and all ``parameters`` are its own."""
-        if self._get_ddp() is None:
-            return False
-        for param in parameters:
-            ref = self._params.get(id(param))
-            if ref is None or ref() is not param:
-                return False
-        return True
-
     def names_of(self, parameters: Sequence[torch.Tensor]) -> list[str]:
+        """Returns the names of ``parameters``. Raises ValueError unless they are those of the module."""
+        if self._get_ddp() is None or any(id(param) not in self._names for param in parameters):
+            raise ValueError(
+                "CompressionState: a gradient came from another module than the one that this state serves; "
+                "call dance.ddp.attach for each DDP module, and give each a state of its own"
+            )
         return [self._names[id(parameter)] for parameter in parameters]
 
     def parameters(self) -> dict[str, torch.Tensor]:
@@ -158,38 +136,6 @@ class ModuleRef:
         """Returns the names of the parameters that have a gradient."""
         params = {self._names[key]: ref() for key, ref in self._params.items()}
         return [name for name, param in params.items() if param is not None and param.grad is not None]
-
-    def count_missing_gradients(self) -> int:
-        """Returns the number of parameters without a gradient, among `_MAX_SAMPLED_PARAMS` at most."""
-        refs = list(self._params.values())
-        stride = len(refs) // _MAX_SAMPLED_PARAMS + 1
-        num_missing = 0
-        for ref in refs[::stride]:
-            param = ref()
-            if param is None or param.grad is None:
-                num_missing += 1
-        return num_missing
-
-    def find_owner(self, state: object, parameter: torch.Tensor) -> DistributedDataParallel:
-        """Returns the DDP module that has ``parameter`` and has registered ``state`` with its hook.
-
-        Raises ValueError if there is none, or if the state is bound to another module that still exists.
-        """
-        bound_ddp = self._get_ddp()
-        candidates = all_ddp_modules() if bound_ddp is None else [bound_ddp]
-        for ddp in candidates:
-            has_state = any(hook_state is state for _, hook_state in getattr(ddp, "_comm_hooks", ()))
-            if has_state and any(param is parameter for param in ddp.module.parameters()):
-                return ddp
-        if bound_ddp is None:
-            raise ValueError(
-                "CompressionState: cannot find the DDP module that has registered this state, as can happen "
-                "after gc.freeze(); call dance.ddp.attach(ddp, state=state) instead of register_comm_hook"
-            )
-        raise ValueError(
-            "CompressionState: a gradient came from another module than the one that this state serves; "
-            "give each DDP module a state of its own (dance.ddp.attach makes one)"
-        )
 
 
 class Rules:

@@ -15,20 +15,17 @@ class PowerSGD:
     """Settings of PowerSGD, as text for example ``"powersgd:rank=4"``.
 
     ``rank`` is the number of directions per matrix. A tensor of shape (n, ...) is a matrix of n rows. It is
-    sent uncompressed, as vectors are, if its factors would not be smaller by a factor of ``min_compression``.
+    sent uncompressed, as vectors are, if its factors would not halve its size.
     """
 
     name: ClassVar[str] = "powersgd"
     examples: ClassVar[tuple[str, ...]] = ("powersgd:rank=4",)
 
     rank: int = 4
-    min_compression: float = 2.0
 
     def __post_init__(self) -> None:
         if isinstance(self.rank, bool) or not isinstance(self.rank, int) or self.rank < 1:
             raise ValueError(f"powersgd: expected a rank of at least 1, got {self.rank!r}")
-        if not self.min_compression > 0.0:
-            raise ValueError(f"powersgd: expected min_compression above 0, got {self.min_compression!r}")
 
     @classmethod
     def parse(cls, text: str) -> PowerSGD:
@@ -36,10 +33,7 @@ class PowerSGD:
         return parse(text, {cls.name: cls})  # not a codec, but written like one
 
     def __str__(self) -> str:
-        text = f"powersgd:rank={self.rank:g}"
-        if self.min_compression != PowerSGD.min_compression:
-            text += f",min_compression={self.min_compression:g}"
-        return text
+        return f"powersgd:rank={self.rank}"
 
     def rank_of(self, shape: Sequence[int]) -> int:
         """Returns the number of directions for a tensor of ``shape``; 0: it is sent uncompressed."""
@@ -48,5 +42,5 @@ class PowerSGD:
         rows = shape[0]
         columns = math.prod(shape[1:])
         rank = min(self.rank, rows, columns)
-        saves_enough = rows * columns >= self.min_compression * rank * (rows + columns)
+        saves_enough = rows * columns >= 2 * rank * (rows + columns)
         return rank if saves_enough else 0

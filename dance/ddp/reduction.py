@@ -21,12 +21,12 @@ from dance.codecs import Codec
 from dance.ddp.algorithm import UNCOMPRESSED
 from dance.ddp.buckets import Batch, BucketPart
 from dance.ddp.futures import run_after
-from dance.ddp.low_rank import start_tiles
+from dance.ddp.low_rank import make_peers, start_tiles
 from dance.ddp.overlap import submit_bucket
-from dance.ddp.powersgd import LowRank, Matrices
+from dance.ddp.powersgd import Matrices
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.state import CompressionState
-from dance.distributed.request import Bundle, Request, format_dtype
+from dance.distributed.request import Bundle, Request
 from dance.distributed.residuals import Residual, add_keeping_rounding_error, is_used_up
 from dance.lowrank.settings import LowRankCodec
 from dance.policy import Policy
@@ -56,7 +56,7 @@ _PowerSgdMethod: TypeAlias = _AsFactors | _BesideFactors | Codec | Policy
 def reduce_batch(state: CompressionState, batch: Batch) -> Futures:
     """Starts the reduction of ``batch``, in place. It ends when the futures do, after `LowRank.finish`."""
     parts: list[CodecPart]
-    if state.step < state.start_step or dist.get_world_size(state.module.group) == 1:
+    if dist.get_world_size(state.module.group) == 1:
         parts = batch.bucket.parts("none", UNCOMPRESSED, lambda name, shape: UNCOMPRESSED)
     elif isinstance(state.codec, PowerSGD) and batch.nbytes >= state.min_bytes:
         return _reduce_powersgd(state, batch, state.codec)
@@ -189,24 +189,10 @@ def _reduce_powersgd(state: CompressionState, batch: Batch, settings: PowerSGD) 
         for part, grads in parts_and_grads:
             batch.put_back(part, grads)
 
-    low_rank = _configure_powersgd(state, settings)
-    future = low_rank.start(matrices, dense_grads)
-
-    all_grads = [stack.gradient for stack in matrices] + dense_grads
-    futures.append(run_after([future], store_results, result=all_grads[0]))
-    # The statistics compare PowerSGD's bytes with an uncompressed all-reduce of these elements.
-    state.count_factored(sum(grad.numel() for grad in all_grads), format_dtype(all_grads[0].dtype))
-    return futures
-
-
-def _configure_powersgd(state: CompressionState, settings: PowerSGD) -> LowRank:
-    """Returns the state's PowerSGD reducer with the present settings, which may change between steps."""
-    low_rank = state.factors
-    low_rank.settings = settings
-    low_rank.group = state.module.group
-    low_rank.sites = state.sites
-    low_rank.hierarchical = state.hierarchical
-    return low_rank
+    state.factors.settings = settings  # they may change between steps
+    future = state.factors.start(matrices, dense_grads, make_peers(state))
+    _, first_grads = parts_and_grads[0]
+    return [*futures, run_after([future], store_results, result=first_grads[0])]
 
 
 def _add_old_residuals(state: CompressionState, batch: Batch, part: BucketPart[_PowerSgdMethod]) -> None:

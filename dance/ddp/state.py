@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from itertools import chain
 from typing import Any, cast
 
@@ -30,14 +30,13 @@ from dance.base.snapshot import HasRankState, rank_and_world, unwrap_snapshot, w
 from dance.codecs import Codec, Like
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot
-from dance.ddp.accumulation import AccumulationDetector
 from dance.ddp.algorithm import UNCOMPRESSED, Algorithm, check_algorithm, parse_algorithm
 from dance.ddp.all_ranks_norm import AllRanksNorm, BatchNormSetting
 from dance.ddp.layout import Layout
 from dance.ddp.masks import MaskedParameters
-from dance.ddp.migration import order_by_shape
+from dance.ddp.migration import convert_options, order_by_shape
 from dance.ddp.parameters import ModuleRef, Rules, named_parameters
-from dance.ddp.powersgd import LowRank, LowRankSnapshot
+from dance.ddp.powersgd import LowRank
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.snapshot import (
     RankSnapshot,
@@ -47,7 +46,7 @@ from dance.ddp.snapshot import (
     reshard,
     unpack_snapshot,
 )
-from dance.distributed import CallStats, Work
+from dance.distributed import Work
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
 from dance.distributed.hierarchy import GroupLike, parse_sites
@@ -58,8 +57,7 @@ from dance.distributed.totals import Totals
 from dance.distributed.twins import get_twin
 from dance.lowrank.discards import DiscardWatch
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
-from dance.lowrank.masks import report_masks
-from dance.lowrank.precision import is_fine, refine
+from dance.lowrank.precision import refine
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, may_be_late
@@ -68,7 +66,7 @@ from dance.policy import Auto, Policy
 
 
 class CompressionState(HasRankState):
-    """The state of `compress_hook` for one DDP module; arguments must be equal on all ranks.
+    """The state of the hook for one DDP module, which `attach` makes. Arguments must be equal on all ranks.
 
     Each rank contributes gradient / world size, so the sum of all residuals is the outstanding update at any
     world size. A copy or pickle of a state is a snapshot that is not attached to a module.
@@ -81,22 +79,17 @@ class CompressionState(HasRankState):
         look_ahead: That number of updates; 0 turns it off. By default it follows the optimizer's momentum.
         rules: Codecs by pattern of parameter names; the first match wins, and a pattern without one warns.
             Vectors without a rule use bf16, unless ``codec`` sends as many bytes.
-        start_step: Number of initial steps that are not compressed.
         min_bytes: Smaller buckets are not compressed.
         feedback: Whether to use error feedback. None: for codecs with bounded residuals.
         seed: Seed of the run, for stochastic codecs.
         undo: False saves 4 bytes per parameter, but `forget_step` then drops all residuals. "lowrank"
             always works that way.
-        residual_dtype: "bfloat16" halves the memory of residuals. It suits dense codecs, but not PowerSGD.
         hierarchical: Reduce exactly within each site, and compress only between sites.
         group: The sites, one in each row, as a 2-D `DeviceMesh` or as lists of the module's ranks. By default
             they are the machines of torchrun.
         batch_norm: With "all-nodes" or "all-ranks", BatchNorm sees all ranks' batches (docs/batch_norm.md).
         report: Print after some steps, and at the end, how long a step computes and waits, and how much the
             other machines add. `stats` then has these figures too.
-
-    Example:
-        >>> ddp.register_comm_hook(dance.ddp.CompressionState("int8"), dance.ddp.compress_hook)
     """
 
     def __init__(
@@ -104,12 +97,10 @@ class CompressionState(HasRankState):
         codec: Algorithm = "auto",
         *,
         rules: Mapping[str, Like] | None = None,
-        start_step: int = 0,
         min_bytes: int = 65536,
         feedback: bool | None = None,
         seed: int = 0,
         undo: bool = True,
-        residual_dtype: str = "float32",
         hierarchical: bool = True,
         group: GroupLike = None,
         optimizer: Optimizers | None = None,
@@ -123,10 +114,10 @@ class CompressionState(HasRankState):
         self.norms = AllRanksNorm(batch_norm)
         self.look_ahead = make_look_ahead(optimizer, look_ahead)
         self.low_rank = Reducer()
+        self.factors = LowRank(PowerSGD())
         self._rollback: RollbackWatch | None = None
         self._discards = DiscardWatch()
         self.masked = MaskedParameters()
-        self._averaged_names: set[str] = set()  # in the last pass
         self.fine_names: set[str] = set()  # of the parameters that need a fine codec in this step
         self.hierarchical = hierarchical
         self.sites = parse_sites(group)
@@ -135,16 +126,14 @@ class CompressionState(HasRankState):
                 "CompressionState: expected as group a 2-D DeviceMesh or a list of the ranks of each site, "
                 f"got {group}; a process group is passed to DistributedDataParallel"
             )
-        for name, value in (("start_step", start_step), ("min_bytes", min_bytes)):
-            if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-                raise ValueError(f"CompressionState: expected {name} to be a count, got {value!r}")
+        if isinstance(min_bytes, bool) or not isinstance(min_bytes, int) or min_bytes < 0:
+            raise ValueError(f"CompressionState: expected min_bytes to be a count, got {min_bytes!r}")
         self._rules = rules if isinstance(rules, Rules) else Rules(rules)
         self._auto: Auto | None = None  # keeps its measurements if the codec changes
         self._feedback = feedback
         # This only holds the residuals. Its "int8" is never used, because every call passes its own codec.
-        self.residuals = ErrorFeedback("int8", undo=undo, residual_dtype=residual_dtype)
+        self.residuals = ErrorFeedback("int8", undo=undo)
         self.codec = codec
-        self.start_step = start_step
         self.min_bytes = min_bytes
         self.seed = seed
         self.step = 0
@@ -156,20 +145,18 @@ class CompressionState(HasRankState):
         self.is_copy = False  # a copy, or from a pickle, that was not attached since
         self.is_closed = False
         self._totals = Totals()
-        self._projected_nbytes = 0  # what "lowrank" has saved before its collectives
+        self._projected_nbytes = 0  # what factors have saved before their collectives
         self._by_shape = True  # False: residuals are in the memory order of their parameters
-        self._accumulation = AccumulationDetector(self.module.count_missing_gradients)
         self._in_step = False  # between the first and the last bucket of a step
         self.calls: list[Future[torch.Tensor]] = []  # of this step that change residuals
         self._nonfinite = NonFiniteCalls()  # whether a gradient of the last step was not finite
-        self._nonfinite_factors = 0.0  # how often PowerSGD had met non-finite values before that step
+        self._nonfinite_factors = 0  # how often PowerSGD had met non-finite values before that step
 
     def settings(self) -> dict[str, str]:
         """Returns the settings that must be equal at all ranks, as texts."""
         codec = str(self._codec) if isinstance(self._codec, (PowerSGD, LowRankCodec)) else self._codec
         return {
             "codec": describe_codec(codec),
-            "start_step": str(self.start_step),
             "min_bytes": str(self.min_bytes),
             "hierarchical": str(self.hierarchical),
             "group": str(self.sites),
@@ -187,12 +174,10 @@ class CompressionState(HasRankState):
         options = {
             "codec": "auto" if self._codec is self._auto else self._codec,
             "rules": self._rules,
-            "start_step": self.start_step,
             "min_bytes": self.min_bytes,
             "feedback": self._feedback,
             "seed": self.seed,
             "undo": self.residuals.undo,
-            "residual_dtype": self.residuals.residual_dtype,
             "hierarchical": self.hierarchical,
             "group": self.sites,
             "batch_norm": self.norms.setting,
@@ -202,15 +187,6 @@ class CompressionState(HasRankState):
         if self.look_ahead is not None:  # the copy follows no optimizer until it is attached
             options |= {"optimizer": (), "look_ahead": self.look_ahead.length}
         return _copied, (type(self), options, unpack_snapshot(self.state_dict()))
-
-    @cached_property
-    def factors(self) -> LowRank:
-        """The state of PowerSGD, which is made by its first use."""
-        return LowRank(PowerSGD())
-
-    def has_factors(self) -> bool:
-        """Returns whether the cached property `factors` exists, without creating it."""
-        return "factors" in vars(self)
 
     @property
     def codec(self) -> Any:
@@ -226,7 +202,7 @@ class CompressionState(HasRankState):
             algorithm = self._auto
         elif isinstance(codec, str):
             algorithm = parse_algorithm(codec)
-        check_algorithm(algorithm, self._feedback, self.residuals.residual_dtype)
+        check_algorithm(algorithm, self._feedback)
         if isinstance(algorithm, LowRankCodec):
             require_look_ahead(self.look_ahead, algorithm)
             self.residuals.undo = False  # it needs no copy to skip a step that is not finite
@@ -301,7 +277,6 @@ class CompressionState(HasRankState):
         self.is_closed = True
         self.pace.end()
         self.norms.close()
-        self._accumulation.close()
         self._discards.close()
         if self.look_ahead is not None:
             self.look_ahead.close()
@@ -325,12 +300,6 @@ class CompressionState(HasRankState):
             self._by_shape = True
             order_by_shape(self.residuals, parameters)
 
-    def names_of(self, parameters: Sequence[torch.Tensor]) -> list[str]:
-        """Returns the names of ``parameters``; if they are new, finds and binds their DDP module."""
-        if not self.module.has(parameters):
-            self.bind(self.module.find_owner(self, parameters[0]))
-        return self.module.names_of(parameters)
-
     def check_loaded(self, ddp: DistributedDataParallel) -> None:
         """Raises ValueError if the sites or a loaded snapshot do not fit the model, or its group."""
         members = dist.get_process_group_ranks(ddp.process_group)
@@ -350,8 +319,8 @@ class CompressionState(HasRankState):
         if self._unchecked_origin.rank_and_world not in (None, (rank, world)):
             self._load(_adopt(unpack_snapshot(self.state_dict()), ddp.process_group), rank_states=None)
 
-    def begin(self, parameter: torch.Tensor | None = None) -> None:
-        """Begins the reduction of a bucket that has ``parameter``; without one, gradients count as cleared.
+    def begin(self, device: torch.device) -> None:
+        """Begins the reduction of a bucket on ``device``.
 
         Raises ValueError if the residuals belong to another world size.
         """
@@ -367,8 +336,7 @@ class CompressionState(HasRankState):
         self._rank = dist.get_rank(group)
         self._world = world
         self._in_step = True
-        if parameter is not None:
-            self.norms.start_round(self.step, group, parameter.device)
+        self.norms.start_round(self.step, group, device)
         self._forget_nonfinite_step()
         if self._rollback is not None:
             self._drop_residuals(self._rollback.begin_pass())
@@ -380,20 +348,17 @@ class CompressionState(HasRankState):
         if self.look_ahead is not None:
             self.look_ahead.note_pass(self.low_rank.find_bits(self._codec))
         # Backward passes that accumulate into the same gradients are forgotten together.
-        if parameter is None or self._accumulation.starts_cleared(parameter):
+        if not self._discards.is_accumulating:
             self.residuals.begin_step()
-            if self.has_factors():
-                self.factors.begin_step()
+            self.factors.begin_step()
 
     def _follow_discards(self) -> None:
         """Takes the gradients that the script has cleared without a step out of the residuals."""
         names = self._discards.begin_pass(was_finite=self.low_rank.was_finite)
-        if self.residuals.undo and self._averaged_names and names >= self._averaged_names:
+        if self.residuals.undo and self._discards.last_names and names >= self._discards.last_names:
             self._restore_residuals(applied=0.0)
         else:
             self._drop_residuals(names)
-        if not is_fine(self._codec):
-            self._discards.report()
 
     def _follow_masks(self) -> None:
         """Chooses the parameters with a fine codec. Masked ones keep no residual, since masks may change."""
@@ -433,8 +398,7 @@ class CompressionState(HasRankState):
     def _forget_nonfinite_step(self) -> None:
         """Undoes the last step if it had a non-finite gradient: a GradScaler has skipped it."""
         previous_count = self._nonfinite_factors
-        if self.has_factors():
-            self._nonfinite_factors = self.factors.stats()["nonfinite"]
+        self._nonfinite_factors = self.factors.count_nonfinite()
         if self._nonfinite or self._nonfinite_factors > previous_count:
             self.forget_step()
             self._discards.forget()
@@ -456,7 +420,7 @@ class CompressionState(HasRankState):
         self._totals.add(work.stats(), failed=work.exception() is not None)
 
     def count_low_rank(self, work: Work, raw_bytes: int) -> None:
-        """Adds a collective of "lowrank", which took the place of ``raw_bytes`` of gradients."""
+        """Adds a collective of factors, which took the place of ``raw_bytes`` of gradients."""
         self._totals.add(work.stats(), failed=False)
         self._projected_nbytes += raw_bytes - work.stats().raw_bytes
 
@@ -464,30 +428,13 @@ class CompressionState(HasRankState):
         """Ends a step, after its last bucket."""
         if (work := self.norms.end_step()) is not None:
             self._totals.add(work.stats(), failed=False)
-        new_names = self.masked.end_pass(self.module.group)
-        if new_names and not is_fine(self._codec):
-            report_masks(new_names)
+        self.masked.end_pass(self.module.group)
         if _is_in_backward():
-            _run_after_ddp(self._note_averaged)
+            _run_after_ddp(lambda: self._discards.note_averaged(self.module.list_with_gradients()))
         self.step += 1
         self._in_step = False
         self.calls.clear()
-        self._accumulation.end_step()
         self.layout.end_step()
-
-    def _note_averaged(self) -> None:
-        self._averaged_names = set(self.module.list_with_gradients())
-        self._discards.note_averaged(self._averaged_names)
-
-    def count_factored(self, numel: int, dtype: str) -> None:
-        """Adds a PowerSGD call of ``numel`` elements to the statistics.
-
-        The bytes that it sends and its seconds are counted by `factors`.
-        """
-        call = CallStats(collective="all_reduce", algorithm="powersgd", world=self._world, numel=numel)
-        call.codec = str(self._codec)
-        call.raw_bytes = self.factors.ring_nbytes(numel, dtype)  # of an uncompressed all-reduce
-        self._totals.add(call, failed=False)
 
     def stats(self) -> dict[str, Any]:
         """Returns the totals of this rank, as `dance.distributed.stats` does, and the number of steps.
@@ -500,8 +447,7 @@ class CompressionState(HasRankState):
         """
         totals = {"steps": self.step, **self._totals.read()}
         totals["raw_bytes"] += self._projected_nbytes
-        for name, value in self.factors.stats().items():
-            totals[name] += value
+        totals["nonfinite"] += self.factors.count_nonfinite()
         if isinstance(self._codec, LowRankCodec):
             totals |= self.low_rank.describe_setting(self._codec)
             totals["outliers"] = self.low_rank.num_outliers
@@ -534,7 +480,7 @@ class CompressionState(HasRankState):
             "world": self._world,
             "residuals": cast(FeedbackSnapshot, unwrap_snapshot(self.residuals.make_snapshot(copy_to_host))),
             "by_shape": self._by_shape,
-            "factors": cast(LowRankSnapshot, self.factors.state_dict()),
+            "factors": self.factors.state_dict(),
             "layout": self.layout.buckets,
             "policy": policy_state,
         }
@@ -588,7 +534,6 @@ class CompressionState(HasRankState):
         if self._rollback is not None:
             self._rollback.trust_residuals()
         self._discards.load_state_dict(*snapshot.get("discards", ()))
-        self._averaged_names = set()
         self.masked.names = set(snapshot.get("masked", ()))
 
         policy_state = snapshot["policy"]
@@ -627,7 +572,7 @@ def _copied(
     state_class: type[CompressionState], options: Mapping[str, Any], snapshot: Mapping[str, Any]
 ) -> CompressionState:
     """Rebuilds a state from its pickle, which refers to this function by name."""
-    state = state_class(**options)
+    state = state_class(**convert_options(options))
     state.load_state_dict(snapshot)
     state.is_copy = True
     return state

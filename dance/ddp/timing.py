@@ -12,7 +12,6 @@ from dance.base import slurm
 from dance.ddp.low_rank import uses_low_rank
 from dance.ddp.state import CompressionState
 from dance.distributed.hierarchy import hierarchies
-from dance.distributed.meters import GroupLink
 from dance.distributed.streams import Stopwatch
 from dance.lowrank.settings import may_be_late
 from dance.pace.report import Team
@@ -59,7 +58,5 @@ def _find_team(state: CompressionState) -> Team | None:
     return Team(
         size=world / max(site_sizes, default=1),
         member="machine" if has_machines else "rank",
-        numel=state.module.budget.numel,
-        link=GroupLink(group),
         is_speaker=slurm.get_local_rank(dist.get_rank(), dist.get_world_size()) == 0,
     )

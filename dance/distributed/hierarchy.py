@@ -185,10 +185,8 @@ def get_hierarchy(group: GroupLike, device: torch.device) -> Hierarchy | None:
     return cache[requested_sites]
 
 
-def find_site_place(group: GroupLike, device: torch.device, sites: Sites | None = None) -> SitePlace | None:
-    """Returns this rank's place; None if calls in ``group``, or in its ``sites``, have a single level."""
-    if sites is not None:
-        group = SitesOver(sites, process_group(group))
+def find_site_place(group: GroupLike, device: torch.device) -> SitePlace | None:
+    """Returns this rank's place; None if calls in ``group`` have a single level."""
     hierarchy = get_hierarchy(group, device)
     if hierarchy is None:
         return None

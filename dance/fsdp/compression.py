@@ -31,10 +31,9 @@ from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.fsdp.snapshot import adopt_snapshot
 from dance.lowrank.discards import DiscardWatch
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
-from dance.lowrank.masks import report_masks
 from dance.lowrank.outlook import make_outlook
 from dance.lowrank.peers import route_late_parts
-from dance.lowrank.precision import is_fine, refine
+from dance.lowrank.precision import refine
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, is_low_rank, may_be_late
@@ -225,7 +224,7 @@ class Compression(HasRankState):
         self._choose_precision(message, may_be_pruned=may_be_pruned)
         stall = None
         if self.pace.reports or may_be_late(self.codec):
-            self.pace.team = self.pace.team or make_team(self._budget, group)
+            self.pace.team = self.pace.team or make_team(group)
             if self._first_key is None:
                 self._first_key = message.key
             if message.key == self._first_key:
@@ -238,8 +237,8 @@ class Compression(HasRankState):
         else:
             self.low_rank.end_overlap()
             self.reduce(message, partial(self.replicas[message.key].start_sum, shard), shard).wait()
-        if may_be_pruned and (names := message.list_pruned(shard)):
-            self._note_masks(message, names)
+        if may_be_pruned and message.list_pruned(shard):
+            self._masked_keys.add(message.key)
         if stall is not None:
             stall.lap()
 
@@ -247,7 +246,7 @@ class Compression(HasRankState):
         """Notes whether a message needs a fine codec. A masked one keeps no residual: masks may change."""
         names = [param.name for param in message.parameters]
         if message.key not in self._masked_keys and message.has_script_hook():
-            self._note_masks(message, names)
+            self._masked_keys.add(message.key)
         is_masked = may_be_pruned or message.key in self._masked_keys
         if is_masked and self.feedback is not None:
             self.low_rank.drop_late(names)
@@ -258,13 +257,6 @@ class Compression(HasRankState):
             self._fine_keys.add(message.key)
         else:
             self._fine_keys.discard(message.key)
-        if not is_fine(self.codec):
-            self._discards.report()
-
-    def _note_masks(self, message: GradientMessage, names: Sequence[str]) -> None:
-        self._masked_keys.add(message.key)
-        if not is_fine(self.codec):
-            report_masks(names)
 
     def _reduce_low_rank(
         self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup

@@ -33,12 +33,10 @@ def make_peers(group: dist.ProcessGroup, seed: int, count: Callable[[Work, int],
     )
 
 
-def make_team(budget: Budget, group: dist.ProcessGroup) -> Team:
+def make_team(group: dist.ProcessGroup) -> Team:
     return Team(
         size=group.size(),
         member="replica",
-        numel=budget.numel,
-        link=GroupLink(group),
         is_speaker=slurm.get_local_rank(dist.get_rank(), dist.get_world_size()) == 0,
     )
 

@@ -55,7 +55,6 @@ class ChocoGossip(HasRankState):
         options: Further options.
         members: In place of ``group``: lost nodes are dropped, restarted ones copy a neighbour's model, and a
             node with NaN or infinity in its weights returns to those of its last round (docs/elastic.md).
-        elastic: False makes a lost rank an error also outside of torchrun.
 
     Raises:
         ValueError: The ranks differ in settings or model, or a parameter is not float32.
@@ -78,7 +77,6 @@ class ChocoGossip(HasRankState):
         *,
         options: GossipOptions | None = None,
         members: Members | None = None,
-        elastic: bool = True,
     ) -> None:
         self._model = ModelTensors.from_parameters("gossip", parameters)
         self._parameters = self._model.trained
@@ -97,7 +95,7 @@ class ChocoGossip(HasRankState):
         self._replica: GossipReplica | None = None
         if members is not None:
             self._replica = GossipReplica(members, topology, self._model, settings)
-        elif elastic and can_survive_losses(topology, group):
+        elif can_survive_losses(topology, group):
             self._replica = make_replica(topology, self._model, settings)
             finalizer = finalize(self, self._replica.leave)
             finalizer.atexit = False  # members leave at exit anyway

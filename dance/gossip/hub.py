@@ -42,11 +42,11 @@ class HubNode(NodeBase):
     Args:
         theta: The weights, a flat float32 CPU or CUDA tensor that is changed in place.
         node: This node's id.
-        options: ``order`` must be "fresh"; ``memory`` and ``rebuild_every`` have no effect.
+        options: ``memory`` and ``rebuild_every`` have no effect.
         reference: As for `GossipNode`; the relay starts from it too.
 
     Raises:
-        ValueError: ``theta`` or ``reference`` is not such a tensor, or ``order`` is not "fresh".
+        ValueError: ``theta`` or ``reference`` is not such a tensor.
 
     Example:
         >>> node = HubNode(torch.zeros(1000), 1)
@@ -64,8 +64,6 @@ class HubNode(NodeBase):
         if options is None:
             options = GossipOptions()
         super().__init__(theta, options, node, default_step_size, keys=(node,))
-        if self.options.order != "fresh":
-            raise ValueError(f"gossip: a hub takes order 'fresh' only, got {self.options.order!r}")
         self.reference = initial_copy.clone()
         self.relayed = initial_copy.clone()  # m_hat, equal at all nodes
 

@@ -351,8 +351,6 @@ class GossipNode(NodeBase):
         NonFiniteError, with nothing changed, if theta is not finite.
         """
         self._check_unsent()
-        if self.options.order == "overlap" and self.round > 0:
-            self._mix(self.round - 1)  # this order postpones the mix of a round to the start of the next
         neighbors = self._get_neighbors()
         self._sent = {key: self._encode_copy(key) for key in self._get_copy_keys(neighbors)}
         return {self.ids[neighbor]: self._sent[self._get_copy_key(neighbor)] for neighbor in neighbors}
@@ -367,8 +365,7 @@ class GossipNode(NodeBase):
         else:
             self._neighbor_copies.add(neighbor_packets)
         self._sent = None
-        if self.options.order == "fresh":
-            self._mix(self.round)
+        self._mix()
         self.round += 1
 
     def _check_packets(self, packets: Mapping[int, Packet]) -> None:
@@ -456,9 +453,9 @@ class GossipNode(NodeBase):
         packet.sender = self.node
         return packet
 
-    def _mix(self, round_: int) -> None:
-        """Moves theta towards the public copies of the neighbours that this node has in ``round_``."""
-        neighbors = self.topology.neighbors(self.position, round_)
+    def _mix(self) -> None:
+        """Moves theta towards the public copies of the neighbours of this round."""
+        neighbors = self._get_neighbors()
         with self._guard_mix(self._get_copy_keys(neighbors)):
             if isinstance(self._neighbor_copies, Sums):
                 self._neighbor_copies.mix(self.theta, self.reference, self.step_size)
@@ -466,7 +463,7 @@ class GossipNode(NodeBase):
                 sent_copies = {
                     neighbor: self._public_copies[self._get_copy_key(neighbor)] for neighbor in neighbors
                 }
-                row = self.topology.weights(round_)[self.position]
+                row = self.topology.weights(self.round)[self.position]
                 self._neighbor_copies.mix(self.theta, sent_copies, row, self.step_size)
 
     def _get_state_vectors(self) -> dict[str, torch.Tensor]:

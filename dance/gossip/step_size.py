@@ -23,7 +23,6 @@ from dance.topology import Topology
 
 AGREE_EVERY = 8  # rounds between two exchanges of divergence alarms: one byte each way
 
-_ORDERS = ("fresh", "overlap")
 _MEMORIES = ("auto", "copies", "sum")
 
 # Known to work on a ring of 8 with weights 1/3 (d = 2000 and the authors' code); top-k in between by ratio.
@@ -52,8 +51,6 @@ class GossipOptions:
         codec: The codec of this node's packets.
         step_size: In (0, 1], or "auto" for `default_step_size`. Unequal step sizes do not preserve the mean,
             so nodes with different codecs need a number: the smallest default among their codecs.
-        order: "fresh" exchanges packets and then moves the weights. "overlap" moves them with the copies of
-            the previous round, so that nodes can compute during the exchange.
         memory: "copies" of each neighbour, their weighted "sum" (fixed graphs), or "auto": copies to 1 GiB.
         rebuild_every: Rounds after which sums are recomputed from uncompressed packets; 0: never.
         guard: Detect divergence. Every `AGREE_EVERY` rounds nodes share their alarms and halve the step size.
@@ -64,15 +61,14 @@ class GossipOptions:
             median of its neighbours; that node then copies a model. It costs a pass over each packet.
 
     Raises:
-        ValueError: ``step_size``, ``order``, ``memory``, ``rebuild_every`` or ``outlier`` is invalid.
+        ValueError: ``step_size``, ``memory``, ``rebuild_every`` or ``outlier`` is invalid.
 
     Example:
-        >>> options = dance.gossip.GossipOptions(codec="int8", order="overlap")
+        >>> options = dance.gossip.GossipOptions(codec="int8", memory="sum")
     """
 
     codec: Like = "sign"
     step_size: float | str = "auto"
-    order: str = "fresh"
     memory: str = "auto"
     rebuild_every: int = 1000
     guard: bool = True
@@ -82,8 +78,6 @@ class GossipOptions:
     outlier: float | None = None
 
     def __post_init__(self) -> None:
-        if self.order not in _ORDERS:
-            raise ValueError(f"gossip: expected order {' or '.join(_ORDERS)}, got {self.order!r}")
         if self.memory not in _MEMORIES:
             raise ValueError(f"gossip: expected memory {', '.join(_MEMORIES)}, got {self.memory!r}")
         if self.rebuild_every < 0:
@@ -212,8 +206,7 @@ class DivergenceGuard:
     def mixed(self, before: torch.Tensor, theta: torch.Tensor) -> bool:
         """Measures the move from the sample ``before`` the mix; returns whether the step is too large.
 
-        The node's own update is the change of theta between the last mix and ``before``, also with order
-        "overlap".
+        The node's own update is the change of theta between the last mix and ``before``.
         """
         previous_sample = self._last
         self._last = self.sample(theta)

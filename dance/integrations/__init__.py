@@ -15,7 +15,7 @@ and `compress_all` for any torch.distributed program.
     module_alias                         ``model.module`` of a model without DDP
     averaging, agreement                 syncs, and agreement between ranks at different steps
     checkpoints, sharded, patching       rank files, models under FSDP2, and replaced methods
-    report, overheads                    a run's output, and what else the program sends
+    report                               a run's output
     migration                            the pickles of earlier releases
     any_program                          `compress_all`
 

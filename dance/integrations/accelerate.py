@@ -55,14 +55,10 @@ def install(accelerator: Accelerator, run: Run) -> None:
     if run.is_local:
         _ACCELERATES_LOCAL_SGD.acquire(run)
         run.patches.on_undo(partial(_ACCELERATES_LOCAL_SGD.release, run))
-    if run.has_extra_steps:
-        run.notices.say(
-            "if your loop counts steps, it must leave out those after which the attachment is_late"
-        )
     if run.members is None:
         Loaders(accelerator, run)  # makes every rank read its batches itself
         if run.is_local:
-            # This keeps gathers for bookkeeping off the slow link, and warns of other collectives.
+            # This keeps gathers for bookkeeping off the slow link.
             Gathers(accelerator, run, is_training=lambda: True)
 
     _add_stats_to_logs(accelerator, run)
@@ -142,7 +138,7 @@ def _sync_at_end(run: Run, call: str) -> None:
     if run.averaging.in_sync:
         run.averaging.sync_if_all(call)
     else:
-        run.averaging.sync_unless_emergency(call)
+        run.averaging.sync_unless_emergency()
 
 
 def _end_at_exit(run_ref: weakref.ref[Run]) -> None:
@@ -293,7 +289,7 @@ class _Checkpointing:
         """Averages at a barrier of the program. The barrier in `save_state` is skipped in an emergency."""
         averaging = self._run.averaging
         if not self._saving:
-            averaging.sync_unless_emergency("wait_for_everyone()")
+            averaging.sync_unless_emergency()
         elif averaging.is_emergency():
             return
         original()

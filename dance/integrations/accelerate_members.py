@@ -13,7 +13,7 @@ from dance.distributed.members import Members
 from dance.integrations.members import MainProcess, act_alone
 from dance.integrations.run import Run
 from dance.integrations.synchronous.checkpoints import get_node_folder
-from dance.integrations.turns import Turns
+from dance.integrations.turns import Turns, follow_loaders
 
 
 def install(accelerator: Accelerator, run: Run, members: Members) -> None:
@@ -29,17 +29,7 @@ def _take_turns(accelerator: Accelerator, run: Run, members: Members) -> None:
         return any(model.training for model in run.models)
 
     turns = Turns(accelerator, members, run.patches, own_data=run.own_data, is_training=is_training)
-    for loader in accelerator._dataloaders:
-        turns.add(loader)
-
-    @run.patches.around(accelerator, "prepare_data_loader")
-    def prepare(
-        original: Callable[..., object], data_loader: object, *args: object, **kwargs: object
-    ) -> object:
-        prepared_loader = original(data_loader, *args, **kwargs)
-        if prepared_loader is not data_loader:  # otherwise it was prepared before
-            turns.add(prepared_loader)
-        return prepared_loader
+    follow_loaders(accelerator, run.patches, turns.add)
 
 
 def _follow_main_process(accelerator: Accelerator, run: Run, members: Members) -> None:

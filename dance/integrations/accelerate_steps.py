@@ -48,11 +48,7 @@ class StepTracker:
     ) -> AcceleratedOptimizer:
         """Prepares ``optimizer``, and follows its steps unless it was prepared before."""
         self._run.check_optimizer(optimizer)
-        try:
-            wrapper = original(optimizer, *args, **kwargs)
-        except RuntimeError:  # to place an optimizer's state Accelerate reads it, which ZeRO does not allow
-            self._run.refuse_sharded_optimizer(optimizer)
-            raise
+        wrapper = original(optimizer, *args, **kwargs)
         is_followed = "step" in vars(wrapper)  # `_follow` sets it on the instance
         if not is_followed:
             self._follow(wrapper)

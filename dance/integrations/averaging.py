@@ -13,7 +13,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypedDict
 
 import torch
 import torch.distributed as dist
@@ -25,16 +24,7 @@ from dance.local_sgd.emergency import GRACE_S, EmergencyDetector
 
 _MAX_LAG_S = 300.0
 _MESSAGE_WAIT_S = 10.0  # beyond the lag
-_SHORT_ROUNDS_IN_A_ROW = 4  # until a warning
-_MAX_RATE_RATIO = 1.5  # between ranks; a step that one of them skips shifts its schedule by less
 _MAX_STEP_TIMES = 1024
-
-
-class _RankReport(TypedDict):
-    """The values that the ranks compare around an average on demand."""
-
-    swaps: list[bool]  # per model: whether its weights are swapped
-    rate: float  # the largest learning rate
 
 
 class Averaging:
@@ -42,7 +32,6 @@ class Averaging:
 
     Args:
         gather: Returns a JSON value of each rank.
-        after_sync: Is called after the collectives of an average.
 
     Attributes:
         optimizers: Those that train the models.
@@ -51,15 +40,9 @@ class Averaging:
         is_alone: Whether Ctrl-C has ended training, or a rank has not answered a request to stop or save.
     """
 
-    def __init__(
-        self,
-        gather: Callable[[_RankReport], list[_RankReport]],
-        notices: report.Notices,
-        after_sync: Callable[[], None],
-    ) -> None:
+    def __init__(self, gather: Callable[[list[bool]], list[list[bool]]], notices: report.Notices) -> None:
         self._gather = gather
         self._notices = notices
-        self._after_sync = after_sync
         self.clear()
 
     def clear(self) -> None:
@@ -74,8 +57,6 @@ class Averaging:
         self._step_times_s: deque[float] = deque(maxlen=_MAX_STEP_TIMES)
         self._steps = 0
         self._num_syncs = 0
-        self._synced_step = 0
-        self._short_rounds = 0
 
     def __getstate__(self) -> dict[str, object]:
         """Leaves out the meetings, whose store cannot be pickled."""
@@ -115,19 +96,19 @@ class Averaging:
         """
         return [local.has_swapped_weights() for local in self.models]
 
-    def sync(self, call: str) -> None:
-        """Leaves all ranks with the same weights, also if they are swapped; all ranks make this ``call``."""
+    def sync(self) -> None:
+        """Leaves all ranks with the same weights, also if they are swapped; all ranks call it."""
         unequal_sgds = [local for local in self.models if self.may_differ(local)]
-        self._average(unequal_sgds, call)
+        self._average(unequal_sgds)
         if self.meetings is not None and self._steps > 0:
-            swapped_sgds = self._compare_ranks()
-            self._average([local for local in swapped_sgds if local not in unequal_sgds], call)
+            swapped_sgds = self._gather_swaps()
+            self._average([local for local in swapped_sgds if local not in unequal_sgds])
             self._swapped.update(swapped_sgds)
 
-    def sync_unless_emergency(self, call: str) -> None:
+    def sync_unless_emergency(self) -> None:
         """Runs `sync`, unless the other ranks may be at other steps or gone."""
         if not self.is_emergency():
-            self.sync(call)
+            self.sync()
 
     def sync_learned(self, call: str) -> None:
         """Averages the models that no rank has swapped, except in an emergency; all make this ``call``."""
@@ -137,8 +118,8 @@ class Averaging:
         if self.is_emergency():
             self._report_lone_call(call)
             return
-        swapped_sgds = self._compare_ranks()
-        self._average([local for local in unequal_sgds if local not in swapped_sgds], call)
+        swapped_sgds = self._gather_swaps()
+        self._average([local for local in unequal_sgds if local not in swapped_sgds])
 
     def sync_if_all(self, call: str) -> None:
         """Runs `sync_learned` if all ranks make this ``call``, which a program may make at one rank alone."""
@@ -150,7 +131,7 @@ class Averaging:
     def sync_after_optimizer_eval(self) -> None:
         """Averages the weights that ``optimizer.eval()`` has swapped in, if all ranks have called it."""
         if self._all_take_part("optimizer.eval()"):
-            self.sync("optimizer.eval()")
+            self.sync()
 
     def _all_take_part(self, call: str) -> bool:
         """Returns whether all ranks make this ``call`` now, and says so if not; False with members."""
@@ -218,7 +199,7 @@ class Averaging:
             with suppress(RuntimeError):  # the store is gone
                 meetings.all_ranks_arrive("exit", "exit", lag_s=0.0)
 
-    def _average(self, local_sgds: list[LocalSGD], call: str) -> None:
+    def _average(self, local_sgds: list[LocalSGD]) -> None:
         """Averages the models of ``local_sgds`` now; all ranks call it with the same ones."""
         if not local_sgds:
             return
@@ -229,49 +210,8 @@ class Averaging:
                 self.forget_changes(local)
                 self._num_syncs += 1
                 local.sync()
-        self._after_sync()
-        self._warn_if_frequent(call, local_sgds[0].every)
 
-    def _warn_if_frequent(self, call: str, every: int) -> None:
-        """Warns if averages on demand keep ending rounds in their first half."""
-        interval = self._steps - self._synced_step
-        self._synced_step = self._steps
-        if interval > every / 2:
-            self._short_rounds = 0
-        elif interval > 0:
-            self._short_rounds += 1
-        if self._short_rounds >= _SHORT_ROUNDS_IN_A_ROW:
-            self._notices.warn_once(
-                f"{call} makes the ranks wait for an average of the whole model after every {interval} of "
-                f"the {every} steps of a round, which undoes local SGD; call it less often",
-                topic="short rounds",
-            )
-
-    def _compare_ranks(self) -> list[LocalSGD]:
-        """Returns the states whose weights some rank has swapped, and compares the ranks' learning rates."""
-        reports = self._gather(_RankReport(swaps=self.find_swaps(), rate=self._find_largest_rate()))
-        self._after_sync()
-        self._warn_if_rates_differ([rank_report["rate"] for rank_report in reports])
-        swapped_sgds = []
-        for index, local in enumerate(self.models):
-            if any(rank_report["swaps"][index] for rank_report in reports):
-                swapped_sgds.append(local)
-        return swapped_sgds
-
-    def _find_largest_rate(self) -> float:
-        """Returns the largest learning rate of this rank's optimizers; 0 if none has one."""
-        rates: list[float] = []
-        for optimizer in self.optimizers:
-            rates += [float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
-        return max(rates, default=0.0)
-
-    def _warn_if_rates_differ(self, rates: list[float]) -> None:
-        """Warns once if the ranks' learning ``rates`` are far apart."""
-        min_rate = min(rates)
-        max_rate = max(rates)
-        if min_rate > 0.0 and max_rate > _MAX_RATE_RATIO * min_rate:
-            self._notices.warn_once(
-                f"the ranks' learning rates range from {min_rate:g} to {max_rate:g}. If a loss sets "
-                "them, use its mean over all ranks, since each has a model of its own between rounds",
-                topic="rates",
-            )
+    def _gather_swaps(self) -> list[LocalSGD]:
+        """Returns the states whose weights some rank has swapped."""
+        swaps_by_model = zip(*self._gather(self.find_swaps()), strict=True)
+        return [local for local, swaps in zip(self.models, swaps_by_model, strict=True) if any(swaps)]

@@ -9,8 +9,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 
-import torch
-from accelerate.optimizer import AcceleratedOptimizer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from dance.distributed.members import Members
@@ -18,6 +16,7 @@ from dance.integrations import checkpoints, sharded
 from dance.integrations.extra_batches import draw_extra_batches
 from dance.integrations.members import MainProcess
 from dance.integrations.run import Run
+from dance.integrations.synchronous.node import unwrap_optimizer
 from dance.integrations.transformers_members import keep_main_process, save_checkpoints_here
 from dance.integrations.turns import Turns
 
@@ -59,7 +58,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         if run.is_local or model not in run.models:
             run.clear()
             run.add_model(model, state.max_steps)
-        run.add_optimizer(self._unwrap_optimizer(), self._after_optimizer_eval)
+        run.add_optimizer(unwrap_optimizer(self._trainer.optimizer), self._after_optimizer_eval)
         checkpoint = self.checkpoint
         self.checkpoint = None
         if checkpoint is not None:
@@ -82,7 +81,6 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         events_by_rank = self._run.gather(events)
         self._is_steered = any(events_by_rank)
         self._has_log_reader = any("on_log" in rank_events for rank_events in events_by_rank)
-        self._run.restart_watch()  # that gather must not cause a warning about the program's collectives
 
     def needs_mean_loss(self) -> bool:
         """Returns whether the loss that is logged after this step must be the mean over all ranks."""
@@ -92,12 +90,6 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         logs_by_steps = trainer.args.logging_strategy == "steps"
         interval = trainer.state.logging_steps
         is_frequent = logs_by_steps and interval < self._run.states[0].every
-        if self._has_log_reader and is_frequent:
-            self._run.notices.warn_once(
-                "a callback with on_log may decide by the loss, so the ranks average it, and wait for the "
-                f"link whenever they log; raise logging_steps={interval} to several rounds",
-                topic="collective",
-            )
         # Other callbacks may read the log's history.
         return self._has_log_reader or not is_frequent
 
@@ -176,7 +168,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
 
         Those may have put a moving average into the model, which differs between ranks.
         """
-        self._run.averaging.sync_unless_emergency("the end of training")
+        self._run.averaging.sync_unless_emergency()
         self._run.end()
 
     def sync(self, call: str) -> None:
@@ -186,7 +178,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
 
     def _switch_optimizer_to_eval(self) -> None:
         """Lets a schedule-free optimizer put in its weights for evaluation; the next step calls train()."""
-        optimizer = self._unwrap_optimizer()
+        optimizer = unwrap_optimizer(self._trainer.optimizer)
         switch = getattr(optimizer, "eval", None)
         if self._run.is_local and self.is_training and callable(switch):
             switch()
@@ -194,14 +186,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
     def _after_optimizer_eval(self) -> None:
         """Averages the weights that a schedule-free optimizer has put in for an evaluation."""
         if self._run.members is None:
-            self._run.averaging.sync_unless_emergency("optimizer.eval()")
-
-    def _unwrap_optimizer(self) -> torch.optim.Optimizer:
-        """Returns the trainer's optimizer without the wrappers of Accelerate."""
-        optimizer: torch.optim.Optimizer = self._trainer.optimizer
-        while isinstance(optimizer, AcceleratedOptimizer):  # each train() wraps it once more
-            optimizer = optimizer.optimizer
-        return optimizer
+            self._run.averaging.sync_unless_emergency()
 
 
 class MembersCallback(DanceCallback):

@@ -1,7 +1,7 @@
 """The collectives of an Accelerator under local SGD, where each would wait for the slow link.
 
 A gather with which a library only counts tokens or logs a metric is *bookkeeping*, and is answered within the
-rank's model group, or by the rank alone. All other collectives run over all ranks, with a warning.
+rank's model group, or by the rank alone. All other collectives run over all ranks.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dance.integrations.patching import Flag, find_caller
 from dance.integrations.run import Run
 
 # TRL's functions that gather in every step, only to log a metric. They also call the user's model and loss,
-# whose gathers must stay real, so no flag can mark them. If one is renamed, its gathers are real and warn.
+# whose gathers must stay real, so no flag can mark them. If one is renamed, its gathers are real.
 _TRL_METRICS = {
     ("trl.trainer.sft_trainer", "compute_loss"),
     ("trl.trainer.dpo_trainer", "_compute_loss"),
@@ -28,7 +28,7 @@ _TRL_METRICS = {
 
 
 class Gathers:
-    """While ``is_training``, answers gathers for bookkeeping within the site, and warns of other collectives.
+    """While ``is_training``, answers gathers for bookkeeping within the site.
 
     Attributes:
         bookkeeping: Marks the gathers with which a trainer only counts tokens.
@@ -52,11 +52,8 @@ class Gathers:
             return recursively_apply(self._gather_within_site, *args, *kwargs.values())
         averaging = self._run.averaging
         if not averaging.in_sync:  # the ranks have trained since their last average
-            call = f"accelerator.{name} ({frame.f_code.co_filename}:{frame.f_lineno})"
-            averaging.check_not_late(call)  # raises during extra steps, which the other ranks do not take
-            # Other weights in the model, such as a moving average, mean an evaluation: that gets no warning.
-            if not any(averaging.find_swaps()):
-                self._run.warn_of_collective(call)
+            averaging.check_not_late(f"accelerator.{name}")
+            averaging.find_swaps()  # notes swapped weights, so that they are averaged uncompressed
         return original(*args, **kwargs)
 
     def _gather_within_site(self, tensor: torch.Tensor) -> torch.Tensor:

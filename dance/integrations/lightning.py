@@ -270,7 +270,6 @@ class _LocalHooks(_Hooks):
         if self._is_set_up:
             self._metrics.in_batch = False  # a batch that is skipped or fails has no end
             self._metrics.reduce()
-            self._run.restart_watch()
 
     def on_exception(self, *_: object) -> None:
         """Stops postponing reductions and signals, because no further step will follow."""
@@ -284,17 +283,13 @@ class _LocalHooks(_Hooks):
             self._run.averaging.sync_learned("validation")
             self._metrics.reduce()
 
-    def on_validation_end(self, *_: object) -> None:
-        """Keeps the collectives of the validation from causing a warning."""
-        self._run.restart_watch()
-
     def on_train_end(self, *_: object) -> None:
         """Averages the models before the program's callbacks see them."""
         self._run.averaging.sync_learned("the end of training")
 
     def _end_run(self) -> None:
         """Averages again, since callbacks may have put in a moving average that differs between ranks."""
-        self._run.averaging.sync("the end of training")
+        self._run.averaging.sync()
         self._extra_steps = None
         super()._end_run()
 

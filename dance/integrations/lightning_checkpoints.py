@@ -122,8 +122,6 @@ class Checkpointing:
                 name = self._trainer.strategy.broadcast(name)  # it may hold a metric that differs by rank
             self._rank_files[os.fspath(filepath)] = self._write_rank_file(os.path.join(folder, name))
         original(filepath, weights_only, *args, **kwargs)
-        # The collectives of saving must not trigger the warning about collectives in every step.
-        run.restart_watch()
 
     def _write_rank_file(self, checkpoint: str | Path, timeout_s: float | None = None) -> str:
         """Writes the rank file of ``checkpoint``, and returns its path.

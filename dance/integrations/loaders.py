@@ -105,7 +105,7 @@ class Loaders:
         with self._without_dispatch():
             prepared_loader = prepare()
         self._divide_stream(prepared_loader, stream, shares)
-        prepared_loader = self._follow_passes(prepared_loader, shares, dispatcher)
+        prepared_loader = self._follow_passes(prepared_loader, dispatcher)
         if evaluates_together and not may_dispatch:
             prepared_loader.stream_evaluation = StreamEvaluation(loader, shares, self._run)
         return prepared_loader
@@ -118,10 +118,7 @@ class Loaders:
             yield
 
     def _follow_passes(
-        self,
-        prepared_loader: DataLoaderShard,
-        stream_shares: Shares | None = None,
-        dispatcher: Iterable[object] | None = None,
+        self, prepared_loader: DataLoaderShard, dispatcher: Iterable[object] | None = None
     ) -> DataLoaderShard:
         """Replaces the loader that was prepared last by one that tells when a pass over it begins.
 
@@ -129,16 +126,14 @@ class Loaders:
         """
         if type(prepared_loader) is not DataLoaderShard:
             return prepared_loader
-        begin_pass = partial(self._begin_pass, self.purpose, stream_shares, dispatcher)
+        begin_pass = partial(self._begin_pass, self.purpose, dispatcher)
         loader = _Loader.convert(prepared_loader, begin_pass)
         self._accelerator._dataloaders[-1] = loader
         if self.purpose is None and self._run.has_extra_steps:  # the program's own loop takes them
             loader.extra_batches = _ExtraBatches(loader, self._run)
         return loader
 
-    def _begin_pass(
-        self, purpose: str | None, stream_shares: Shares | None, dispatcher: Iterable[object] | None
-    ) -> _Pass:
+    def _begin_pass(self, purpose: str | None, dispatcher: Iterable[object] | None) -> _Pass:
         """Returns what a pass is for. Averages the models before an evaluation in the program's own loop."""
         if purpose is not None:
             return _Pass(evaluates=purpose == "evaluation")
@@ -146,8 +141,6 @@ class Loaders:
         if not run.models or any(model.training for model in run.models):
             # Lets local SGD notice weights that the program has replaced, which it averages uncompressed.
             run.averaging.find_swaps()
-            if stream_shares is not None:
-                self._warn_of_unequal_streams(stream_shares)
             return _Pass(evaluates=False)
         run.averaging.sync_if_all("an evaluation")  # averages only if all ranks evaluate
         return _Pass(evaluates=True, batches=dispatcher)
@@ -176,14 +169,6 @@ class Loaders:
             if self.purpose == "training":
                 self.has_own_stream = not shares.is_balanced
             loader.rng_types = None  # no broadcast when a pass begins, which may be at different steps
-
-    def _warn_of_unequal_streams(self, shares: Shares) -> None:
-        """Warns once if a training pass is known to end at different steps."""
-        if shares.has_own_data and shares.sizes and not shares.is_balanced:
-            self._run.notices.warn_once(
-                f"the ranks have different streams of {', '.join(map(str, shares.sizes))} examples, but must "
-                "take equally many steps; end the loop after a fixed number of steps"
-            )
 
     def _gather_for_metrics(self, original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Leaves out the examples that ranks with less data repeat."""

@@ -84,7 +84,7 @@ def _check_local_sgd_values(kwargs: Mapping[str, Any]) -> None:
     steps = kwargs.get("steps", 1 if every == "auto" else None)
     limits = Limits.parse(steps, kwargs.get("deadline"), kwargs.get("budget"), time.time())
     feedback = kwargs.get("feedback", True)
-    check_arguments(every, delay, kwargs.get("decay"), kwargs.get("outer_optimizer"), feedback, limits)
+    check_arguments(every, delay, kwargs.get("outer_optimizer"), feedback, limits)
     check_extra_steps(kwargs.get("extra_steps", 0), every, delay)
 
 

@@ -19,13 +19,11 @@ from dance.fsdp import Compression
 from dance.integrations.options import RECOMMENDED
 from dance.integrations.patching import warn
 from dance.local_sgd import LocalSGD
-from dance.local_sgd.overheads import NEGLIGIBLE_NBYTES
 from dance.lowrank.settings import LowRankCodec, may_be_late
 
 State = LocalSGD | CompressionState | Compression  # of local SGD, DDP and FSDP
 
 _LOG = logging.getLogger("dance.integrations")
-_NEGLIGIBLE_SHARE = 0.05
 TEXT_TRACKERS = ("tensorboard", "wandb")  # trackers that log strings without a warning
 _LOGGED_FIGURES = (
     "bytes_sent",
@@ -66,19 +64,14 @@ class Notices:
         if self._at_every_rank or slurm.get_local_rank(rank, world) == 0:
             say(text)
 
-    def has_reported(self, topic: str) -> bool:
-        """Returns whether ``topic`` has come up, without noting it."""
-        return topic in self._topics
-
     def is_first(self, topic: str) -> bool:
         """Notes ``topic``, and returns whether it is new."""
         is_new = topic not in self._topics
         self._topics.add(topic)
         return is_new
 
-    def warn_once(self, text: str, *, topic: str | None = None) -> None:
-        """Warns, unless there was a warning on this ``topic``, which by default is the text."""
-        if self.is_first(text if topic is None else topic):
+    def warn_once(self, text: str) -> None:
+        if self.is_first(text):
             warn(text)
 
 
@@ -154,24 +147,15 @@ def _explain(state: CompressionState | Compression, *, looks_ahead: bool) -> str
     return text
 
 
-def format_last_line(figures: Mapping[str, float], other_nbytes: int, *, sharded: bool) -> str:
-    """Returns the line that compares the bytes with those of uncompressed gradients.
-
-    ``other_nbytes`` is what the sockets have sent beyond ``figures``. If it is much, both sides include it.
-    """
+def format_last_line(figures: Mapping[str, float], *, sharded: bool) -> str:
+    """Returns the line that compares the bytes with those of uncompressed gradients."""
     sent_nbytes = figures["bytes_sent"]
     rival_nbytes = figures["ddp_bytes"]
-    has_other_traffic = other_nbytes > max(NEGLIGIBLE_NBYTES, _NEGLIGIBLE_SHARE * sent_nbytes)
-    if has_other_traffic:
-        sent_nbytes += other_nbytes
-        rival_nbytes += other_nbytes
     rival = "FSDP" if sharded else "DDP"
-    line = f"this rank sent {format_bytes(sent_nbytes)}"
+    line = f"this rank sent {format_bytes(sent_nbytes)} of weights and gradients"
     line += f", where {rival} would have sent {format_bytes(rival_nbytes)}"
     if sent_nbytes:
         line += f" ({rival_nbytes / sent_nbytes:,.1f} times as much)"
-    if has_other_traffic:
-        line += f"; both include {format_bytes(other_nbytes)} for collectives of the program and the trainer"
     if "wait_s" in figures and "compute_s" not in figures:  # otherwise the next line has it
         line += f"; it waited {figures['wait_s']:,.1f} s for messages"
     return line

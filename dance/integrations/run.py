@@ -1,9 +1,4 @@
-"""`Run`: the logic that all adapters share, from adding a model to the line at the end of training.
-
-The run watches for collectives that the program calls in every step, which would undo local SGD. It also
-counts all bytes on the default group's connections, so that the last line can show the program's other
-traffic.
-"""
+"""`Run`: the logic that all adapters share, from adding a model to the line at the end of training."""
 
 from __future__ import annotations
 
@@ -33,11 +28,9 @@ from dance.integrations.averaging import Averaging
 from dance.integrations.division import Division
 from dance.integrations.migration import convert_run
 from dance.integrations.options import check_gradient_options
-from dance.integrations.overheads import CollectiveWatch, SocketCounter
 from dance.local_sgd import LocalSGD
-from dance.local_sgd.overheads import describe_sharding
+from dance.local_sgd.shards import check_optimizer
 
-_STEPS_PER_SOCKET_READ = 8  # a connection cannot be read once its peer has ended
 _Json = TypeVar("_Json")
 
 
@@ -57,7 +50,7 @@ class Run(Attachment):
         averaging: Averages the models outside of their schedule.
     """
 
-    _has_left = False
+    restart_watch = None  # pickles up to version 0.13 look this up
 
     def __init__(self, codec: Any, every: Any, options: Mapping[str, Any]) -> None:
         super().__init__(codec, every, options)
@@ -72,15 +65,13 @@ class Run(Attachment):
         self.has_extra_steps = bool(options.get("extra_steps"))
         self.notices = report.Notices(at_every_rank=self.members is not None)
         self.division = Division(self.notices)
-        self.averaging = Averaging(self.gather, self.notices, self.restart_watch)
+        self.averaging = Averaging(self.gather, self.notices)
         self._optimizers: list[torch.optim.Optimizer] = []  # for the look-ahead
         self._loss_scale: float | None = None
         self._store_prefix = ""
         self._interruptions: Interruptions | None = None
-        self._watch: CollectiveWatch | None = None
-        self._sockets: SocketCounter | None = None
-        self._resumed_nbytes = 0  # the part of `bytes_sent` that earlier processes have sent
         self._has_ended = False
+        self._has_left = False
 
     def __getstate__(self) -> dict[str, object]:
         """Leaves out the listener for interruptions, whose thread cannot be pickled."""
@@ -107,8 +98,6 @@ class Run(Attachment):
 
         For gradients the model is in DDP or sharded. Under local SGD it is bare, or sharded within a site.
         """
-        if self._sockets is None and self.members is None:
-            self._sockets = SocketCounter()
         state: report.State
         if self.is_local:
             state = self._start_local_sgd(model, total_steps)
@@ -124,7 +113,6 @@ class Run(Attachment):
         self.models.append(model)
         self._has_ended = False
         self.notices.say(report.format_first_line(model, state, self._options, num_ranks))
-        self.restart_watch()
 
     def _start_local_sgd(self, model: torch.nn.Module, total_steps: int | None) -> LocalSGD:
         """Returns the `LocalSGD` of ``model``; ``total_steps`` is the length of the run, if known."""
@@ -185,16 +173,9 @@ class Run(Attachment):
         return PrefixStore(f"{self._store_prefix}/{purpose}", get_store())
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Warns of an optimizer that is sharded over all ranks."""
-        fault = describe_sharding(optimizer)
-        if fault is not None and not self.is_local:  # `LocalSGD` warns by itself
-            self.notices.warn_once(fault)
-
-    def refuse_sharded_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Raises ValueError under local SGD for an optimizer that is sharded over all ranks."""
-        fault = describe_sharding(optimizer)
-        if fault is not None and self.is_local:
-            raise ValueError(f"attach: {fault}")
+        if self.is_local:
+            check_optimizer(optimizer)
 
     def add_optimizer(self, optimizer: torch.optim.Optimizer, after_eval: Callable[[], object]) -> None:
         """Gives an optimizer to local SGD or the look-ahead, for the present models and later ones.
@@ -238,17 +219,16 @@ class Run(Attachment):
         self._optimizers = []
         self.averaging.clear()
         self._setup_nbytes = 0
-        self._resumed_nbytes = 0
         self._loss_scale = None
-        self._sockets = None
-        self._watch = None
 
     def end_step(self, scaler: GradScaler | None, local_sgds: Iterable[LocalSGD] | None = None) -> None:
         """Ends an optimizer step, skipped or not, of all models or of those with these ``local_sgds``."""
         # If this block fails at this rank alone, later checkpoints do not wait for the peers.
         with self.averaging.emergencies.communicating():
             if self.is_local:
-                self._step_local_sgd(self._local_sgds if local_sgds is None else local_sgds)
+                for local in self._local_sgds if local_sgds is None else local_sgds:
+                    self.averaging.forget_changes(local)
+                    local.step()
             elif scaler is not None:
                 self._follow_loss_scale(scaler.get_scale())
         if self.is_late:
@@ -256,21 +236,6 @@ class Run(Attachment):
         else:
             self.steps += 1
             self.averaging.count_step()
-        if self._sockets is not None and self.steps % _STEPS_PER_SOCKET_READ == 0:
-            self._sockets.read()
-
-    def _step_local_sgd(self, local_sgds: Iterable[LocalSGD]) -> None:
-        """Counts a step in each of ``local_sgds``; the watch does not count their own collectives."""
-        # The watch returns True once several steps in a row have had a collective.
-        if self._watch is not None and self._watch.end_step(len(self.states)):
-            self.warn_of_collective("a collective of torch.distributed, such as a barrier, in every step")
-        for local in local_sgds:
-            self.averaging.forget_changes(local)
-            local.step()
-        for optimizer in self.averaging.optimizers:
-            self._setup_nbytes += sharded.count_broadcast_bytes(optimizer)
-        if self._watch is not None:
-            self._watch.begin_step(self._local_sgds)
 
     def _follow_loss_scale(self, loss_scale: float) -> None:
         """Keeps the residuals of gradients in the scale of the next gradients."""
@@ -281,14 +246,12 @@ class Run(Attachment):
 
     def load_states(self, snapshots: Iterable[Mapping[str, Any]]) -> None:
         """Loads a snapshot into each of the `states`."""
-        nbytes_before = self.bytes_sent
         for state, snapshot in zip(self.states, snapshots, strict=True):
             if self.members is None:
                 state.load_state_dict(snapshot)
             else:
                 self.members.record_checkpoint(snapshot.get("steps", 0))
                 state.rejoin(snapshot)
-        self._resumed_nbytes += self.bytes_sent - nbytes_before
 
     def record_checkpoint(self) -> None:
         """With ``members``, makes a restart wait for the checkpoint that this node has just completed."""
@@ -310,11 +273,10 @@ class Run(Attachment):
         for local in self._local_sgds:
             self.averaging.forget_changes(local)
         self._loss_scale = None if scaler is None else scaler.get_scale()
-        self.restart_watch()
 
     def sync(self) -> None:
         """Under local SGD, leaves all ranks with the same weights; all ranks call it."""
-        self.averaging.sync("sync()")
+        self.averaging.sync()
 
     def listen(self) -> None:
         """Starts to pass `interrupt` on to all ranks; all of them call it, after `add_model`."""
@@ -348,34 +310,14 @@ class Run(Attachment):
         self.averaging.is_alone = reason is not None and not self._interruptions.all_answered
         return reason
 
-    def restart_watch(self) -> None:
-        """Begins anew to look for the program's collectives, after some that were expected."""
-        self._watch = None
-        if self._local_sgds and self.members is None and not self.notices.has_reported("collective"):
-            self._watch = CollectiveWatch()
-            self._watch.begin_step(self._local_sgds)
-
-    def warn_of_collective(self, call: str) -> None:
-        """Warns, once in a run, that the program's ``call`` waits for the link."""
-        self._watch = None
-        self.notices.warn_once(
-            f"the program calls {call} between the rounds of local SGD. The result is exact, but each call "
-            "waits for the link and the slowest rank; if it is only for logging, use this rank's value, or "
-            "call it less often",
-            topic="collective",
-        )
-
     def end(self) -> None:
         """Shows the last line, once. It sends nothing."""
         self.stop_listening()
         if not self.states or self._has_ended:
             return
         self._has_ended = True
-        other_nbytes = 0
-        if self._sockets is not None:
-            other_nbytes = self._sockets.read() - (self.bytes_sent - self._resumed_nbytes)
         is_fsdp = isinstance(self.states[0], dance.fsdp.Compression)
-        self.notices.say(report.format_last_line(self.stats(), other_nbytes, sharded=is_fsdp))
+        self.notices.say(report.format_last_line(self.stats(), sharded=is_fsdp))
         if not self.is_local:
             for state in self.states:
                 state.pace.end()

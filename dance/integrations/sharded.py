@@ -16,7 +16,6 @@ from dance.fsdp.replicas import get_replica_group
 from dance.fsdp.sites import separate_replicas
 from dance.integrations.options import RECOMMENDED, RECOMMENDED_FOR_REPLICAS
 from dance.integrations.patching import ANY_PROGRAM
-from dance.local_sgd.overheads import describe_sharding
 from dance.synchronous.training_state import list_params
 
 if TYPE_CHECKING:
@@ -137,14 +136,6 @@ def _shard_loaded(model: torch.nn.Module, state: dict[str, torch.Tensor], prefix
             state[name] = distribute_tensor(
                 state[name], target.device_mesh, target.placements, src_data_rank=None
             )
-
-
-def count_broadcast_bytes(optimizer: torch.optim.Optimizer) -> int:
-    """Returns the bytes of weights that a step sends from this rank, if ZeRO shards it over all ranks."""
-    if describe_sharding(optimizer) is None:
-        return 0
-    shard_nbytes = sum(param.nbytes for param in list_params(_unwrap_zero(optimizer)))
-    return shard_nbytes * (dist.get_world_size() - 1)
 
 
 def _unwrap_zero(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

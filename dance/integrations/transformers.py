@@ -61,8 +61,7 @@ def install(trainer: Trainer, run: Run) -> None:
     @run.patches.around(trainer, "train")
     def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Trains, and after Ctrl-C keeps a following save from waiting for the other ranks."""
-        run.refuse_sharded_optimizer(trainer.optimizer)  # Accelerate would fail to read its state
-        run.check_optimizer(trainer.optimizer)
+        run.check_optimizer(trainer.optimizer)  # before Accelerate fails to read its state
         try:
             return original(*args, **kwargs)
         except KeyboardInterrupt:  # it finds the ranks at different steps
@@ -198,7 +197,7 @@ def _keep_steps_local(trainer: Trainer, run: Run, callback: DanceCallback) -> No
             return original(*args, **kwargs)
 
     for name in _TOKEN_COUNTERS:
-        if hasattr(trainer, name):  # or else its gathers reach all ranks, and warn
+        if hasattr(trainer, name):  # or else its gathers reach all ranks
             run.patches.wrap(trainer, name, count_tokens)
 
     @run.patches.around(trainer, "store_flos")
@@ -226,7 +225,6 @@ def _evaluate_together(trainer: Trainer, run: Run, callback: DanceCallback) -> N
             return original(*args, **kwargs)
         finally:
             callback.is_training = was_training
-            run.restart_watch()  # the evaluation must not cause a warning about the program's collectives
 
     run.patches.wrap(trainer, "evaluate", evaluate)
     run.patches.wrap(trainer, "predict", evaluate)

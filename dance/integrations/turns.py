@@ -91,6 +91,23 @@ class Turns:
         return [node for node in self._nodes if digests.get(node) == stream.digest]
 
 
+def follow_loaders(
+    accelerator: Accelerator, patches: PatchSet, add: Callable[[DataLoaderShard], None]
+) -> None:
+    """Calls ``add`` once with each loader that ``accelerator`` has prepared, or will prepare."""
+    for loader in accelerator._dataloaders:
+        add(loader)
+
+    @patches.around(accelerator, "prepare_data_loader")
+    def prepare(
+        original: Callable[..., object], data_loader: object, *args: object, **kwargs: object
+    ) -> object:
+        prepared_loader = original(data_loader, *args, **kwargs)
+        if prepared_loader is not data_loader:  # otherwise it was prepared before
+            add(prepared_loader)
+        return prepared_loader
+
+
 class _RotatedBatches:
     """The batches of ``sampler``, which in training begin at a ``position`` between 0 and 1."""
 

@@ -34,12 +34,7 @@ def is_integer(value: object) -> TypeGuard[int]:
 
 
 def check_arguments(
-    every: object,
-    delay: object,
-    decay: float | None,
-    outer_optimizer: object,
-    feedback: object,
-    limits: object,
+    every: object, delay: object, outer_optimizer: object, feedback: object, limits: object
 ) -> None:
     """Raises ValueError for invalid arguments of `LocalSGD`; ``limits`` holds steps, deadline and budget."""
     automatic = every == "auto"
@@ -55,10 +50,6 @@ def check_arguments(
         raise ValueError(
             f"local_sgd: expected delay to be a number of steps, at most the {max_delay} of every, got "
             f"{delay!r}; a quarter of every costs little quality"
-        )
-    if decay is not None and not 0.0 <= decay <= 1.0:
-        raise ValueError(
-            f"local_sgd: expected decay, the part of the errors that is kept, in [0, 1], got {decay!r}"
         )
     is_factory = callable(outer_optimizer) and not isinstance(outer_optimizer, torch.optim.Optimizer)
     if outer_optimizer and not is_factory:
@@ -101,13 +92,12 @@ def list_optimizers(scale_lr: object) -> list[torch.optim.Optimizer]:
     return optimizers
 
 
-def check_low_memory(decay: object, outer_optimizer: object, feedback: object, *, has_members: bool) -> None:
+def check_low_memory(outer_optimizer: object, feedback: object, *, has_members: bool) -> None:
     """Raises ValueError for options that need the float32 copies which ``low_memory`` omits.
 
     ``has_members`` says that the run recovers from lost nodes.
     """
     conflicts = {
-        "decay": decay is not None,
         "outer_optimizer": outer_optimizer is not None,
         "an ErrorFeedback": not isinstance(feedback, bool),
         "recovery from lost nodes": has_members,

@@ -9,7 +9,8 @@ The ranks of a site divide a message among them, so bytes are counted for the bu
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Sequence
 from functools import partial
 
 import torch
@@ -23,7 +24,6 @@ from dance.distributed.device_packets import coding_device
 from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import gather_nbytes
 from dance.distributed.streams import keep_pace
-from dance.local_sgd.checks import Checks
 from dance.local_sgd.choice import Choice
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
@@ -37,13 +37,7 @@ from dance.local_sgd.vectors import Spans, count_elements, sample, view_spans
 _FAR_SHORTER = 4  # an interval that is this many times shorter applies before the round has ended
 
 
-def make_tuner(
-    shared: SharedModel,
-    codecs: Sequence[Codec],
-    delay: int | None,
-    limits: Limits,
-    clock: Callable[[], float],
-) -> Tuner:
+def make_tuner(shared: SharedModel, codecs: Sequence[Codec], delay: int | None, limits: Limits) -> Tuner:
     """Returns a tuner that chooses among ``codecs``, and the delay if that is None; all ranks call it."""
     placement = shared.placement
     bytes_sent = placement.bytes_sent
@@ -58,7 +52,7 @@ def make_tuner(
         codecs,
         delay,
         limits,
-        clock,
+        time.time,
         copied_s=None,  # the first broadcast was not timed, so the first message measures the link
         speed_of=speed_of,
         sent=bytes_sent,
@@ -85,8 +79,9 @@ def _count_sent_elements(shared: SharedModel) -> list[int]:
 class TunedRounds(Rounds):
     """Rounds whose codec, interval and delay are chosen by ``tuner``."""
 
-    def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks, tuner: Tuner) -> None:
-        super().__init__(schedule, shared, checks)
+    def __init__(self, schedule: Schedule, shared: SharedModel, tuner: Tuner) -> None:
+        super().__init__(schedule, shared)
+        self.warns_of_waiting = False  # the tuner has weighed the waits
         self.tuner = tuner
 
     def step(self) -> bool:

@@ -7,6 +7,7 @@ and whether the rank has called `sync`.
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -22,15 +23,14 @@ from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import gather_nbytes, has_gloo, has_nccl
 from dance.distributed.staging import working_device
 from dance.distributed.streams import keep_pace, upload
-from dance.local_sgd.checks import Checks
+from dance.distributed.twins import get_twin
 from dance.local_sgd.message import Message
 from dance.local_sgd.rounds import Progress, Rounds
 from dance.local_sgd.schedule import Schedule
-from dance.local_sgd.script_calls import DeadlockGuard, get_guard, get_message_group
+from dance.local_sgd.script_calls import DeadlockGuard, get_guard
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.sites import find_model_groups
 from dance.local_sgd.vectors import Spans
-from dance.local_sgd.warning import warn
 
 
 class _Row(NamedTuple):
@@ -62,8 +62,8 @@ def weigh_by_pace(paces: Sequence[float]) -> list[float]:
 class ExtraStepRounds(Rounds):
     """Rounds in which a rank takes up to ``schedule.extra_steps`` uncounted steps for each message."""
 
-    def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
-        super().__init__(schedule, shared, checks)
+    def __init__(self, schedule: Schedule, shared: SharedModel) -> None:
+        super().__init__(schedule, shared)
         self._extra_streak = 0  # uncounted steps since the last counted one
         self._calls_when_late = 0  # the result of `_count_calls` after the latest extra step
         self._counts: deque[_StepCounts] = deque()  # at the latest messages
@@ -86,7 +86,7 @@ class ExtraStepRounds(Rounds):
         if placement.user_group is not None and self.shared.options.has_members:
             self._guard = get_guard(placement.user_group, group)
         elif has_gloo(group) and not (self.shared.model.device.type == "cuda" and has_nccl(group)):
-            self._row_group = get_message_group(group)
+            self._row_group = get_twin(group)
             self._guard = get_guard(group, self._row_group)
             if placement.sites is None:  # sites have groups of their own
                 placement.group = self._row_group
@@ -254,9 +254,10 @@ class ExtraStepRounds(Rounds):
         """Warns once if the others have trained for more than a round since this rank called `sync`."""
         if idle_steps > self.schedule.every and not self._has_warned:
             self._has_warned = True
-            warn(
-                "this rank has stopped to average, while others train on with their data alone. With "
-                "extra_steps, let your loop count only the steps after which is_late is False"
+            warnings.warn(
+                "local_sgd: this rank has stopped to average, while others train on with their data alone. "
+                "With extra_steps, let your loop count only the steps after which is_late is False",
+                stacklevel=1,
             )
 
     def sync_count(self) -> int:

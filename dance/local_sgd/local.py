@@ -11,6 +11,7 @@ message per H steps instead of one per step, and a codec makes it smaller.
 from __future__ import annotations
 
 import time
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from operator import attrgetter
@@ -31,7 +32,6 @@ from dance.distributed.settings_check import describe_codec
 from dance.errors import PeerError
 from dance.local_sgd import arguments, pickles, replica, snapshot
 from dance.local_sgd.auto import TunedRounds, make_tuner
-from dance.local_sgd.checks import Checks
 from dance.local_sgd.choice import list_candidates
 from dance.local_sgd.emergency import GRACE_S
 from dance.local_sgd.learning_rate import RateScale
@@ -44,9 +44,8 @@ from dance.local_sgd.rounds import Rounds
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shards import check_shards
 from dance.local_sgd.shared_model import Options, SharedModel
-from dance.local_sgd.sites import find_placement
+from dance.local_sgd.sites import check_replicas, find_placement
 from dance.local_sgd.stats import collect_stats
-from dance.local_sgd.warning import warn
 
 _T = TypeVar("_T")
 
@@ -110,7 +109,6 @@ class LocalSGD(HasRankState):
             ordinary message.
         outer_optimizer: Makes a torch optimizer from a list of float32 tensors, such as `diloco`. The default
             is plain averaging; with topk or dgc its learning rate is above 1 and residuals decay.
-        decay: Factor of the residuals after each round; by default 0.95 for topk and dgc, else 1.
         feedback: Whether encoding errors are added to the next pseudo-gradient, or the `ErrorFeedback` that
             does so. A round that is sent uncompressed drops them.
         low_memory: Keep 2 bytes per parameter instead of 8: the shared weights are bfloat16, and encoding
@@ -132,7 +130,6 @@ class LocalSGD(HasRankState):
             string such as "18:00".
         budget: With ``every="auto"``, the bytes that a rank may send, startup included: a number, or a string
             such as "500 MB" or "2 GB per day".
-        clock: Returns seconds since 1970.
 
     Attributes:
         bytes_sent: Bytes that this rank has sent: startup, packets and gloo's framing. With sites, only those
@@ -151,10 +148,10 @@ class LocalSGD(HasRankState):
     raw_bytes = _ForwardedAttribute[int]("shared.placement")
     codec = _ForwardedAttribute[Any]("shared.options")
     sync_codec = _ForwardedAttribute[Any]("shared.options")
-    decay = _ForwardedAttribute[float | None]("shared.options")
     feedback = _ForwardedAttribute[ErrorFeedback | None]("shared.options")
     outer_optimizer = _ForwardedAttribute[torch.optim.Optimizer]("shared")
     _scale: RateScale | None = None
+    _checks_replicas = False  # in the first step, when it is known whether DDP reduces the gradients
 
     def __init__(
         self,
@@ -168,7 +165,6 @@ class LocalSGD(HasRankState):
         low_rank: int | None = None,
         sync_codec: str | Codec | None = None,
         outer_optimizer: Callable[[list[torch.Tensor]], torch.optim.Optimizer] | None = None,
-        decay: float | None = None,
         feedback: bool | ErrorFeedback = True,
         low_memory: bool = False,
         group: GroupLike = None,
@@ -180,14 +176,13 @@ class LocalSGD(HasRankState):
         steps: int | None = None,
         deadline: float | str | datetime | timedelta | None = None,
         budget: float | str | None = None,
-        clock: Callable[[], float] = time.time,
     ) -> None:
-        limits = Limits.parse(steps, deadline, budget, clock())
-        arguments.check_arguments(every, delay, decay, outer_optimizer, feedback, limits)
+        limits = Limits.parse(steps, deadline, budget, time.time())
+        arguments.check_arguments(every, delay, outer_optimizer, feedback, limits)
         arguments.check_extra_steps(extra_steps, every, delay)
         optimizers = arguments.list_optimizers(scale_lr)
         if low_memory:
-            arguments.check_low_memory(decay, outer_optimizer, feedback, has_members=members is not None)
+            arguments.check_low_memory(outer_optimizer, feedback, has_members=members is not None)
         if low_rank is not None:
             arguments.check_low_rank(low_rank, every, arguments.as_codec(codec))
         arguments.check_nodes(group, members, min_nodes)
@@ -199,7 +194,6 @@ class LocalSGD(HasRankState):
             has_default_outer=outer_optimizer is None,
             sync_codec=None if sync_codec is None else to_codec(sync_codec),
             low_rank=low_rank,
-            decay=decay,
             feedback=feedback if isinstance(feedback, ErrorFeedback) else None,
             owns_feedback=feedback is True and not low_memory,
             low_memory=low_memory,
@@ -217,7 +211,6 @@ class LocalSGD(HasRankState):
             "every": every,
             "delay": delay,
             "codec": describe_codec(options.codec),
-            "decay": decay,
             "outer_optimizer": "given" if outer_optimizer else "left out",
             "feedback": str(bool(feedback)),
             "low_memory": str(low_memory),
@@ -247,9 +240,7 @@ class LocalSGD(HasRankState):
             model.record_full_agreement()  # frozen parameters and buffers are sent only if they change later
 
         shared = SharedModel(placement, options, model.weights())
-        checks = Checks(automatic=every == "auto", has_ddp=site_shares_model)
-        checks.warn_about_ddp((module for _, module in model.modules()), shared)
-        shared.check_momentum(options.codec)  # warns of outer momentum with a sparse codec
+        self._checks_replicas = not site_shares_model
 
         schedule = Schedule(
             every=1 if every == "auto" else every,
@@ -259,8 +250,8 @@ class LocalSGD(HasRankState):
         )
         tuner = None
         if every == "auto":
-            tuner = make_tuner(shared, candidate_codecs, delay, limits, clock)
-        self._rounds = make_rounds(schedule, shared, checks, tuner)
+            tuner = make_tuner(shared, candidate_codecs, delay, limits)
+        self._rounds = make_rounds(schedule, shared, tuner)
         if isinstance(self._rounds, TunedRounds):
             self._rounds.apply_choice()  # sets the tuner's first interval, delay and codec
 
@@ -314,12 +305,16 @@ class LocalSGD(HasRankState):
             NonFiniteError: At all ranks, if any rank's weights were not finite; nothing has changed.
             ValueError: At all ranks, if they were resumed from different rounds or hold different layers.
                 With ``extra_steps``, also if a rank waits in a collective that this one cannot reach.
+                In the first step, if DDP reduces the gradients over the same ranks.
         """
         if self._scale is not None and not self._scale.optimizers:
             raise ValueError(
                 "local_sgd: scale_lr=True has no optimizer to scale; pass scale_lr=optimizer, or call "
                 "add_optimizer before the first step"
             )
+        if self._checks_replicas:
+            check_replicas(self._rounds.shared.placement, is_tuned=isinstance(self._rounds, TunedRounds))
+            self._checks_replicas = False
         with self._rounds.emergencies.communicating():
             has_round_ended = self._select_loop().step()
         self._rounds.swaps.after_step()
@@ -329,9 +324,9 @@ class LocalSGD(HasRankState):
         """Ends the round now and makes the model equal at all ranks; all ranks call it.
 
         Call it before you evaluate, export or save one model for all ranks, and at the end of training. It
-        changes parameters and buffers in place, and warns once if the unsent residuals are large. Weights
-        that the program has swapped in since the latest step are averaged uncompressed. With ``members`` it
-        returns only when all nodes that are present have the result.
+        changes parameters and buffers in place. Weights that the program has swapped in since the latest step
+        are averaged uncompressed. With ``members`` it returns only when all nodes that are present have the
+        result.
 
         Raises:
             NonFiniteError: At all ranks, if any rank's weights are not finite; nothing has changed.
@@ -349,11 +344,6 @@ class LocalSGD(HasRankState):
         """
         return self._rounds.swaps.find_swap()
 
-    def wait_for_message(self, timeout_s: float) -> bool:
-        """Waits at most ``timeout_s`` for a delayed message, without applying it; False if it is missing."""
-        message = self._rounds.pending
-        return message is None or message.arrives_within(timeout_s)
-
     @property
     def steps(self) -> int:
         """The inner steps of the run, without extra ones. Let it drive schedules and end the loop.
@@ -366,10 +356,6 @@ class LocalSGD(HasRankState):
     def round(self) -> int:
         """The number of completed rounds."""
         return self._read_schedule().round
-
-    @round.setter
-    def round(self, value: int) -> None:
-        self._rounds.schedule.round = value
 
     def _read_schedule(self) -> Schedule:
         """Returns the counters of the run, and notes that the loop follows them."""
@@ -485,7 +471,8 @@ class LocalSGD(HasRankState):
         emergencies = self._rounds.emergencies
         if timeout_s is None and emergencies.is_emergency():
             timeout_s = GRACE_S
-        is_missing = timeout_s is not None and not self.wait_for_message(timeout_s)
+        message = self._rounds.pending
+        is_missing = timeout_s is not None and message is not None and not message.arrives_within(timeout_s)
         # An exception has interrupted a message. With members, the replica reverts such a message.
         is_broken_off = emergencies.is_unfinished and self._replica is None
         if is_missing or is_broken_off:
@@ -496,15 +483,15 @@ class LocalSGD(HasRankState):
         try:
             return snapshot.save(self._rounds)
         except PeerError as error:  # as when a signal has stopped the ranks at different steps
-            warn(f"the snapshot lacks the latest message, so a resume will not be exact: {error}")
+            warnings.warn(f"local_sgd: a resume from this snapshot will not be exact: {error}", stacklevel=2)
             return snapshot.save(self._rounds, with_message=False)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot. With the states of module and inner optimizer, the run resumes bit for bit.
 
-        Limits given to the constructor override those of the snapshot. The first step warns if the module
-        does not hold this rank's weights, and the first message raises ValueError if ranks have loaded
-        different rounds. With ``members``, the first step gives all nodes the newest model of any.
+        Limits given to the constructor override those of the snapshot. The first message raises ValueError if
+        ranks have loaded different rounds. With ``members``, the first step gives all nodes the newest model
+        of any.
 
         Raises:
             ValueError: With nothing changed, for other parameters, for residuals of another rank or world

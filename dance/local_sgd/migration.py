@@ -11,11 +11,20 @@ from dance.local_sgd.model import TrackedModel, strip_wrappers
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.tuner_state import load_choice
 
-_RETIRED_ATTRIBUTES = ("_group", "_given", "_hierarchical", "_least", "_wait_s", "_start_vector")
+_RETIRED_ATTRIBUTES = (
+    *("_group", "_given", "_hierarchical", "_least", "_wait_s", "_start_vector"),
+    *("decay", "_origin", "_warned", "_has_ddp", "_told_unsent", "_told_waiting"),
+)
+
+
+class Resumed:
+    """Up to version 0.13, held the digests ``saved`` in a pickle from before the first step of a resume."""
+
+    saved: dict[str, int]
 
 
 def convert_snapshot(entries: Mapping[str, Any], every: int) -> dict[str, Any]:
-    """Adds the entries that came later; ``every`` is the run's interval. `complete_snapshot` follows."""
+    """Adds the entries that came later; ``every`` is the run's interval. `convert_message` follows."""
     if entries.get("learning") is not None:
         every = load_choice(entries["learning"]["used"]).every
     return {
@@ -27,16 +36,9 @@ def convert_snapshot(entries: Mapping[str, Any], every: int) -> dict[str, Any]:
         "whole_tensors": True,
         "folded": False,
         "shard": None,
+        "weights": {"digests": {}},
         **entries,
     }
-
-
-def complete_snapshot(entries: Mapping[str, Any], shared: SharedModel) -> dict[str, Any]:
-    """Converts the entries that depend on the start and the residuals, which ``shared`` has loaded."""
-    origin = entries["origin"] if "origin" in entries else shared.start.sample()
-    weights = entries.get("weights") or {"digests": {}, "sample": origin}
-    message = convert_message(entries["message"], shared)
-    return {**entries, "origin": origin, "weights": weights, "message": message}
 
 
 def convert_message(message: Any, shared: SharedModel) -> Any:
@@ -74,6 +76,8 @@ def convert_tuner_state(state: Mapping[str, Any], arguments: list[object]) -> An
 def convert_pickle(attributes: Mapping[str, Any]) -> dict[str, Any]:
     """Version 0.2 did not keep the module, and never split a tensor. Its copies skip the first checks."""
     state = {key: value for key, value in attributes.items() if key not in _RETIRED_ATTRIBUTES}
+    if isinstance(state.get("_resuming"), Resumed):
+        state["_resuming"] = state["_resuming"].saved
     if isinstance(state["_model"], ModelTensors):
         model = TrackedModel(source=(), tensors=state["_model"], statistics=state.pop("_buffers"))
         state |= {"_model": model, "_whole_tensors": True, "_checked": True}

@@ -13,11 +13,13 @@ of all elements. Together they are the parameter's *mark*.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+import weakref
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
 
+from dance.base.patching import PatchSet
 from dance.distributed.model_tensors import (
     ModelTensors,
     Parameters,
@@ -28,7 +30,6 @@ from dance.distributed.model_tensors import (
     is_frozen,
 )
 from dance.local_sgd.ignored import find_ignored
-from dance.local_sgd.loads import LoadWatcher
 from dance.local_sgd.probes import ProbeWatcher, read_probes, read_stamp
 from dance.local_sgd.vectors import (
     SAMPLE_NUMEL,
@@ -38,6 +39,7 @@ from dance.local_sgd.vectors import (
     select_flagged,
     view_spans,
 )
+from dance.step_hooks import WeakHook
 
 Tensors = dict[str, torch.Tensor]
 _WRAPPERS = re.compile(
@@ -82,6 +84,7 @@ class TrackedModel:
     # Defaults, also for pickles of earlier versions.
     _probe_watcher: ProbeWatcher | None = None  # on a GPU, while the frozen parameters are as agreed
     _has_moving_frozen = False  # whether a frozen parameter has ever changed
+    _remove_hooks: Callable[[], object] | None = None
     is_replaced = False
 
     def __init__(self, source: Parameters, tensors: ModelTensors, statistics: Tensors | None = None) -> None:
@@ -96,7 +99,6 @@ class TrackedModel:
         self.touched: set[str] = set()
         self._unfrozen: set[str] = set()  # frozen parameters that have required a gradient in some step
         self._buffers: Tensors = {}  # copies, as the ranks last agreed on them
-        self._watcher: LoadWatcher | None = None
         self.track(tensors.trained, tensors.frozen)
 
     @classmethod
@@ -116,7 +118,7 @@ class TrackedModel:
 
     def __getstate__(self) -> dict[str, object]:
         """Leaves out the watchers, which a copy makes anew when it needs them."""
-        return {**vars(self), "_watcher": None, "_probe_watcher": None}
+        return {**vars(self), "_remove_hooks": None, "_probe_watcher": None}
 
     def track(self, trained: Tensors, frozen: Tensors) -> None:
         """Tracks these parameters from now on. Raises ValueError if they cannot be averaged."""
@@ -196,7 +198,7 @@ class TrackedModel:
     def note_step(self) -> None:
         """Records which parameters are not frozen at this moment; call it after every step."""
         self._unfrozen.update(name for name, param in self.frozen.items() if param.requires_grad)
-        if self._watcher is None:
+        if self._remove_hooks is None:
             self.watch()
         for name, param in self.trained.items():
             if param.requires_grad or not self._freezes or not is_frozen(param):
@@ -341,22 +343,29 @@ class TrackedModel:
 
     def watch(self) -> None:
         """Registers a `load_state_dict` hook on every module that has parameters."""
-        if self._watcher is None:
-            self._watcher = LoadWatcher(self)
+        self.unwatch()
+        self._names_by_id: dict[int, str] = {}
+        hook = WeakHook(self._note_loaded)
+        hooks = PatchSet()
         for _, module in self.modules():
-            self._watcher.watch(module)
+            if module._parameters and not isinstance(module, torch.jit.ScriptModule):  # which takes none
+                hooks.on_undo(module.register_load_state_dict_pre_hook(hook).remove)  # type: ignore[no-untyped-call]
+        self._remove_hooks = weakref.finalize(self, hooks.undo)
 
     def unwatch(self) -> None:
         """Removes those hooks; a further step registers them again."""
-        if self._watcher is not None:
-            self._watcher.remove_hooks()
-            self._watcher = None
+        if self._remove_hooks is not None:
+            self._remove_hooks()
+            self._remove_hooks = None
 
-    def note_loaded(self, module: torch.nn.Module, state: Mapping[str, object], prefix: str) -> None:
+    def _note_loaded(
+        self, module: torch.nn.Module, state: Mapping[str, object], prefix: str, *_: object
+    ) -> None:
         """Copies the trained weights in ``state`` that ``module`` is about to load."""
-        assert self._watcher is not None
         for key, param in module._parameters.items():
-            name = self._watcher.find_name(param, self.trained)
+            if self.trained.get(self._names_by_id.get(id(param), "")) is not param:  # the cache is outdated
+                self._names_by_id = {id(weight): name for name, weight in self.trained.items()}
+            name = self._names_by_id.get(id(param))
             value = state.get(prefix + key)
             if name is not None and isinstance(value, torch.Tensor) and value.shape == self._shapes[name]:
                 weight = get_local_values(value).to(self.device, self.trained[name].dtype, copy=True)

@@ -1,6 +1,6 @@
 """Copies and pickles of `LocalSGD`: one flat dictionary, with the same keys in all versions.
 
-The dictionary has the state of the schedule, the placement, the options, the shared model and the checks, and
+The dictionary has the state of the schedule, the placement, the options, the shared model and the rounds, and
 also the pending message and the tuner, if there are any.
 """
 
@@ -12,7 +12,6 @@ from typing import Any
 
 from dance.base.snapshot import check_default_group
 from dance.local_sgd.auto import TunedRounds
-from dance.local_sgd.checks import Checks
 from dance.local_sgd.loops import make_rounds
 from dance.local_sgd.message_state import load_message, save_message
 from dance.local_sgd.migration import convert_message, convert_pickle
@@ -44,7 +43,6 @@ _PLACEMENT_KEYS = {
 _OPTIONS_KEYS = {
     "codec": "codec",
     "sync_codec": "sync_codec",
-    "decay": "decay",
     "feedback": "feedback",
     "make_outer": "_make_outer",
     "has_default_outer": "_has_rule",
@@ -55,21 +53,13 @@ _OPTIONS_KEYS = {
     "has_members": "_atomic",
 }
 _SHARED_KEYS = {
-    "initial_sample": "_origin",
     "num_applied": "_landed",
     "has_unapplied": "_has_unapplied",
     "has_skipped_step": "_skipped",
     "has_folded_errors": "_folded",
     "resume_point": "_resumed",
-    "has_warned_of_momentum": "_warned",
 }
-_CHECKS_KEYS = {
-    "has_ddp": "_has_ddp",
-    "has_warned_of_unsent": "_told_unsent",
-    "has_warned_of_waiting": "_told_waiting",
-    "has_stepped": "_checked",
-    "resume_check": "_resuming",
-}
+_ROUNDS_KEYS = {"has_stepped": "_checked", "saved_digests": "_resuming"}
 
 
 def flatten(rounds: Rounds) -> dict[str, Any]:
@@ -91,7 +81,7 @@ def flatten(rounds: Rounds) -> dict[str, Any]:
     state |= _read_attributes(placement, _PLACEMENT_KEYS)
     state |= _read_attributes(shared.options, _OPTIONS_KEYS)
     state |= _read_attributes(shared, _SHARED_KEYS)
-    state |= _read_attributes(rounds.checks, _CHECKS_KEYS)
+    state |= _read_attributes(rounds, _ROUNDS_KEYS)
     return state
 
 
@@ -112,12 +102,12 @@ def rebuild(flat_state: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
     tuner = state.pop("_learning")
     model.touched = state.pop("_trained")
     schedule = Schedule(**_pop_attributes(state, _SCHEDULE_KEYS))
-    checks = Checks(automatic=tuner is not None, **_pop_attributes(state, _CHECKS_KEYS))
     placement = Placement(model=model, **_pop_attributes(state, _PLACEMENT_KEYS))
     options = Options(**_pop_attributes(state, _OPTIONS_KEYS))
     shared = SharedModel(placement, options, state.pop("_start"))
     vars(shared).update(_pop_attributes(state, _SHARED_KEYS))
     shared.outer_optimizer.load_state_dict(state.pop("outer_optimizer"))
-    rounds = make_rounds(schedule, shared, checks, tuner)
+    rounds = make_rounds(schedule, shared, tuner)
+    vars(rounds).update(_pop_attributes(state, _ROUNDS_KEYS))
     rounds.pending = load_message(convert_message(state.pop("_message"), shared), shared)
     return rounds, state

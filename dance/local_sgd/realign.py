@@ -28,7 +28,6 @@ from dance.local_sgd.model import Survey, Tensors, TrackedModel
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import copy_tensors, is_encodable
-from dance.lowrank.masks import report_masks
 
 _RESUME_REMEDY = (
     "resume all ranks from the same checkpoint; if it was saved after an exception or a signal, load only "
@@ -212,8 +211,6 @@ def _agree_on_masks(shared: SharedModel, reports: list[_Report], own_report: _Re
         new_names = set(own_report.suspects).intersection(*(report.suspects for report in reports))
         new_names -= known_names
         shared.judged_names = frozenset(own_report.suspects)
-    if new_names:
-        report_masks(new_names)
     shared.masked_names = frozenset(known_names | new_names)
 
 
@@ -243,7 +240,6 @@ def _rebuild_start(shared: SharedModel, former_names: Mapping[str, str], new_sta
         shared.reallocate(model.weights() | kept_starts, kept_starts)
     if new_starts:
         copy_tensors({name: shared.tensors[name] for name in new_starts}, new_starts)
-        shared.initial_sample = shared.start.sample()  # later checks measure progress from here
     feedback = shared.options.feedback
     residual_names = {name: former_names[name] for name in former_names if name not in new_starts}
     keeps_all_residuals = residual_names == {name: name for name in old_starts}

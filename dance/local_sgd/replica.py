@@ -116,24 +116,13 @@ class LocalReplica:
             self._run_or_recover(self._rounds.step)
         self._finish_round()
         if schedule.extra_steps and not self._rounds.is_late():
-            self._follow_hand_count(schedule.steps - steps_before)
+            self.hand_count.record_step(schedule.steps - steps_before, schedule.every)
         return schedule.round != round_before
 
     def _get_position(self) -> tuple[int, int, int, bool]:
         """Returns a value that every step changes."""
         schedule = self._schedule
         return schedule.round, schedule.steps, schedule.extra_steps_taken, self._rounds.is_done()
-
-    def _follow_hand_count(self, run_steps: int) -> None:
-        """Records a step in which the run has advanced by ``run_steps``, and warns of a long pause."""
-        self.hand_count.record_step(run_steps, self._schedule.every)
-        if run_steps and self.hand_count.missed_steps > self._schedule.every:
-            _LOG.warning(
-                "node %d makes up %d steps while the others wait, because its loop counts them by hand; "
-                "loop on local.steps to skip them",
-                self.recovery.members.node,
-                self.hand_count.missed_steps,
-            )
 
     def sync(self) -> None:
         """Ends the round, unless regrouping shows that the others have, and waits until all have."""
@@ -408,8 +397,8 @@ class LocalReplica:
         placement.bytes_sent = bytes_sent
         placement.raw_bytes = raw_bytes
         # The weights are set below, so the first step need not compare them with the snapshot.
-        self._rounds.checks.resume_check = None
-        self._rounds.checks.has_stepped = True
+        self._rounds.saved_digests = None
+        self._rounds.has_stepped = True
         tensors = self._model.tensors()
         with self._model.inference_mode():
             if (

@@ -13,10 +13,9 @@ from typing import TypedDict
 
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
-from dance.local_sgd.checks import Checks
+from dance.distributed.model_tensors import digest
 from dance.local_sgd.emergency import EmergencyDetector
 from dance.local_sgd.message import Costs, Message
-from dance.local_sgd.overheads import warn_if_buffers_dominate
 from dance.local_sgd.realign import realign
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
@@ -42,6 +41,8 @@ class Rounds:
     """Runs rounds with fixed settings. To change them, a subclass extends `send`, `on_applied` and `realign`.
 
     Attributes:
+        has_stepped: Whether a step has followed the constructor, or the loading of a snapshot.
+        saved_digests: Until that step, the digests of the weights with which the snapshot was saved.
         pending: The delayed message that is not applied yet.
         before_average: Is called before all parameters are sent without a delay.
         after_round: Is called when the last message of a round was applied.
@@ -49,15 +50,16 @@ class Rounds:
 
     before_average: Callable[[], None] | None = None
 
-    def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
+    def __init__(self, schedule: Schedule, shared: SharedModel) -> None:
         self.schedule = schedule
         self.shared = shared
-        self.checks = checks
+        self.has_stepped = False
+        self.saved_digests: dict[str, int] | None = None
+        self.warns_of_waiting = True
         self.swaps = SwapWatcher(shared.model)
         self.emergencies = EmergencyDetector()
         self.pending: Message | None = None
         self.after_round: Callable[[], None] | None = None
-        self._has_warned_of_buffers = False
         self.costs = Costs(first_step=schedule.steps)
 
     def connect(self) -> None:
@@ -84,15 +86,9 @@ class Rounds:
             schedule.end_round()
         else:
             self.average()
-        self._warn_if_mostly_waiting()
+        if self.warns_of_waiting and self.costs.waits.seconds > _PATIENCE_S:
+            self.warns_of_waiting = not check_waiting(schedule, self.shared.placement, self.costs)
         return True
-
-    def _warn_if_mostly_waiting(self) -> None:
-        """Warns once if this rank mostly waits for messages, unless a tuner chooses the settings."""
-        if self.checks.has_warned_of_waiting or self.checks.automatic:
-            return
-        if self.costs.waits.seconds > _PATIENCE_S:
-            self.checks.has_warned_of_waiting = check_waiting(self.schedule, self.shared, self.costs)
 
     def sync(self) -> None:
         """Ends the round now, with a codec that leaves all ranks with the same model."""
@@ -105,8 +101,6 @@ class Rounds:
             self.receive()
             shared.model.touched.update(name for name in shared.tensors if feedback.has_residual(name))
         self.average(codec)
-        if codec is None:
-            self.checks.warn_about_unsent(shared)  # an ordinary message leaves residuals
 
     def _choose_sync_codec(self) -> Codec | None:
         """Returns the codec of `sync`; None if it sends an ordinary message."""
@@ -119,12 +113,25 @@ class Rounds:
         return to_codec("int8")
 
     def _note_step(self) -> None:
-        """Records which parameters may have changed; the first call also starts the clock and the checks."""
+        """Records which parameters may have changed; the first call also starts the clock."""
         self.shared.model.note_step()
-        if not self.checks.has_stepped:
+        if not self.has_stepped:
+            self.has_stepped = True
             self.costs = Costs(first_step=self.schedule.steps)
-            is_first_of_run = self.schedule.round == 0 and self.schedule.steps_in_round == 0
-            self.checks.inspect_first_step(self.shared, is_first_of_run=is_first_of_run)
+            self._inspect_first_weights()
+
+    def _inspect_first_weights(self) -> None:
+        """Finds out whether the ranks must agree on weights that the program has put in before its loop."""
+        shared = self.shared
+        model = shared.model
+        saved_digests = self.saved_digests
+        self.saved_digests = None
+        if saved_digests is not None:  # the weights of the snapshot need no agreement
+            for name, weight in list(model.loaded.items()):
+                if name not in saved_digests or saved_digests[name] == digest(weight):
+                    del model.loaded[name]
+        elif self.schedule.round == self.schedule.steps_in_round == 0 and not model.loaded:
+            model.is_replaced |= not shared.is_exact() and shared.is_far_from_start()
 
     def average(self, codec: Codec | None = None) -> None:
         """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
@@ -186,10 +193,6 @@ class Rounds:
         """Waits for ``message``, takes its outer step, and records what it has cost."""
         self.shared.apply(message)
         self.costs.waits.add(message.waits)
-        if message.buffers and not self._has_warned_of_buffers:
-            self._has_warned_of_buffers = warn_if_buffers_dominate(
-                message.buffers, self.shared.start.values.numel(), self.shared.options.codec
-            )
         if not message.is_refused and message.samples:  # an empty message has no samples
             self._remember_message(message)
         if message.ends_round and not message.is_refused and self.after_round is not None:

@@ -1,4 +1,4 @@
-"""Keeps the script's own collectives apart from the messages of ``extra_steps``, and finds their deadlocks.
+"""`DeadlockGuard`: finds deadlocks between the script's collectives and the messages of ``extra_steps``.
 
 Ranks take different numbers of extra steps, so one may enter a collective that another would reach only after
 a message of the first. To find that, each rank counts its *uses*: the intervals between two calls of
@@ -27,27 +27,11 @@ _KEY = "dance/local_sgd/blocked"
 _WATCH_S = 1.0  # between two looks at the training thread
 _PATIENCE_S = 2.0  # shorter waits do not use the store
 _POLL_S = 0.001
-_MESSAGE_GROUPS: weakref.WeakKeyDictionary[dist.ProcessGroup, dist.ProcessGroup] = weakref.WeakKeyDictionary()
 _GUARDS: weakref.WeakKeyDictionary[dist.ProcessGroup, DeadlockGuard] = weakref.WeakKeyDictionary()
 
 
 class DeadlockError(DanceError, ValueError):
     """A rank waits in a collective of the script, while another waits for that rank's message."""
-
-
-def get_message_group(group: dist.ProcessGroup) -> dist.ProcessGroup:
-    """Returns a second gloo group of the ranks of ``group``; they make the first call together."""
-    if group not in _MESSAGE_GROUPS:
-        ranks = dist.get_process_group_ranks(group)
-        _MESSAGE_GROUPS[group] = torch_internals.new_group(
-            f"{torch_internals.get_group_name(group)}/local_sgd",
-            {global_rank: rank for rank, global_rank in enumerate(ranks)},
-            backend="gloo",
-            store=torch_internals.get_store(group),
-            timeout=torch_internals.get_timeout(group),
-            members=ranks,
-        )
-    return _MESSAGE_GROUPS[group]
 
 
 def get_guard(script_group: dist.ProcessGroup, message_group: dist.ProcessGroup) -> DeadlockGuard:

@@ -21,6 +21,18 @@ def check_shards(model: TrackedModel, group: dist.ProcessGroup | None) -> None:
             )
 
 
+def check_optimizer(optimizer: object) -> None:
+    """Raises ValueError if ``optimizer`` is sharded over all ranks, as by ZeRO."""
+    if not hasattr(optimizer, "consolidate_state_dict") or not dist.is_initialized():
+        return
+    world = dist.get_world_size()
+    if 1 < world <= getattr(optimizer, "world_size", world):
+        raise ValueError(
+            f"local_sgd: {type(optimizer).__name__} would train each weight on one rank's data, and send all "
+            "weights in every step; use the optimizer that it wraps"
+        )
+
+
 def group_by_sharding(model: TrackedModel, names: Iterable[str]) -> Iterable[list[str]]:
     """Groups the parameters ``names`` by their mesh, and by the dimensions of it that replicate them.
 

@@ -40,10 +40,10 @@ from dance.local_sgd.vectors import (
     split_spans,
     view_spans,
 )
-from dance.local_sgd.warning import warn
 from dance.lowrank.precision import is_fine, refine
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
 
+_MAX_STEP = 0.5  # relative to the norm of the weights
 _COPY_SLACK_NUMEL = 64  # a copy buffer is reused if it exceeds twice the needed size by at most this
 
 
@@ -64,7 +64,6 @@ class Options:
     has_default_outer: bool = False
     sync_codec: Codec | None = None
     low_rank: int | None = None
-    decay: float | None = None
     feedback: ErrorFeedback | None = None
     owns_feedback: bool = False
     low_memory: bool = False
@@ -77,14 +76,12 @@ class SharedModel:
 
     Attributes:
         start: The start as one vector; ``tensors`` are its views, which the outer optimizer changes.
-        initial_sample: A sample of the first start, to measure how far training has moved.
         weight: The factor of this rank's change in the mean; those of all ranks have a mean of 1.
         num_applied: The number of messages applied.
         has_unapplied: Whether the latest message was sent but not applied; its residuals are provisional.
         has_skipped_step: Whether the outer optimizer skipped its last step.
         has_folded_errors: Whether the weights may hold encoding errors.
         resume_point: Digest and step of a loaded start, until the ranks have compared them.
-        has_warned_of_momentum: Whether `check_momentum` has warned.
         masked_names: The parameters that all ranks mask, and send in a fine codec.
         judged_names: Those that this rank has suspected of that, and has reported to the others.
     """
@@ -101,7 +98,6 @@ class SharedModel:
         self.has_unapplied = False
         self.has_skipped_step = False
         self.has_folded_errors = False
-        self.has_warned_of_momentum = False
         self.resume_point: tuple[int, int] | None = None
         self._copy_buffer: torch.Tensor | None = None  # for the weights of a delayed message
         with self.model.inference_mode():
@@ -115,7 +111,6 @@ class SharedModel:
         self.start = Vector.empty(make_full_spans(weights), self.model.device, dtype)
         self.tensors = {name: flat.view(weights[name].shape) for name, flat in self.start.by_name().items()}
         copy_tensors(self.tensors, values)
-        self.initial_sample = self.start.sample()
 
     def reallocate(self, values: Mapping[str, torch.Tensor], kept_starts: Mapping[str, torch.Tensor]) -> None:
         """Makes a start for the model's present parameters, and fills it with ``values``.
@@ -389,7 +384,6 @@ class SharedModel:
         flushes: bool,
     ) -> list[EncodeBuffer]:
         """Returns the buffers in which the all-reduce ``call`` sends ``spans`` with ``codec``."""
-        self.check_momentum(codec)
         uses_residuals = flushes or not isinstance(codec, Uncompressed)  # otherwise they are dropped
         rate = 1.0
         decay = 1.0
@@ -436,16 +430,11 @@ class SharedModel:
     def choose_rate_and_decay(self, codec: Codec) -> tuple[float, float]:
         """Returns the outer learning rate and the residual decay for ``codec``.
 
-        By default the residuals of a sparse codec decay, and a higher rate compensates for the lost part.
+        The residuals of a sparse codec decay, and a higher rate compensates for the lost part.
         """
-        compensates = (
-            isinstance(codec, SPARSE) and self._step_depends_on_codec() and not self.options.folds_errors
-        )
-        decay = self.options.decay
-        if decay is None:
-            decay = choose_decay(codec) if compensates else 1.0
-        if not compensates:
-            return 1.0, decay
+        if not isinstance(codec, SPARSE) or not self._step_depends_on_codec() or self.options.folds_errors:
+            return 1.0, 1.0
+        decay = choose_decay(codec)
         world = self.placement.num_senders()
         if adds_again(codec, world):  # the sum is encoded a second time
             return choose_outer_rate(for_two_hops(codec, world), decay, hops=2), decay
@@ -466,14 +455,14 @@ class SharedModel:
         has_byte_per_element = isinstance(codec, Codec) and codec.packet_nbytes(CHUNK_NUMEL) >= CHUNK_NUMEL
         return has_byte_per_element and not self.options.low_rank and not self._has_momentum()
 
-    def check_momentum(self, codec: object) -> None:
-        """Warns once if ``codec`` is a sparse one and the outer optimizer has momentum."""
-        if self._has_momentum() and isinstance(codec, SPARSE) and not self.has_warned_of_momentum:
-            self.has_warned_of_momentum = True
-            warn(
-                f"{codec} sends its residuals many rounds late, and outer momentum amplifies them: training "
-                "gets worse or diverges; leave outer_optimizer out, or use a dense codec"
-            )
+    def is_far_from_start(self) -> bool:
+        """Returns whether a sample of the weights has moved farther than one step of any optimizer would."""
+        start = self.start.sample()
+        weights = self.model.sample()
+        if start.shape != weights.shape:
+            return False
+        distance = (weights - start).norm()
+        return bool(distance.isfinite() and distance > _MAX_STEP * start.norm() > 0.0)
 
     def apply(self, message: Message) -> None:
         """Waits for ``message`` and completes its outer step, unless the ranks' notes differed (refused).

@@ -20,14 +20,12 @@ from dance.distributed.group import get_group_and_state
 from dance.distributed.hierarchy import GroupLike, Sites, process_group
 from dance.distributed.settings_check import GroupGather, check_same, gather_settings
 from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, count_groups, get_store
-from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.shards import check_shards
-from dance.local_sgd.warning import warn
 
 _PATIENCE_S = 20.0  # wait for the other ranks of a site, which have just built their DDP modules together
-_NUM_MEETINGS: Counter[Sites] = Counter()  # calls of `_all_take_part`, each of which needs new keys
+_NUM_MEETINGS: Counter[Sites] = Counter()  # calls of `_check_all_take_part`, each of which needs new keys
 _POLL_S = 0.02
 
 
@@ -63,17 +61,14 @@ def find_placement(
         placement.all_on_gpus = all(report["gpu"] for report in reports)
         placement.bytes_sent += check_same("local_sgd", settings, torch_group, model.device)
         sites, placement.sharded = _join_sites([report["site"] for report in reports], ranks)
-    models_form_sites = sites is not None
-    if sites is not None and not placement.sharded:
-        has_one_rank_per_site = len(sites) == len(ranks)
-        if has_one_rank_per_site and not _all_take_part(sites):
-            sites = None
+    if sites is not None and not placement.sharded and len(sites) == len(ranks):
+        _check_all_take_part(sites)
     if hierarchical:
         # Without sites of the models, it takes the rows of a mesh given as `group`, or torchrun's machines.
         placement.divide(group if sites is None else sites)
     check_shards(model, placement.group)  # ranks that average together must hold the same shard
     _copy_from_first_rank(placement)
-    return placement, models_form_sites
+    return placement, sites is not None
 
 
 def _copy_from_first_rank(placement: Placement) -> None:
@@ -95,7 +90,7 @@ def _find_model_site(model: TrackedModel) -> _ModelSite | None:
     mesh = _find_largest_mesh(model)
     if mesh is not None:
         return _ModelSite(ranks=mesh.mesh.flatten().tolist(), sharded=True)
-    ddp = _find_ddp(model)
+    ddp = _find_ddp(model, with_frozen=count_groups() > 1)
     if ddp is not None:
         return _ModelSite(ranks=dist.get_process_group_ranks(ddp.process_group), sharded=False)
     return None
@@ -107,7 +102,7 @@ def find_model_groups(model: TrackedModel) -> list[dist.ProcessGroup]:
     if mesh is not None:
         groups = mesh.get_all_groups()
     else:
-        ddp = _find_ddp(model)
+        ddp = _find_ddp(model, with_frozen=count_groups() > 1)
         groups = [] if ddp is None else [ddp.process_group]
     return [group for group in groups if group.size() > 1]
 
@@ -118,34 +113,55 @@ def _find_largest_mesh(model: TrackedModel) -> DeviceMesh | None:
     return max(meshes, key=DeviceMesh.size, default=None)
 
 
-def _find_ddp(model: TrackedModel) -> DistributedDataParallel | None:
-    """Returns the DDP module that reduces the model's gradients: one within it, or else one around it."""
-    # The chain is lazy, so the slow search for all DDP modules of the process runs only if it is needed.
-    has_subgroups = count_groups() > 1  # without one, DDP forms no site
-    modules = chain((module for _, module in model.modules()), all_ddp_modules(with_frozen=has_subgroups))
-    return checks.find_ddp(modules, model.trained.values())
+def _find_ddp(model: TrackedModel, *, with_frozen: bool) -> DistributedDataParallel | None:
+    """Returns the DDP module that reduces the model's gradients: one within it, or else one around it.
 
-
-def _all_take_part(sites: Sites) -> bool:
-    """Returns whether all ranks of ``sites`` make a `LocalSGD`, and warns if not; all get the same answer.
-
-    A program may average at one rank of each site only, and copy the result within the site by itself.
+    ``with_frozen`` also searches what `gc.freeze` has hidden. Only DDP in a subgroup can form a site.
     """
+    param_ids = {id(param) for param in model.trained.values()}
+    # The chain is lazy, so the slow search for all DDP modules of the process runs only if it is needed.
+    for module in chain((module for _, module in model.modules()), all_ddp_modules(with_frozen=with_frozen)):
+        if not isinstance(module, DistributedDataParallel) or "forward" in vars(module):
+            continue  # a forward set on the instance bypasses DDP
+        reduces_grads = getattr(module, "require_forward_param_sync", False)  # False after no_sync
+        if reduces_grads and any(id(param) in param_ids for param in module.parameters()):
+            return module
+    return None
+
+
+def check_replicas(placement: Placement, *, is_tuned: bool) -> None:
+    """Raises ValueError if a DDP module whose ranks form no site conflicts with local SGD."""
+    ddp = _find_ddp(placement.model, with_frozen=False)
+    if ddp is None:
+        return
+    replicas = set(dist.get_process_group_ranks(ddp.process_group)) - {dist.get_rank()}
+    peers = set(dist.get_process_group_ranks(placement.group or dist.group.WORLD)) - {dist.get_rank()}
+    if peers and peers <= replicas:
+        raise ValueError(
+            "local_sgd: DistributedDataParallel sends all gradients between the same ranks in every step; do "
+            "not wrap the model, or with a trainer call dance.integrations.attach(trainer, every=...)"
+        )
+    if is_tuned and replicas and replicas.isdisjoint(peers):
+        raise ValueError(
+            "local_sgd: with every='auto' each DDP replica would choose its own interval, and they would "
+            "drift apart; make LocalSGD after wrapping the model, and leave hierarchical=True"
+        )
+
+
+def _check_all_take_part(sites: Sites) -> None:
+    """Raises ValueError unless all ranks of ``sites`` make a `LocalSGD`, for whose groups they are needed."""
     _NUM_MEETINGS[sites] += 1
     store = PrefixStore(f"dance/local_sgd/{sites}/{_NUM_MEETINGS[sites]}", get_store())
     store.set(str(dist.get_rank()), "")
     keys = [str(rank) for rank in chain(*sites)]
     deadline_s = time.monotonic() + _PATIENCE_S
-    while not store.check(keys) and not store.check(["all"]) and time.monotonic() < deadline_s:
+    while not store.check(keys):
+        if time.monotonic() > deadline_s:
+            raise ValueError(
+                f"local_sgd: not all ranks of the sites {sites} made a LocalSGD within {_PATIENCE_S:g} s; "
+                "make one at all ranks, or pass hierarchical=False"
+            )
         time.sleep(_POLL_S)
-    verdict = store.compare_set("all", "", str(store.check(keys)))  # the first rank here decides for all
-    if verdict == b"True":
-        return True
-    warn(
-        f"not all ranks of the sites {sites} made a LocalSGD within {_PATIENCE_S:g} s, so each "
-        "that did sends the whole model; make one at all ranks, or pass hierarchical=False"
-    )
-    return False
 
 
 def _join_sites(model_sites: Sequence[_ModelSite | None], ranks: Sequence[int]) -> tuple[Sites | None, bool]:

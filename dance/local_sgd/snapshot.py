@@ -18,9 +18,8 @@ from dance.base.snapshot import (
 from dance.codecs import feedback as error_feedback
 from dance.distributed.device_packets import coding_device
 from dance.distributed.model_tensors import digest, get_real_values
-from dance.local_sgd.checks import Resumed
 from dance.local_sgd.message_state import MessageState, load_message, save_message
-from dance.local_sgd.migration import complete_snapshot, convert_snapshot
+from dance.local_sgd.migration import convert_message, convert_snapshot
 from dance.local_sgd.model import Tensors, TrackedModel, strip_wrappers
 from dance.local_sgd.rounds import Progress, Rounds
 from dance.local_sgd.shared_model import SharedModel
@@ -36,7 +35,6 @@ class _WeightsSummary(TypedDict, total=False):
     """Lets a resumed run tell whether its model holds the weights that this rank had."""
 
     digests: dict[str, int]
-    sample: torch.Tensor
     swap: SwapState  # only if the weights were swapped
 
 
@@ -51,7 +49,6 @@ class _Snapshot(Progress, total=False):
     bytes_sent: int
     raw_bytes: int
     start: Tensors
-    origin: torch.Tensor  # a sample of the run's first start
     weights: _WeightsSummary
     whole_tensors: bool  # whether delayed messages never split a tensor
     folded: bool  # whether the weights may hold encoding errors
@@ -89,7 +86,6 @@ def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
         "bytes_sent": placement.bytes_sent,
         "raw_bytes": placement.raw_bytes,
         "start": clone_tensors(shared.tensors),
-        "origin": shared.initial_sample.clone(),
         "weights": _describe_weights(rounds),
         "whole_tensors": schedule.whole_tensors,
         "folded": shared.has_folded_errors,
@@ -106,14 +102,12 @@ def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
 
 def _describe_weights(rounds: Rounds) -> _WeightsSummary:
     """Returns the summary of this rank's weights; a snapshot does not hold the weights themselves."""
-    model = rounds.shared.model
-    resume_check = rounds.checks.resume_check
-    if resume_check is not None:  # no step was taken since a snapshot was loaded
-        return {"digests": dict(resume_check.saved), "sample": resume_check.saved_sample.clone()}
+    if rounds.saved_digests is not None:  # no step was taken since a snapshot was loaded
+        return {"digests": dict(rounds.saved_digests)}
     swap = rounds.swaps.state_dict()
     if swap is not None:  # the program may resume with the swapped weights or with the trained ones
-        return {"digests": {}, "sample": model.sample(), "swap": swap}
-    return {"digests": _digest_weights(model), "sample": model.sample()}
+        return {"digests": {}, "swap": swap}
+    return {"digests": {name: digest(weight) for name, weight in rounds.shared.model.weights().items()}}
 
 
 def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
@@ -140,14 +134,15 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
             shared.reallocate(state["start"], kept_starts={})
         copy_tensors(shared.tensors, state["start"])
         shared.outer_optimizer.load_state_dict(state["outer_optimizer"])
-        state = cast(_Snapshot, complete_snapshot(state, shared))
-        rounds.pending = load_message(state["message"], shared)
+        rounds.pending = load_message(convert_message(state["message"], shared), shared)
     _load_counters(rounds, state)
 
     model.touched = set(state["trained"])
     model.loaded = {}  # forgets which weights the program has loaded into the model so far
     model.is_replaced = state.get("replaced", False)
-    _prepare_resume_check(rounds, state["weights"])
+    rounds.swaps.load_state_dict(state["weights"].get("swap"))
+    rounds.saved_digests = state["weights"]["digests"]  # the program may load the model until its next step
+    rounds.has_stepped = False
 
 
 def load_if_outdated(rounds: Rounds, state_dict: Mapping[str, Any]) -> bool:
@@ -165,19 +160,6 @@ def load_if_outdated(rounds: Rounds, state_dict: Mapping[str, Any]) -> bool:
     shared.placement.bytes_sent = int(state["bytes_sent"])
     shared.placement.raw_bytes = int(state["raw_bytes"])
     return True
-
-
-def _prepare_resume_check(rounds: Rounds, summary: _WeightsSummary) -> None:
-    """Makes the next step compare the model with ``summary``; the program may load the model until then."""
-    model = rounds.shared.model
-    rounds.swaps.load_state_dict(summary.get("swap"))
-    rounds.checks.has_stepped = False
-    rounds.checks.resume_check = Resumed(
-        saved=summary["digests"],
-        saved_sample=summary["sample"].cpu(),
-        found=_digest_weights(model),
-        found_sample=model.sample(),
-    )
 
 
 def _move_to_coding_device(feedback_state: Mapping[str, Any]) -> dict[str, Any]:
@@ -217,7 +199,6 @@ def _load_counters(rounds: Rounds, state: _Snapshot) -> None:
     shared = rounds.shared
     shared.num_applied = int(state["landed"])
     shared.has_folded_errors = state["folded"]
-    shared.initial_sample = state["origin"].cpu()
     # Before their next message the ranks compare this, to detect snapshots of different moments.
     shared.resume_point = (digest(shared.start.values), schedule.steps_in_round)
 
@@ -226,11 +207,6 @@ def _load_counters(rounds: Rounds, state: _Snapshot) -> None:
     placement.bytes_sent = int(state["bytes_sent"]) + placement.copied_nbytes
     placement.raw_bytes = int(state["raw_bytes"])
     placement.copied_nbytes = 0
-
-
-def _digest_weights(model: TrackedModel) -> dict[str, int]:
-    """Returns a hash of each trained parameter."""
-    return {name: digest(weight) for name, weight in model.weights().items()}
 
 
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
@@ -243,7 +219,7 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     state = reshard_snapshots(states, rank, world, "feedback", _reshard_feedback)
     if len(states) != world:  # like the model, these entries belong to one former rank
         former_state = unwrap_snapshot(states[rank % len(states)])
-        for key in ("message", "weights", "replaced", "shard", "start", "origin", "outer_optimizer"):
+        for key in ("message", "weights", "replaced", "shard", "start", "outer_optimizer"):
             if key in former_state:
                 state[key] = former_state[key]
     return state

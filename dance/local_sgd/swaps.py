@@ -10,21 +10,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TypedDict
-from weakref import WeakSet
 
 import torch
 
 from dance.distributed.model_tensors import get_real_values
 from dance.local_sgd.model import Tensors, TrackedModel
-from dance.local_sgd.overheads import warn_if_sharded
-from dance.local_sgd.warning import warn
+from dance.local_sgd.shards import check_optimizer
 from dance.step_hooks import observe_optimizers, stop_observing
 
 _MAX_PROBED_TENSORS = 24
 _PROBES_PER_TENSOR = 32
 _SWAPPED_SHARE = 0.05  # of the probes; if fewer change, the program has only clipped some weights
 _JUMP_STEPS = 5.0  # a change of this many times the latest step is not part of training
-_SWAPS_UNTIL_WARNING = 3
 
 
 class SwapState(TypedDict):
@@ -57,7 +54,6 @@ class SwapWatcher:
     def __init__(self, model: TrackedModel) -> None:
         self._model = model
         self._optimized_ids: set[int] = set()
-        self._optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
         # The weights and `TrackedModel.loaded` after the latest step; no probes while the next is under way.
         self._learned_probes: _Probes | None = None
         self._loaded_weights: Tensors = {}
@@ -66,7 +62,6 @@ class SwapWatcher:
         # After a swap: the weights from which training can go on with compressed messages.
         self._expected_probes: _Probes | None = None
         self._has_averaged_swap = False  # since the latest step
-        self._num_averaged_swaps = 0
         observe_optimizers(self)  # `LocalSGD` is not told which ones train its model
 
     def close(self) -> None:
@@ -109,7 +104,6 @@ class SwapWatcher:
         elif self.find_swap():
             self._model.is_replaced = True
             self._has_averaged_swap = True
-            self._count_averaged_swap()
         else:
             self._check_restored()
 
@@ -128,9 +122,7 @@ class SwapWatcher:
         if param_ids.isdisjoint(map(id, self._model.trained.values())):
             return
         self._optimized_ids |= param_ids
-        if optimizer not in self._optimizers:
-            self._optimizers.add(optimizer)
-            warn_if_sharded(optimizer)
+        check_optimizer(optimizer)
         if self._learned_probes is not None and self._expected_probes is None:
             present_probes = self._probe(self._learned_probes.names)
             if present_probes is not None and self._has_jumped(self._learned_probes, present_probes):
@@ -177,16 +169,6 @@ class SwapWatcher:
                 # load_state_dict has only put the learned weights back, so the ranks need not compare them.
                 model.loaded = dict(self._loaded_weights)
         self._expected_probes = None
-
-    def _count_averaged_swap(self) -> None:
-        """Counts an uncompressed average of swapped weights, and warns once if they recur."""
-        self._num_averaged_swaps += 1
-        if self._num_averaged_swaps == _SWAPS_UNTIL_WARNING:
-            warn(
-                "for the third time the ranks average weights that the program has swapped in, such as a "
-                "moving average or those of optimizer.eval(). Each time costs up to 8 bytes per parameter; "
-                "call sync() or wait_for_everyone() before the swap instead, or evaluate less often"
-            )
 
     def _measure_change_since(self, probes: _Probes) -> float:
         """Returns the share of ``probes`` that differ from the present weights."""

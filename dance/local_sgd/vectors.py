@@ -15,7 +15,7 @@ from dance.plan import Span
 Spans = dict[str, Span]
 """Maps tensor names to ranges of their elements, in row-major order."""
 
-SAMPLE_NUMEL = 1 << 12  # size of the samples of weights on which warnings are based
+SAMPLE_NUMEL = 1 << 12  # size of a sample of the weights
 
 
 def make_full_spans(tensors: Mapping[str, torch.Tensor]) -> Spans:

@@ -18,4 +18,5 @@ Nothing here is public. Start with ``algorithm.py``, which has the whole method.
     tiles, planner, budget        the state of tiles, the plans of messages, and each tensor's share
     rate_choice, worth, outlook   the automatic setting, and what the model allows it to choose
     peers, moves, precision       the other ranks, the steps of the look-ahead, and fine codecs
+    migration                     the snapshots of earlier releases
 """

@@ -7,7 +7,6 @@ gradients are discarded *habitually*: at intervals of at most `HABIT_PASSES` ave
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Collection, Iterable, Mapping
 from typing import TypedDict
@@ -21,7 +20,6 @@ from dance.lowrank.moves import get_local_weights
 from dance.step_hooks import WeakHook, observe_optimizers, register_inner_post_hook, stop_observing
 
 HABIT_PASSES = 32
-_LOG = logging.getLogger("dance.lowrank")
 
 
 class DiscardSnapshot(TypedDict):
@@ -55,11 +53,13 @@ class DiscardWatch:
     Attributes:
         unstepped: The parameters with an averaged gradient that no optimizer has stepped.
         habitual: Those that need a fine codec.
+        last_names: Those of the last averaged pass; none once an update by hand has cleared any.
     """
 
     def __init__(self) -> None:
         self.unstepped: set[str] = set()
         self.habitual: set[str] = set()
+        self.last_names: set[str] = set()
         self._params: dict[str, Tensor] = {}
         self._names: dict[int, str] = {}  # by id, since to hash a tensor is slow
         self._optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
@@ -68,7 +68,6 @@ class DiscardWatch:
         self._ownerless: set[str] = set()  # that were cleared before any optimizer of theirs was known
         self._ages: dict[str, int] = {}  # the passes since the latest discard
         self._checked_pass: int | None = None
-        self._has_reported = False
         self._patches = PatchSet()
 
     def bind(self, params: Mapping[str, Tensor], optimizers: Iterable[Optimizer]) -> None:
@@ -132,9 +131,17 @@ class DiscardWatch:
             if self._are_cleared(names):
                 self._discarded |= names
                 self.unstepped -= names
-        if remaining and all(self._params[name].grad is None for name in remaining):
+        is_missing = [self._params[name].grad is None for name in remaining]
+        if remaining and all(is_missing):
             self._ownerless |= remaining
             self.unstepped -= remaining
+        elif remaining and self.is_accumulating and (any(is_missing) or self._are_cleared(remaining)):
+            self.last_names = set()  # an update by hand may clear only some gradients, or leave zeros
+
+    @property
+    def is_accumulating(self) -> bool:
+        """Whether this pass adds to the gradients of the last averaged one: none was stepped or cleared."""
+        return bool(self.last_names) and self.last_names <= self.unstepped
 
     def _are_cleared(self, names: Iterable[str]) -> bool:
         with torch._C.DisableTorchFunctionSubclass():  # this is no reading by the script
@@ -146,6 +153,7 @@ class DiscardWatch:
         self._accumulated.difference_update(names)
         self._accumulated.update(self.unstepped.intersection(names))
         self.unstepped.update(names)
+        self.last_names = set(names)
 
     def forget(self) -> None:
         """Notes that the residuals are again as they were before the unstepped passes."""
@@ -167,16 +175,6 @@ class DiscardWatch:
         self._ages.update(dict.fromkeys(discarded, 0))
         return discarded
 
-    def report(self) -> None:
-        """Logs once what a habit costs; call it if the codec is coarse."""
-        if self.habitual and not self._has_reported:
-            self._has_reported = True
-            _LOG.warning(
-                "dance: averaged gradients of %r are often cleared without an optimizer step, so they travel "
-                "in int8. To send fewer bytes, run passes that are not stepped under no_sync()",
-                min(self.habitual),
-            )
-
     def state_dict(self, *, was_finite: bool) -> DiscardSnapshot | None:
         """Returns None if there is nothing to save. No checkpoint has gradients, so unstepped ones count."""
         owned = {name for optimizer in list(self._optimizers) for name in self._list_names(optimizer)}
@@ -193,6 +191,7 @@ class DiscardWatch:
         if snapshot is None:
             snapshot = DiscardSnapshot(discarded=[], habitual=[], ages={})
         self.forget()
+        self.last_names = set()
         self._discarded = set(snapshot["discarded"])
         self.habitual = set(snapshot["habitual"])
         self._ages = dict(snapshot["ages"])

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from dance.base.patching import PatchSet
+from dance.lowrank.migration import convert_look_ahead
 from dance.lowrank.moves import BufferedStep, MixedStep
 from dance.lowrank.rollback import Trail
 from dance.lowrank.settings import choose_encoding
@@ -45,11 +46,11 @@ _MAX_MIXED_SHARE = 0.75  # taking a larger share out of the momentum again would
 _FADE_DECAY = 0.9  # for optimizers other than Adam
 
 
-class LookAheadSnapshot(TypedDict, total=False):
-    """Version 0.6 stored offsets instead. They were no part of its weights, and are ignored."""
+class LookAheadSnapshot(TypedDict):
+    """The entries of `LookAhead.state_dict`."""
 
     updates: dict[str, torch.Tensor]  # by parameter name
-    rates: dict[str, float]  # the learning rates of these updates; not in version 0.7
+    rates: dict[str, float]  # the learning rates of these updates
     ages: dict[str, int]  # by the name of a group's first parameter
 
 
@@ -343,12 +344,12 @@ class LookAhead:
 
     def state_dict(self) -> LookAheadSnapshot:
         """Returns a snapshot with copies of the last updates, on the CPU. Adam has none."""
-        snapshot: LookAheadSnapshot = {"updates": {}, "ages": {}}
+        snapshot: LookAheadSnapshot = {"updates": {}, "rates": {}, "ages": {}}
         for follower in (*self._followers.values(), self._loaded):
             for name, update in follower.updates.items():
                 snapshot["updates"][name] = update.to("cpu", copy=True)
                 if name in follower.rates:
-                    snapshot.setdefault("rates", {})[name] = follower.rates[name]
+                    snapshot["rates"][name] = follower.rates[name]
             snapshot["ages"].update(follower.ages)
         return snapshot
 
@@ -356,12 +357,11 @@ class LookAhead:
         """Continues from ``snapshot``; without one, the weights count as the optimizer's own."""
         for follower in self._followers.values():
             follower.forget()
-        if snapshot is None or self.length == 0:
-            snapshot = {}
-        updates = {name: update.clone() for name, update in snapshot.get("updates", {}).items()}
-        self._loaded = _Follower(
-            updates=updates, rates=dict(snapshot.get("rates", {})), ages=dict(snapshot.get("ages", {}))
-        )
+        self._loaded = _Follower()
+        if snapshot is not None and self.length != 0:
+            state: LookAheadSnapshot = convert_look_ahead(snapshot)
+            updates = {name: update.clone() for name, update in state["updates"].items()}
+            self._loaded = _Follower(updates=updates, rates=dict(state["rates"]), ages=dict(state["ages"]))
 
 
 def _list_params(optimizers: Iterable[Optimizer]) -> set[torch.Tensor]:

@@ -5,9 +5,6 @@ Zeros alone are no sign, because a ReLU and an embedding leave them too.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection
-
 import torch
 from torch import Tensor
 
@@ -47,12 +44,3 @@ def is_pruned(weights: Tensor, grad: Tensor | None = None) -> bool:
 def take_sample(values: Tensor) -> Tensor:
     """Returns evenly spaced elements. The stride is odd, so that it seldom stays in one column."""
     return values.flatten()[:: (values.numel() // _SAMPLED_NUMEL) | 1]
-
-
-def report_masks(names: Collection[str]) -> None:
-    logging.getLogger("dance.lowrank").warning(
-        "dance: the gradients of %d parameters, such as %r, seem to be masked, so they travel in int8, which "
-        "keeps their zeros. A mask that is applied after backward() costs no bytes",
-        len(names),
-        min(names),
-    )

@@ -7,10 +7,8 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from dance.bandwidth.reading import Reading
 from dance.base.transcript import announce
 from dance.base.write_text import format_seconds
-from dance.distributed.meters import GroupLink
 from dance.pace.clock import StepClock, Times
 
 # A lone machine can also take more steps with a smaller batch: in `benchmarks.lowrank.wall_time`, twice the
@@ -24,11 +22,12 @@ GRADIENT_SHARE = 0.9
 _LOG = logging.getLogger("dance.pace")
 _SETTLED_STEPS = 12  # DDP has regrouped its buckets, and the setting has followed the link
 _REPORTED_STEPS = 32
-_STEPS_PER_READING = 16
 _COMPUTE_PER_WAIT = 3  # at which the advice aims
 _MIN_IMBALANCE = 1.3  # of two members' times; shared processors vary by less
-_LOCAL_SGD_PARTS = 5  # of the model, which travel in turn at one bit per parameter
-_LOCAL_SGD_ROUND_TRIPS = 2
+_LOCAL_SGD = (
+    'replace DDP and attach by local = dance.local_sgd.LocalSGD(model, every="auto", codec="auto"), and call '
+    "local.step() after each optimizer.step(); for a trainer, pass these options to dance.integrations.attach"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,16 +37,12 @@ class Team:
     Attributes:
         size: Their number.
         member: What each of them is, such as "machine".
-        numel: The parameters whose gradients one of them sends.
-        link: Between them.
         is_speaker: Whether this rank prints the lines.
         shares: By node, if they may differ; then ``node`` is this one.
     """
 
     size: float
     member: str
-    numel: int
-    link: GroupLink
     is_speaker: bool
     shares: Mapping[int, Share] = field(default_factory=dict)
     node: int = 0
@@ -77,7 +72,6 @@ class Pace:
         self.clock = StepClock()
         self.team: Team | None = None
         self.is_late = False
-        self._reading: Reading | None = None  # at the end, the process group may be gone
         self._settled = Times()
         self._steps_at_end = 0
         self._team_size = 1.0  # in the latest step
@@ -95,8 +89,6 @@ class Pace:
         totals = self.clock.totals
         if not self.reports or self.team is None:
             return
-        if totals.steps % _STEPS_PER_READING == 0:
-            self._reading = self.team.link.read()
         if totals.steps == _SETTLED_STEPS:
             self._settled = totals
         elif totals.steps == _REPORTED_STEPS:
@@ -135,7 +127,7 @@ class Pace:
 
     def _say(self, when: str, times: Times) -> None:
         if self.team is not None and self.team.is_speaker:
-            line = format_pace(times, self.team, self._reading, is_late=self.is_late)
+            line = format_pace(times, self.team, is_late=self.is_late)
             announce(_LOG, f"{when}, {line}")
 
 
@@ -154,7 +146,7 @@ def _estimate_progress(times: Times, team: Team) -> float:
     return GRADIENT_SHARE * worth * _compute_speedup(times, team)
 
 
-def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: bool = False) -> str:
+def format_pace(times: Times, team: Team, *, is_late: bool = False) -> str:
     """Returns the sentences about some steps, with remedies if the link holds them back."""
     compute_s = times.compute_s / times.steps
     wait_s = times.wait_s / times.steps
@@ -171,12 +163,11 @@ def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: b
         wait_s = max(0.0, wait_s - idle_s)
     if compute_s == 0.0 or not (is_late or compute_s < wait_s):
         return line
-    local_sgd = _format_local_sgd(team, reading, compute_s, wait_s)
     if wait_s <= compute_s:
-        return f"{line}. On such a slow link local SGD may reach a loss sooner: {local_sgd}"
+        return f"{line}. On such a slow link local SGD may reach a loss sooner: {_LOCAL_SGD}"
     accumulation = math.ceil(_COMPUTE_PER_WAIT * wait_s / compute_s)
     remedy = f"accumulate {accumulation} times as many batches per step under no_sync()"
-    return f"{line}. Waiting dominates: {remedy}, or {local_sgd}"
+    return f"{line}. Waiting dominates: {remedy}, or {_LOCAL_SGD}"
 
 
 def _judge_progress(times: Times, team: Team) -> Iterator[str]:
@@ -211,19 +202,4 @@ def _format_balance(team: Team) -> str:
     return (
         f"Node {slowest} holds up the others, since it computes for {format_seconds(times_s[slowest])}: "
         f"accumulate {', and '.join(remedies)}"
-    )
-
-
-def _format_local_sgd(team: Team, reading: Reading | None, compute_s: float, wait_s: float) -> str:
-    """Returns the calls of local SGD with the shortest delay that hides its messages."""
-    part_s = wait_s
-    if reading is not None:
-        part_nbytes = team.numel / 8 / _LOCAL_SGD_PARTS * 2 * (team.size - 1) / team.size
-        part_s = _LOCAL_SGD_ROUND_TRIPS * reading.latency_s + reading.predict_transfer_s(part_nbytes)
-    delay = math.ceil(part_s / compute_s) or 1
-    options = f'every={_LOCAL_SGD_PARTS * delay}, delay={delay}, codec="eden:bits=1"'
-    return (
-        f"replace DDP and attach by local = dance.local_sgd.LocalSGD(model, {options}), and call "
-        "local.step() after each optimizer.step(); for a trainer, "
-        f"dance.integrations.attach(trainer, {options})"
     )

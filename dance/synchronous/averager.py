@@ -19,8 +19,7 @@ from torch import Tensor
 from dance.codecs import Uncompressed
 from dance.distributed.request import FLOATS
 from dance.lowrank.discards import HABIT_PASSES
-from dance.lowrank.masks import is_masked, report_masks
-from dance.lowrank.precision import is_fine
+from dance.lowrank.masks import is_masked
 from dance.lowrank.reducer import ReducerSnapshot
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import Compression, GradientCodec, Vector
@@ -58,7 +57,6 @@ class GradientAverager:
         self._idle_rounds: dict[str, int] = {}
         self._fine_rounds = 0  # that are left
         self._masked_names: set[str] = set()  # in the last round
-        self._has_reported_masks = False
         self._total_weight = 1.0  # of the last round
         self._vector: Vector | None = None
         self.used_names: set[str] = set()
@@ -147,7 +145,7 @@ class GradientAverager:
         self._fine_rounds = max(self._fine_rounds - 1, int(num_habits > 0))
         self._masked_names = set(masked_names)
         if masked_names:
-            self._note_masks(masked_names)
+            self._fine_rounds = HABIT_PASSES
         if masked_names and is_coarse:
             self.is_complete = False
             self._restore_gradients(masked_names, copies)
@@ -166,12 +164,6 @@ class GradientAverager:
             ):
                 suspects[name] = grad
         return suspects
-
-    def _note_masks(self, names: Collection[str]) -> None:
-        self._fine_rounds = HABIT_PASSES
-        if not self._has_reported_masks and not is_fine(self.compression.settings):
-            self._has_reported_masks = True
-            report_masks(names)
 
     def _restore_gradients(self, names: Collection[str], copies: Mapping[str, Tensor]) -> None:
         """Gives ``names`` this rank's gradients back, for a round that is repeated."""

@@ -229,8 +229,6 @@ class Lockstep:
         discards = self._discards[name]
         averager.clear_residuals(discards.begin_pass(was_finite=name not in self._nonfinite_groups))
         has_habit = bool(discards.habitual) and not is_fine(averager.compression.settings)
-        if has_habit:
-            discards.report()
         averager.follow_loss_scale(state.read_loss_scale())
         is_routine = name not in self._averaged_groups
         self._averaged_groups.add(name)

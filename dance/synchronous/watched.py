@@ -6,20 +6,15 @@ A script that calls `WatchedLockstep.average_now` chooses these moments itself, 
 from __future__ import annotations
 
 import logging
-import warnings
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-
-import torch
 
 from dance.synchronous.gradient_watch import GradientWatch
 from dance.synchronous.lockstep import Contribution, Lockstep
 from dance.synchronous.training_state import TrainingState, list_params
 
 _LOG = logging.getLogger("dance.synchronous")
-_WATCHED_ROUNDS = 64
-_MIN_STEPS_PER_ROUND = 0.6
 
 
 class WatchedLockstep(Lockstep):
@@ -36,7 +31,6 @@ class WatchedLockstep(Lockstep):
             for name, averager in state.averagers.items()
         }
         self.num_rounds: Counter[str] = Counter()
-        self._num_steps: Counter[str] = Counter()  # that have used a new round
         self._rounds_at_step: dict[tuple[int, str], int] = {}  # by optimizer and group
         self._reported_habits: set[str] = set()
         self._row: Sequence[float] = ()
@@ -91,40 +85,19 @@ class WatchedLockstep(Lockstep):
         watch = self._watches[name]
         if watch.has_missed_change():
             self._report("TorchScript or an extension has changed gradients before they were averaged")
-        if torch.compiler.is_compiling():
-            self._report("a function that reads the gradients first is compiled anew in every step")
         round_ = self.average(name, watch.settle(), Contribution(weight=self._weight, row=self._row))
         if round_ is None:
             return
         self._spoiled_groups.discard(name)
         if round_.stats.found_nonfinite():
             self._spoiled_groups.add(name)
-        averaged_params = self.state.averagers[name].averaged_params.values()
-        watch.keep_placeholders(averaged_params)
+        watch.keep_placeholders(self.state.averagers[name].averaged_params.values())
         self.num_rounds[name] += 1
-        sharers = [params for params, names in zip(self._params, self._groups, strict=True) if name in names]
-        idle_params = set(self.state.averagers[name].active_params.values()).difference(averaged_params)
-        has_idle_sharer = any(
-            params & idle_params and params.isdisjoint(averaged_params) for params in sharers
-        )
-        if averaged_params and has_idle_sharer:
-            self._report("optimizers step in turn, but every round sends the gradients of all of them")
-        self._warn_about_unused_rounds(name)
 
     def _report(self, habit: str) -> None:
         if habit not in self._reported_habits:
             self._reported_habits.add(habit)
             _LOG.warning("dance: %s%s", habit, self.state.advice)
-
-    def _warn_about_unused_rounds(self, name: str) -> None:
-        is_wasteful = self._num_steps[name] < _MIN_STEPS_PER_ROUND * _WATCHED_ROUNDS
-        if self._is_watching and self.num_rounds[name] == _WATCHED_ROUNDS and is_wasteful:
-            warnings.warn(
-                f"attach: the gradients of {name} were read, and so averaged, {_WATCHED_ROUNDS} times for "
-                f"{self._num_steps[name]} steps. That costs round trips and bytes. "
-                "Clip and log only those of the optimizer that steps next",
-                stacklevel=2,
-            )
 
     def _prepare_step(self, index: int) -> None:
         """Averages the optimizer's gradients, unless the script has. A rank without any takes part too."""
@@ -133,7 +106,6 @@ class WatchedLockstep(Lockstep):
                 self._average_unread(index, name)
             elif index not in self._averaged_optimizers:
                 self._average_late(name, f"the script has not averaged {name} itself, so its gradients")
-            self._num_steps[name] += 1
             if name in self._spoiled_groups and not getattr(self.state.optimizers[index], "found_inf", False):
                 self._report(
                     f"a gradient of {name} was not finite, so compression has made all of them NaN, and "

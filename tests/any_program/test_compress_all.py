@@ -580,12 +580,3 @@ def test_unsafe_rules_are_refused(rules: dict[str, Any], message: str) -> None:
 def test_a_warning_says_whether_this_torch_cannot_compress_sums(recwarn):
     compress_all().undo()
     assert any("sums stay uncompressed" in str(each.message) for each in recwarn) != can_read_reduce_op()
-
-
-@pytest.mark.medium
-def test_fewer_than_eight_bits_for_pairs_warn() -> None:
-    with pytest.warns(UserWarning, match=r"4\.1 bits .* 'fp8'"):
-        compress_all(sums="none", pairs="int4").undo()
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
-        compress_all(sums="none", pairs="fp8").undo()

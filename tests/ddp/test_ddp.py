@@ -9,6 +9,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -18,7 +19,9 @@ from processes import HANGS_S, run_ranks
 from torch.nn.parallel import DistributedDataParallel
 
 import dance
+from dance.base.snapshot import unwrap_snapshot
 from dance.ddp import CompressionState, PowerSGD
+from dance.ddp.hook import compress_hook
 from dance.distributed.group import get_group_and_state
 from dance.policy import Fixed, PerLayer
 from dance.policy.log import CallLog
@@ -136,7 +139,7 @@ def _near(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor], bou
     return all(float((found[name] - expected[name]).abs().max()) <= bound[name] for name in expected)
 
 
-def test_rules_start_step_min_bytes_and_the_codec_of_the_moment() -> None:
+def test_rules_min_bytes_and_the_codec_of_the_moment() -> None:
     for answers in run_ranks(_settings, 2):
         assert all(answers.values()), answers
 
@@ -162,12 +165,13 @@ def _settings(rank: int) -> dict[str, bool]:
         answers[name] = same(backward(again, coefficients(rank, 0)), applied)
 
     ddp = wrap(Terms())
-    state = dance.ddp.attach(ddp, "sign", start_step=2, min_bytes=0)
+    state = dance.ddp.attach(ddp, "none", min_bytes=0)
     exact = []
-    for step in range(4):
+    for step, codec in enumerate(("none", "none", "sign", "sign")):
+        state.codec = codec
         applied, mean = backward(ddp, coefficients(rank, step)), _mean(2, step)
         exact.append(_near(applied, mean, dict.fromkeys(mean, 1e-5)))
-    answers["start_step"] = exact == [True, True, False, False]
+    answers["codec"] = exact == [True, True, False, False]
     stats = state.stats()
     answers["stats"] = stats["steps"] == 4 and 0 < stats["compressed"] < stats["calls"]
     answers["bytes"] = 0 < stats["bytes_sent"] < 0.6 * stats["raw_bytes"]
@@ -354,7 +358,7 @@ def _late(rank: int) -> list[int]:
         awaited = 0
 
         def counted(state, bucket, handed=handed, algorithm=algorithm):  # type: ignore[no-untyped-def] # DDP reads annotations
-            future = dance.ddp.compress_hook(state, bucket)
+            future = compress_hook(state, bucket)
             handed.append(bucket.index())
             if rank == 0 and len(handed) == awaited:  # noqa: B023
                 store.set(algorithm, "handed over")
@@ -364,7 +368,8 @@ def _late(rank: int) -> list[int]:
         rules = (
             {"last.*": "none", "first.*": "none"} if algorithm == "int4" else None
         )  # some buckets go direct
-        ddp.register_comm_hook(CompressionState(algorithm, rules=rules, min_bytes=0), counted)
+        with patch("dance.ddp.hook.compress_hook", counted):
+            dance.ddp.attach(ddp, algorithm, rules=rules, min_bytes=0)
         for step in range(2):
             handed.clear()
             backward(ddp, coefficients(rank, step))
@@ -421,7 +426,7 @@ def test_what_ddp_and_the_state_refuse_says_what_to_do() -> None:
             "ModuleDict holds 2 DDP modules, g, d; call attach for each of them",
             "pass no others, set state.codec",
             "keeps its first hook, and this one has a built-in one; wrap the model in a new",
-            "give each DDP module a state of its own",
+            "a gradient came from another module",
         )
         assert len(messages) == len(expected)
         for message, pattern in zip(messages, expected, strict=True):
@@ -457,8 +462,8 @@ def _refused(rank: int) -> list[str]:
     four._register_builtin_comm_hook(dist.BuiltinCommHookType.ALLREDUCE)
     note(dance.ddp.attach, four)
     one(torch.ones(1, 4)).sum().backward()
-    three.register_comm_hook(state, dance.ddp.compress_hook)  # one state, two modules in use
-    note(lambda: three(torch.ones(1, 4)).sum().backward())
+    dance.ddp.attach(three, state=state)  # one state, two modules in use
+    note(lambda: one(torch.ones(1, 4)).sum().backward())
     return messages
 
 
@@ -467,19 +472,18 @@ def test_arguments_are_checked() -> None:
         ({"codec": "int9"}, "unknown codec 'int9'"),
         ({"codec": 8}, "expected a codec, a policy or PowerSGD, got int 8;"),
         ({"codec": "powersgd:rank=x"}, "codec 'powersgd:rank=x': expected an integer for rank, got 'x'"),
-        ({"codec": "powersgd:rnk=4"}, "unknown option 'rnk=4'; powersgd has rank=4, min_compression=2.0"),
+        ({"codec": "powersgd:rnk=4"}, "unknown option 'rnk=4'; powersgd has rank=4"),
         (
             {"codec": "powersdg:rank=4"},
             r"did you mean powersgd:rank=4\? choose from none, .*, powersgd, auto",
         ),
         ({"codec": "Auto"}, "did you mean auto"),
         ({"rules": {"*.bias": "powersgd"}}, "only dance.ddp accepts it"),
-        ({"codec": "powersgd", "feedback": False}, "PowerSGD does not converge without feedback"),
+        ({"codec": "powersgd", "feedback": False}, "does not converge without feedback"),
         (
             {"codec": "qsgd:levels=3,block=4096", "feedback": True},
             "leaves residuals unbounded; pass feedback=None",
         ),
-        ({"start_step": -1}, "expected start_step to be a count, got -1"),
         ({"min_bytes": 0.5}, "expected min_bytes to be a count, got 0.5"),
         ({"rules": {"*.bias": "int9"}}, "unknown codec 'int9'"),
     ):
@@ -489,6 +493,15 @@ def test_arguments_are_checked() -> None:
     assert str(CompressionState("int4").codec) == "int4:block=256"
     assert repr(CompressionState("int4")) == "CompressionState('int4:block=256'; 0 steps)"
     assert repr(CompressionState("auto")).startswith("CompressionState(Auto(")
+
+
+def test_residuals_that_a_release_stored_in_bfloat16_are_loaded() -> None:
+    feedback = dance.ErrorFeedback("sign", residual_dtype="bfloat16")
+    feedback.encode(torch.arange(8.0), key="weight")
+    state = CompressionState("sign")
+    state.load_state_dict(unwrap_snapshot(state.state_dict()) | {"residuals": feedback.state_dict()})
+    assert torch.equal(state.residuals.residual("weight"), feedback.residual("weight").float())
+    assert state.residuals.residual("weight").dtype == torch.float32
 
 
 def test_vectors_take_bf16_where_that_is_less() -> None:

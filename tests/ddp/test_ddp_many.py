@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from ddp_terms import make_world_peers
 from processes import run_once
 from torch.nn.parallel import DistributedDataParallel
 
 import dance
 from dance.ddp.buckets import Batch
-from dance.ddp.powersgd import LowRank, Matrices, Matrix
+from dance.ddp.powersgd import LowRank, Matrices
 from dance.ddp.powersgd_settings import PowerSGD
-from dance.ddp.stacks import Stacks
 
 pytestmark = pytest.mark.processes
 
@@ -98,19 +98,22 @@ def _stacked(rank: int) -> list[float]:
     """The largest gaps between matrices reduced together and one by one: means, residuals, directions."""
     random = torch.Generator().manual_seed(rank)
     names, together, alone = tuple("abcde"), LowRank(PowerSGD(rank=2)), LowRank(PowerSGD(rank=2))
+    peers = make_world_peers()
     residuals = torch.zeros(2, 5, 12 * 9)
     for step in range(3):
         gradients = torch.rand(5, 12 * 9, generator=random).repeat(2, 1, 1)
         if step == 1 and rank == 1:
             gradients[:, 3, 7] = torch.inf
         flats = gradients[0].view(-1), residuals[0].view(-1)
-        done = [together.start([Matrices(names=names, gradient=flats[0], residual=flats[1], rows=12)])]
+        done = [
+            together.start([Matrices(names=names, gradient=flats[0], residual=flats[1], rows=12)], [], peers)
+        ]
         together.finish()
         ones = [
-            Matrix(name=name, gradient=gradients[1, k], residual=residuals[1, k], rows=12)
+            Matrices(names=(name,), gradient=gradients[1, k], residual=residuals[1, k], rows=12)
             for k, name in enumerate(names)
         ]
-        done.append(alone.start(ones))
+        done.append(alone.start(ones, [], peers))
         alone.finish()
         for each in done:
             each.wait()
@@ -169,20 +172,3 @@ def test_parts_of_a_bucket_are_taken_and_given_back(lie: str) -> None:
                 batch.put_back(part, taken)
             pieces = tuple(-each for each in pieces)
             assert torch.equal(torch.cat([batch.get_grad(k) for k in range(40)]), torch.cat(pieces))
-
-
-def test_stacks_find_tensors_in_any_company() -> None:
-    random, cpu = torch.Generator().manual_seed(1), torch.device("cpu")
-    stacks, plain, new = Stacks(), dict[str, torch.Tensor](), torch.full((2,), -1.0)
-    for step in range(60):
-        count = int(torch.randint(1, 5, (1,), generator=random))
-        names = tuple(f"{k}" for k in torch.randperm(6, generator=random)[:count].tolist())
-        found = stacks.get(names, (2,), cpu, lambda k: new)
-        assert torch.equal(found, torch.stack([plain.get(name, new) for name in names]))
-        before = stacks.copy()
-        stacks.put(names, found + step)
-        assert torch.equal(before.get(names, (2,), cpu, lambda k: new), found)  # a copy stays what it was
-        plain |= {name: each + step for name, each in zip(names, found, strict=True)}
-        assert dict(stacks.items()).keys() == plain.keys()
-        assert all(torch.equal(each, plain[name]) for name, each in stacks.items())
-    assert stacks.get(("0",), (3,), cpu, lambda k: torch.zeros(3)).shape == (1, 3)  # of another shape now

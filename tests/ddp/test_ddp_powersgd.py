@@ -27,14 +27,15 @@ def _train(rank: int, hook: str) -> tuple[float, float, float]:
     layers = [torch.nn.Linear(32, 64), torch.nn.Tanh(), torch.nn.Linear(64, 64), torch.nn.Tanh()]
     ddp = DistributedDataParallel(torch.nn.Sequential(*layers, torch.nn.Linear(64, 8)))
     if hook == "dance":
-        options = {"start_step": START, "min_bytes": 0}
-        state = dance.ddp.attach(ddp, f"powersgd:rank={RANK}", **options)
+        state = dance.ddp.attach(ddp, "none", min_bytes=0)
     elif hook == "torch":
         theirs = PowerSGDState(None, matrix_approximation_rank=RANK, start_powerSGD_iter=START)
         ddp.register_comm_hook(theirs, powerSGD_hook)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.2, momentum=0.9)
     losses = []
-    for _ in range(STEPS):
+    for step in range(STEPS):
+        if hook == "dance" and step == START:
+            state.codec = f"powersgd:rank={RANK}"
         optimizer.zero_grad()
         torch.nn.functional.mse_loss(ddp(inputs[rank::world]), targets[rank::world]).backward()
         optimizer.step()
@@ -75,7 +76,7 @@ def test_more_ranks_learn_as_two_do(world: int) -> None:
 
 
 def test_stats_tell_what_factors_cost() -> None:
-    """Bytes both ways and seconds of coding, and at all ranks that one of them had NaN."""
+    """Bytes both ways, and at all ranks that one of them had NaN."""
     numel = 0  # in messages, a step
     for _, each in Terms().named_parameters():
         n, m = each.shape[0], each[0].numel()
@@ -87,8 +88,6 @@ def test_stats_tell_what_factors_cost() -> None:
         # A message is rounded to whole bytes; a step has no more than a parameter has one, and one more.
         assert abs(after["bytes_sent"] - ring) <= 3 * 8
         assert after["bytes_received"] == after["bytes_sent"]
-        assert min(after["encode_s"] - before["encode_s"], after["decode_s"] - before["decode_s"]) > 0.0
-        assert after["encode_s"] + after["decode_s"] < after["seconds"]
 
 
 def _costs(rank: int) -> tuple[dict[str, float], dict[str, float]]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-import gc
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -74,28 +72,6 @@ def _scaled(rank: int) -> float:
     return ledger.gap({name: x / scale for name, x in owed(state).items()})
 
 
-def test_a_registered_hook_finds_its_module_after_gc_freeze() -> None:
-    run_ranks(_frozen, 2)
-
-
-def _frozen(rank: int) -> None:
-    ddp = wrap(Terms())
-    copies = [copy.deepcopy(ddp) for _ in range(2)]  # no constructor runs for them
-    states = [CompressionState("int8", min_bytes=0) for _ in range(3)]
-    gc.freeze()
-
-    ddp.register_comm_hook(states[0], dance.ddp.compress_hook)
-    expected = backward(ddp, coefficients(rank, 0))
-    assert states[0].stats()["bytes_sent"] > 0
-
-    copies[0].register_comm_hook(states[1], dance.ddp.compress_hook)
-    assert same(backward(copies[0], coefficients(rank, 0)), expected)
-    assert gc.get_freeze_count() > 0
-
-    dance.ddp.attach(copies[1], state=states[2])
-    assert same(backward(copies[1], coefficients(rank, 0)), expected)
-
-
 RESUMED = ("int8:rounding=stochastic", "topk:ratio=0.05", "powersgd:rank=2")
 
 
@@ -126,8 +102,8 @@ def _resume(rank: int) -> dict[str, tuple[bool, bool, bool]]:
         empty = wrap(Terms())
         dance.ddp.attach(empty, algorithm, min_bytes=0, seed=5)
         del second
-        second = wrap(other)  # a new instance around the same model, by torch's own call
-        second.register_comm_hook(kept, dance.ddp.compress_hook)
+        second = wrap(other)  # a new instance around the same model
+        dance.ddp.attach(second, state=kept)
         resumed = again = differs = True
         for step in range(3, 6):
             given = coefficients(rank, step)

@@ -6,17 +6,16 @@ import io
 import os
 import subprocess
 import sys
-import time
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-import torch.distributed as dist
+from ddp_terms import make_world_peers
 from processes import run_ranks
 
 from dance.ddp.orthonormal import make_orthonormal
-from dance.ddp.powersgd import LowRank, Matrix
+from dance.ddp.powersgd import LowRank, Matrices
 from dance.ddp.powersgd_settings import PowerSGD
 
 pytestmark = pytest.mark.processes
@@ -46,10 +45,13 @@ def _steps(rank: int, steps: int, dtype: torch.dtype = torch.float32) -> bytes:
         record["before"] = {name: residual.clone() for name, residual in residuals.items()}
         flat = {name: each.to(dtype).reshape(-1).clone() for name, each in record["gradients"].items()}
         matrices = [
-            Matrix(name=name, gradient=flat[name], residual=residuals[name], rows=shape[0])
+            Matrices(names=(name,), gradient=flat[name], residual=residuals[name], rows=shape[0])
             for name, shape in SHAPES.items()
         ]
-        futures = [reducer.start(matrices[:1], [flat["bias"]]), reducer.start(matrices[1:])]
+        futures = [
+            reducer.start(matrices[:1], [flat["bias"]], make_world_peers()),
+            reducer.start(matrices[1:], [], make_world_peers()),
+        ]
         reducer.finish()
         for future in futures:
             future.wait()
@@ -114,10 +116,14 @@ def _repeated(rank: int) -> tuple[list[float], float]:
     v, _ = torch.linalg.qr(torch.randn(60, 20, generator=generator))
     matrix = u @ torch.diag(0.8 ** torch.arange(20.0)) @ v.t()
     best = float(torch.linalg.svdvals(matrix)[4:].square().sum().sqrt())
-    reducer, errors = LowRank(PowerSGD(rank=4, min_compression=1)), []
+    reducer, errors = LowRank(PowerSGD(rank=4)), []
     for _ in range(30):
         gradient = matrix.reshape(-1).clone()
-        reducer.start([Matrix(name="w", gradient=gradient, residual=torch.zeros(3000), rows=50)])
+        reducer.start(
+            [Matrices(names=("w",), gradient=gradient, residual=torch.zeros(3000), rows=50)],
+            [],
+            make_world_peers(),
+        )
         reducer.finish()
         torch.distributed.barrier()
         errors.append(float((gradient.view(50, 60) - matrix).norm()))
@@ -136,7 +142,9 @@ def _degenerate(rank: int) -> tuple[float, float, int]:
 
     def reduced(matrix: torch.Tensor) -> torch.Tensor:
         gradient = matrix.reshape(-1).clone()
-        future = reducer.start([Matrix(name="w", gradient=gradient, residual=residual, rows=40)])
+        future = reducer.start(
+            [Matrices(names=("w",), gradient=gradient, residual=residual, rows=40)], [], make_world_peers()
+        )
         reducer.finish()
         future.wait()
         return gradient.view(40, 30)
@@ -168,10 +176,10 @@ def _with_infinity(rank: int) -> tuple[bool, bool, bool]:
         if step == 1 and rank == 1:
             flat["first"][33] = torch.inf
         matrices = [
-            Matrix(name=name, gradient=flat[name], residual=residuals[name], rows=shape[0])
+            Matrices(names=(name,), gradient=flat[name], residual=residuals[name], rows=shape[0])
             for name, shape in SHAPES.items()
         ]
-        future = reducer.start(matrices, [flat["bias"]])
+        future = reducer.start(matrices, [flat["bias"]], make_world_peers())
         reducer.finish()
         future.wait()
     kept = torch.equal(residuals["first"], before[0])
@@ -226,30 +234,6 @@ def test_unlike_cpus_compute_the_same_bits() -> None:
     assert answers[0] == answers[1]
 
 
-class _Late(LowRank):
-    def _put(self, *given: Any) -> None:
-        time.sleep(0.5)  # meanwhile all else of the group ends
-        super()._put(*given)
-
-
-def _ended(rank: int) -> bool:
-    group = dist.new_group()
-    reducer = _Late(PowerSGD(rank=RANK), group)
-    gradient, residual = torch.ones(40 * 30), torch.zeros(40 * 30)
-    done = reducer.start([Matrix(name="w", gradient=gradient, residual=residual, rows=40)])
-    reducer.finish()
-    dist.destroy_process_group(group)
-    del group, reducer
-    done.wait()
-    time.sleep(0.3)
-    return bool((gradient - 1.0).abs().max() < 1e-5)
-
-
-def test_a_group_may_end_while_its_thread_still_puts_results_in_place() -> None:
-    """gloo's thread must not be the last to hold the group: its end would wait for that thread."""
-    assert run_ranks(_ended, 2) == [True, True]
-
-
 def test_rows_are_orthonormal_or_zero() -> None:
     generator = torch.Generator().manual_seed(0)
     near = torch.randn(1, 33, generator=generator).repeat(4, 1)
@@ -264,8 +248,8 @@ def test_rows_are_orthonormal_or_zero() -> None:
 
 def test_settings_are_text_and_say_what_is_wrong() -> None:
     assert PowerSGD.parse("powersgd") == PowerSGD()
-    assert PowerSGD.parse("powersgd:rank=2,min_compression=1.5") == PowerSGD(rank=2, min_compression=1.5)
-    for each in (PowerSGD(), PowerSGD(rank=7, min_compression=1.25)):
+    assert PowerSGD.parse("powersgd:rank=2") == PowerSGD(rank=2)
+    for each in (PowerSGD(), PowerSGD(rank=7)):
         assert PowerSGD.parse(str(each)) == each
     with pytest.raises(ValueError, match="rank of at least 1, got 0"):
         PowerSGD(rank=0)
@@ -286,7 +270,11 @@ def _scales(rank: int) -> list[bool]:
             reducer, residual, seen = LowRank(PowerSGD(rank=RANK)), torch.zeros(40 * 30), []
             for step in range(4):
                 gradient = (_gradients(rank, step)["first"].to(dtype) * 2.0**exponent).reshape(-1)
-                future = reducer.start([Matrix(name="w", gradient=gradient, residual=residual, rows=40)])
+                future = reducer.start(
+                    [Matrices(names=("w",), gradient=gradient, residual=residual, rows=40)],
+                    [],
+                    make_world_peers(),
+                )
                 reducer.finish()
                 future.wait()
                 seen.append(gradient.double() * 2.0**-exponent)

@@ -1,8 +1,7 @@
-"""Two habits of DDP scripts: one rank saves the checkpoint for all, and the model has large buffers."""
+"""A habit of DDP scripts: one rank saves the checkpoint for all."""
 
 import copy
 import logging
-import warnings
 from functools import partial
 from unittest import mock
 
@@ -76,30 +75,3 @@ def test_all_ranks_resume_from_the_snapshot_of_one(habit, codec, saver, world):
         run = partial(on_gpu, run)
     first, *others = run_ranks(run, world)
     assert all(torch.equal(weights, first) for weights in others)
-
-
-def attach_with_mask(numel, codec="recommended", is_ignored=False, **options):
-    model = nn.Linear(512, 512)
-    model.register_buffer("mask", torch.ones(numel), persistent=False)
-    model._ddp_params_and_buffers_to_ignore = ["mask"] if is_ignored else []
-    ddp = nn.parallel.DistributedDataParallel(model, **options)
-    with torch.no_grad():
-        ddp(torch.ones(1, 512))  # DDP skips one broadcast after an evaluation
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        dance.attach(ddp, torch.optim.AdamW(ddp.parameters()), codec=codec)
-    return [str(warning.message) for warning in caught]
-
-
-def check_buffer_warnings(rank):
-    [text] = attach_with_mask(10_000)
-    assert all(words in text for words in ("40,000 bytes", "'mask'", "broadcast_buffers=False"))
-    assert attach_with_mask(10_000, "int4")
-    assert not attach_with_mask(10_000, "none")
-    assert not attach_with_mask(1_000)
-    assert not attach_with_mask(10_000, broadcast_buffers=False)
-    assert not attach_with_mask(10_000, is_ignored=True)
-
-
-def test_buffers_that_add_much_to_the_compressed_gradients_are_reported():
-    run_ranks(check_buffer_warnings, 2)

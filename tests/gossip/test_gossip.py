@@ -128,17 +128,15 @@ def test_packets_have_seeds_rounds_and_senders_of_their_own() -> None:
     assert len(seeds) == 9
 
 
-@pytest.mark.parametrize(
-    ("text", "order"), [*((text, "fresh") for text in CODECS), ("none", "overlap"), ("sign", "overlap")]
-)
+@pytest.mark.parametrize("text", CODECS)
 @pytest.mark.slow
 @pytest.mark.sampled(2)
-def test_heterogeneous_quadratics_reach_the_mean_and_local_steps_do_not(text: str, order: str) -> None:
+def test_heterogeneous_quadratics_reach_the_mean_and_local_steps_do_not(text: str) -> None:
     """f_i(x) = ||x - c_i||^2 / 2, rate 1 / (t / 4 + 20): gossip SGD goes to mean(c), local SGD to c_i."""
     centers = vectors(8, 600)
     target = torch.stack(centers).mean(0)
     thetas = [torch.zeros(600) for _ in centers]
-    nodes = nodes_on(topology.ring(8), thetas, codec=text, order=order)
+    nodes = nodes_on(topology.ring(8), thetas, codec=text)
     local = [torch.zeros(600) for _ in centers]
     rounds = 2000 if text == "topk:ratio=0.01" else 600
 
@@ -238,7 +236,7 @@ GRAPHS = [
     ("graph", "options"),
     [
         *((graph, {"codec": "sign"}) for graph in GRAPHS),
-        *((graph, {"codec": "topk:ratio=0.05", "order": "overlap"}) for graph in GRAPHS),
+        *((graph, {"codec": "topk:ratio=0.05"}) for graph in GRAPHS),
         *((graph, {"codec": "int8", "memory": "sum", "rebuild_every": 3}) for graph in GRAPHS[:2]),
     ],
     ids=str,
@@ -307,7 +305,7 @@ def test_a_state_that_is_loaded_ends_a_half_done_round() -> None:
     relay.encode()
 
 
-@pytest.mark.parametrize("kind", ["fresh", "overlap", "matchings", "hub"])
+@pytest.mark.parametrize("kind", ["ring", "matchings", "hub"])
 def test_a_nonfinite_theta_is_refused_with_nothing_changed(kind: str) -> None:
     """What goes on after the input is mended must be what would have been without the accident."""
     graph = topology.one_peer_exponential(4) if kind == "matchings" else topology.ring(4)
@@ -317,8 +315,7 @@ def test_a_nonfinite_theta_is_refused_with_nothing_changed(kind: str) -> None:
         if kind == "hub":
             runs.append(hub(thetas, codec="sign"))
         else:
-            order = "overlap" if kind == "overlap" else "fresh"
-            runs.append((nodes_on(graph, thetas, codec="sign", order=order), None))
+            runs.append((nodes_on(graph, thetas, codec="sign"), None))
 
     def round_(nodes: Any, relay: Any) -> None:
         if relay is None:
@@ -365,13 +362,12 @@ def test_all_nodes_of_an_irregular_graph_choose_the_same_memory(monkeypatch: pyt
 
 def test_the_guard_leaves_a_run_alone_whose_own_updates_move_it(caplog: pytest.LogCaptureFixture) -> None:
     thetas = [torch.zeros(NUMEL) for _ in range(4)]
-    for order in ("fresh", "overlap"):
-        nodes = nodes_on(topology.ring(4), thetas, codec="topk:ratio=0.1", order=order)
-        for number in range(150):  # updates that grow, so that distances and moves grow with them
-            for theta, noise in zip(thetas, vectors(4, seed=number), strict=True):
-                theta.add_(noise * 1.05**number)
-            gossip(nodes)
-        assert not caplog.records, order
+    nodes = nodes_on(topology.ring(4), thetas, codec="topk:ratio=0.1")
+    for number in range(150):  # updates that grow, so that distances and moves grow with them
+        for theta, noise in zip(thetas, vectors(4, seed=number), strict=True):
+            theta.add_(noise * 1.05**number)
+        gossip(nodes)
+    assert not caplog.records
 
 
 def test_the_guard_fires_on_top_10_percent_with_step_one(caplog: pytest.LogCaptureFixture) -> None:
@@ -483,10 +479,8 @@ def test_refusals() -> None:
             lambda: GossipNode(theta, topology.one_peer_exponential(4), 0, GossipOptions(memory="sum")),
             "fixed graph",
         ),
-        (lambda: GossipOptions(order="later"), "fresh or overlap, got 'later'"),
         (lambda: GossipOptions(step_size=1.5), r"in \(0, 1\] or 'auto', got 1.5"),
         (lambda: GossipOptions(step_size="big"), "got 'big'"),
-        (lambda: HubNode(theta, 1, GossipOptions(order="overlap")), "'fresh' only"),
         (lambda: HubRelay(theta, 0, 0), "at least 1 node at the hub, got 0"),
         (lambda: HubRelay(theta, 0, 2).receive([]), "packets of 2 nodes, got 0"),
         (lambda: HubRelay(theta, 0, 2).encode(), "call receive before encode"),

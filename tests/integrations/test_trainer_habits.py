@@ -269,49 +269,32 @@ def test_callbacks_and_prepared_schedulers_get_the_mean_loss() -> None:
     first, second = at_ranks(read_losses)
     assert first.found == second.found
     assert first.found[1] == 0.5
-    assert "raise logging_steps=2" in first.warned
 
 
 def loop_with(rank: int, habit: str) -> Any:
-    from accelerate import Accelerator, DistributedDataParallelKwargs
+    from accelerate import Accelerator
     from accelerate.local_sgd import LocalSGD
 
-    handler = DistributedDataParallelKwargs(broadcast_buffers=habit == "DDP's buffers")
-    accelerator = Accelerator(cpu=True, kwargs_handlers=[handler])
-    attach(accelerator, **({"codec": "int8"} if "DDP" in habit else LINE))
+    accelerator = Accelerator(cpu=True)
+    attach(accelerator, **({"codec": "int8"} if habit == "DDP" else LINE))
     model = Net()
     model.layers = torch.nn.Sequential(torch.nn.Linear(8, 32768), torch.nn.Linear(32768, 8))
-    model.register_buffer("table", torch.zeros(100_000))
     nbytes_before = tcp_bytes()
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 1e-5))
     with LocalSGD(accelerator, model, 2, enabled=habit == "Accelerate's LocalSGD") as other_local_sgd:
         for step in range(16):
-            if habit == "all_reduce":
-                dist.all_reduce(torch.zeros(10_000))
             take_step(accelerator, model, optimizer, step)
             other_local_sgd.step()
-            if habit == "barrier":
-                accelerator.wait_for_everyone()
-            elif habit == "own rate":
-                optimizer.param_groups[0]["lr"] = 1e-5 / (1 + rank)
     accelerator.wait_for_everyone()
     accelerator.free_memory()
     return tcp_bytes() - nbytes_before
 
 
-HABITS = {
-    "none": "",
-    "all_reduce": "a collective of torch.distributed",
-    "barrier": "wait_for_everyone() makes the ranks wait",
-    "own rate": "learning rates range from 5e-06 to 1e-05",
-    "Accelerate's LocalSGD": "LocalSGD(local_sgd_steps=2) is ignored",
-    "DDP's buffers": "DDP broadcasts 400,000 bytes of buffers",
-    "DDP without its broadcast": "",
-}
+HABITS = {"none": "", "DDP": "", "Accelerate's LocalSGD": "LocalSGD(local_sgd_steps=2) is ignored"}
 
 
 @pytest.mark.parametrize("habit", HABITS)
-def test_a_costly_habit_is_named_and_the_last_line_has_the_kernels_bytes(habit: str) -> None:
+def test_the_last_line_has_the_kernels_bytes(habit: str) -> None:
     first, _ = at_ranks(loop_with, habit)
     assert HABITS[habit] in first.warned
     assert bool(HABITS[habit]) == bool(first.warned)
@@ -328,20 +311,18 @@ def with_sharded_optimizer(rank: int) -> None:
 
     trainer = trainer_of(rows(8), LINE)
     trainer.optimizer = zero(trainer.model.parameters())
-    for start in (trainer.train, lambda: prepared(LINE, zero)):
+    lightning, module = lit(line=LINE, optimizer=zero, max_epochs=1)
+    starts = (
+        trainer.train,
+        lambda: prepared(LINE, zero),
+        lambda: lightning.fit(module, DataLoader(rows(8), 2)),
+    )
+    for start in starts:
         with pytest.raises(ValueError, match=r"ZeroRedundancyOptimizer .* the optimizer that it wraps"):
             start()
 
-    trainer, module = lit(line=LINE, optimizer=zero, max_epochs=1)
-    with pytest.warns(Warning, match="ZeroRedundancyOptimizer sends the weights"):
-        trainer.fit(module, DataLoader(rows(8), 2))
-    trainer.save_checkpoint("saved.ckpt")
-    trainer, module = lit(line=LINE, optimizer=zero, max_epochs=2)
-    trainer.fit(module, DataLoader(rows(8), 2), ckpt_path="saved.ckpt")
-    assert {int(state["step"]) for state in trainer.optimizers[0].optim.state.values()} == {4}
 
-
-def test_an_optimizer_that_is_sharded_over_all_ranks_is_refused_only_where_it_cannot_run() -> None:
+def test_an_optimizer_that_is_sharded_over_all_ranks_is_refused() -> None:
     at_ranks(with_sharded_optimizer)
 
 

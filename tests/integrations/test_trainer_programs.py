@@ -59,11 +59,9 @@ def gathering(rank: int, how: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("how", ["gather", "gather_for_metrics", "reduce", "all_reduce", "lightning"])
-def test_a_collective_of_the_program_is_real_and_warns_once(how: str) -> None:
+def test_a_collective_of_the_program_is_real(how: str) -> None:
     for rank in at_ranks(gathering, how):
         assert rank.found == [3.0] * 4
-        assert rank.warned.count("waits for the link") == 1
-        assert (__file__ in rank.warned) == (how not in ("all_reduce", "lightning"))
 
 
 def like_diffusers(rank: int) -> Any:

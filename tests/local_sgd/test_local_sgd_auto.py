@@ -9,6 +9,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -66,7 +67,8 @@ class Run:
     def __init__(self, rank: int, **options: Any) -> None:
         self.rank, self.clock, self.steps = rank, Clock(), 0
         self.tensors = {name: torch.zeros(size) for name, size in SIZES.items()}
-        self.local = LocalSGD(self.tensors, every="auto", clock=self.clock, **options)
+        with patch("time.time", self.clock):
+            self.local = LocalSGD(self.tensors, every="auto", **options)
         self.seen: list[Any] = []
 
     def go(self, steps: int, step_s: float = 1.0) -> Run:
@@ -138,10 +140,11 @@ def resume(rank: int) -> Any:
     return same
 
 
+@patch("dance.local_sgd.shared_model.choose_decay", lambda codec: 1.0)
 def change_in_the_air(rank: int) -> Any:
     """What ranks learned, and where they end with what residuals still hold, if the interval shrinks."""
     tensor = torch.zeros(4096)
-    local = LocalSGD({"a": tensor}, every=16, delay=4, codec=SPARSE, decay=1.0)
+    local = LocalSGD({"a": tensor}, every=16, delay=4, codec=SPARSE)
     learned, before = torch.zeros(4096), dd.stats()["raw_bytes"]
     for step in range(40):
         if step in (5, 23):  # a message has been on its way for a step

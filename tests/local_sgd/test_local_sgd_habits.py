@@ -1,10 +1,9 @@
-"""Habits of plain training loops: swapping weights, saving in an emergency, and hidden traffic."""
+"""Habits of plain training loops: swapping weights, saving in an emergency, and a sharded optimizer."""
 
 from __future__ import annotations
 
 import copy
 import signal
-import warnings
 from functools import partial
 from typing import Any
 
@@ -141,31 +140,24 @@ def save_ahead_of_peers(where: str) -> dict[str, np.ndarray]:
     return {"saved": saved[0], "end": resumed.read()}
 
 
-def collect_warnings(habit: str) -> str:
-    loop = Loop()
-    if habit == "ZeRO":
-        from torch.distributed.optim import ZeroRedundancyOptimizer
+def train_with_zero() -> str:
+    from torch.distributed.optim import ZeroRedundancyOptimizer
 
-        loop.optimizer = ZeroRedundancyOptimizer([{"params": [loop.model.weight]}], torch.optim.SGD, lr=0.01)
-    loop.model.register_buffer("queue", torch.zeros(10_000), persistent=habit == "buffer")
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        for _ in range(10):
-            loop.model.queue += 1
-            loop.train(1)
-    loop.local.sync()
-    return "\n".join(str(warning.message) for warning in caught)
+    loop = Loop()
+    loop.optimizer = ZeroRedundancyOptimizer([{"params": [loop.model.weight]}], torch.optim.SGD, lr=0.01)
+    with pytest.raises(ValueError, match="ZeroRedundancyOptimizer") as refusal:
+        loop.train(1)
+    return str(refusal.value)
 
 
 def work(rank: int, world: int) -> dict[Any, Any]:
-    warnings.filterwarnings("ignore", "local_sgd: after sync")
     results: dict[Any, Any] = {(way, how): swap_and_sync(way, how) for way in WAYS for how in WRITES}
     results["main only"] = swap_and_sync("delay", "copy to data", swaps=rank == 0)
     results["restored"] = [swap_and_restore(how) for how in (None, *WRITES)]
     results["rolled back"] = [roll_back(how) for how in WRITES]
     results["normalized"] = normalize_after_each_step()
     results |= {where: save_ahead_of_peers(where) for where in ("signal handler", "except block")}
-    return results | {habit: collect_warnings(habit) for habit in ("ZeRO", "buffer", "buffer not persistent")}
+    return results | {"ZeRO": train_with_zero()}
 
 
 def by_rank(key: Any) -> list[Any]:
@@ -217,7 +209,7 @@ def save_after_peer_has_ended(rank: int) -> int:
     if rank == 1:
         return 0
     loop.train(2)
-    with pytest.warns(UserWarning, match="lacks the latest message"):
+    with pytest.warns(UserWarning, match="will not be exact"):
         return loop.local.state_dict()["steps"]
 
 
@@ -225,7 +217,5 @@ def test_a_snapshot_survives_a_peer_that_has_stopped_earlier() -> None:
     assert run_ranks(save_after_peer_has_ended, 2) == [2, 0]
 
 
-def test_what_undoes_the_saving_is_named_once() -> None:
-    assert by_rank("ZeRO")[0].count("ZeroRedundancyOptimizer sends the weights") == 1
-    assert by_rank("buffer")[0].count("such as 'queue', are sent uncompressed: 40,000 bytes") == 1
-    assert by_rank("buffer not persistent")[0] == ""
+def test_an_optimizer_that_is_sharded_over_all_ranks_is_refused() -> None:
+    assert all("the optimizer that it wraps" in message for message in by_rank("ZeRO"))

@@ -7,6 +7,7 @@ import ctypes
 import warnings
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -31,7 +32,7 @@ WAYS: dict[str, dict[str, Any]] = {
     "none": {"codec": "none"},
     "int8": {"codec": "int8"},
     "int8, delay": {"codec": "int8", "delay": 1},
-    "sparse": {"codec": "topk:ratio=0.01", "decay": 1.0, "sync_codec": "none"},
+    "sparse": {"codec": "topk:ratio=0.01", "sync_codec": "none"},
     "low memory": {"codec": "eden:bits=1", "low_memory": True, "sync_codec": "none"},
     "low memory, delay": {"codec": "eden:bits=1", "low_memory": True, "delay": 1, "sync_codec": "none"},
     "low rank": {"codec": "eden:bits=2", "low_rank": 4, "sync_codec": "none"},
@@ -59,6 +60,7 @@ def go(local: LocalSGD, tensors: dict[str, torch.Tensor], steps: int) -> None:
         local.step()
 
 
+@patch("dance.local_sgd.shared_model.choose_decay", lambda codec: 1.0)  # residuals then keep all
 def averaged(world: int, options: dict[str, Any]) -> dict[str, Any]:
     tensors = weights()
     dist.barrier()
@@ -226,7 +228,7 @@ def peak(rank: int, way: str, options: dict[str, Any]) -> float:
     ("base", "way", "options", "most"),
     [
         ("plain", "local", [{"every": 1}, {"every": 1, "low_memory": True}], [9, 4]),
-        ("ddp", "hook", [{}, {"residual_dtype": "bfloat16"}], [9, 5]),
+        ("ddp", "hook", [{}], [9]),
     ],
 )
 @pytest.mark.exhaustive

@@ -137,9 +137,6 @@ def resumed(rank: int, how: str) -> None:
         train(model, local, steps)
         saved.append(copy.deepcopy((model.state_dict(), local.state_dict())))
     weights, state = saved[{"other round": rank, "other step": 1 + rank}.get(how, 0)]
-    if how.startswith("one model"):
-        for each in weights.values():
-            dist.broadcast(each, 0)
     if how == "other start":
         state["start"]["a.bias"] += rank
     model = Net()
@@ -161,13 +158,11 @@ def misused(rank: int, how: str) -> None:
     if "DDP" in how:
         group = dist.new_subgroups(1)[0] if how == "DDP within a site" else None
         ddp = DistributedDataParallel(model, process_group=group)
-    local = LocalSGD(ddp if how == "DDP" else model, every=2, codec=SPARSE if "sparse" in how else "int8")
+    local = LocalSGD(ddp if how == "DDP" else model, every=2, codec="int8")
     if how == "buffer at one rank" and rank == 0:
         model.register_buffer("late", torch.ones(3))
     elif how == "other codecs":
         local.codec = ("int8", "sign")[rank]
-    elif how == "sparse, completed":
-        local.sync_codec = "int8"
     train(model, local, 4)
     local.sync()
 
@@ -195,7 +190,7 @@ def loaded_after_the_constructor(rank: int) -> tuple[float, int]:
     local.step()
     file = io.BytesIO()
     pickle.dump(model, file)
-    assert b"dance" not in file.getvalue()
+    assert b"dance." not in file.getvalue()
     pickle.loads(file.getvalue()).load_state_dict(model.state_dict())
     return float((model.weight - pretrained.weight).detach().abs().max()), local.bytes_sent
 
@@ -223,8 +218,6 @@ RESUMES = {
     "other round": ("ranks differ in their round: 2 at rank 0, 3 at rank 1",) * 2,
     "other step": ("error local_sgd",) * 2,
     "other start": ("ranks differ in their start",) * 2,
-    "one model": ("", "save each rank's own model"),
-    "one model later": ("", "save each rank's own model"),
 }
 MISUSES = {
     "DDP": "dance.integrations.attach",
@@ -232,8 +225,6 @@ MISUSES = {
     "DDP within a site": "",
     "buffer at one rank": "ranks differ in 'late'",
     "other codecs": "different codecs",
-    "sparse": "pass sync_codec='int8'",
-    "sparse, completed": "",
 }
 
 

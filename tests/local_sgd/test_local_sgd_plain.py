@@ -56,7 +56,7 @@ def _lost_in_copies() -> list[str]:
 
     def parts(local: LocalSGD) -> list[Any]:
         rounds = local._rounds
-        return [rounds.schedule, rounds.checks, rounds.shared, rounds.shared.options, rounds.shared.placement]
+        return [rounds.schedule, rounds.shared, rounds.shared.options, rounds.shared.placement]
 
     def plain(part: Any) -> dict[str, Any]:
         return {name: value for name, value in vars(part).items() if isinstance(value, int)}
@@ -64,7 +64,6 @@ def _lost_in_copies() -> list[str]:
     local = LocalSGD(nn.Linear(2, 2), every=2)
     for part in parts(local):
         vars(part).update({k: not v if isinstance(v, bool) else v + 1 for k, v in plain(part).items()})
-    local._rounds.checks.automatic = False  # follows from the tuner
     pairs = zip(parts(local), parts(copy.deepcopy(local)), strict=True)
     return [name for part, again in pairs for name, _ in plain(part).items() ^ plain(again).items()]
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import io
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -19,8 +19,7 @@ import dance.distributed as dd
 from dance.codecs import TopK
 from dance.codecs import codec as to_codec
 from dance.errors import NonFiniteError
-from dance.local_sgd import LocalSGD, diloco, reshard
-from dance.local_sgd.outer import averaging
+from dance.local_sgd import LocalSGD, reshard
 from dance.plan import plan
 from dance.policy import Fixed, PerLayer
 
@@ -88,10 +87,10 @@ def steady(rank: int) -> dict[str, float]:
     }
 
 
-def descend(rank: int, decay: float | None) -> tuple[np.ndarray, float, float]:
+def descend(rank: int) -> tuple[np.ndarray, float, float]:
     """f_i(x) = |x - c_i|^2 / 2 with a centre for each rank: the end, and the largest change and residual."""
     x, goal = torch.zeros(512), torch.from_numpy(centers()[rank])
-    local = LocalSGD({"x": x}, every=4, codec=SPARSE, decay=decay)
+    local = LocalSGD({"x": x}, every=4, codec=SPARSE)
     assert local.feedback is not None
     change = residual = 0.0
     for step in range(4 * 100):
@@ -145,24 +144,6 @@ def turn(rank: int, how: str) -> tuple[np.ndarray, float]:
     return (x - before).numpy(), float(local.feedback.residual("x").abs().max())
 
 
-def warned(rank: int) -> list[str]:
-    """What is said of sparse codecs and an outer momentum, by constructor and step."""
-    said = []
-    for codec, outer in ((SPARSE, diloco), ("int8", diloco), (SPARSE, averaging), (SPARSE, None)):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            x = torch.zeros(NUMEL)
-            local = LocalSGD({"x": x}, every=1, codec=codec, outer_optimizer=outer)
-            x += 1
-            local.step()
-            if codec == "int8":  # chosen later
-                local.codec = SPARSE
-                local.step()
-                local.step()
-        said.append(" | ".join(str(each.message) for each in caught))
-    return said
-
-
 def share(rank: int) -> bytes:
     x = torch.zeros(NUMEL)
     local = LocalSGD({"x": x}, every=1, codec=SPARSE)
@@ -189,11 +170,10 @@ JOBS: dict[int, dict[str, Callable[[int], Any]]] = {
     2: {
         "follow": follow,
         "steady": steady,
-        "descend": partial(descend, decay=None),
-        "descend undecayed": partial(descend, decay=1.0),
+        "descend": descend,
+        "descend undecayed": patch("dance.local_sgd.shared_model.choose_decay", lambda codec: 1.0)(descend),
         "stumble": stumble,
         **{f"turn {how}": partial(turn, how=how) for how in ("codec", "policy", "rules")},
-        "warned": warned,
         "share": share,
         "count": count,
     },
@@ -280,16 +260,6 @@ def test_an_uncompressed_round_does_not_pay_out_residuals(how: str) -> None:
         moved, left = answers[f"turn {how}"]
         np.testing.assert_array_equal(moved, np.zeros(NUMEL, F32))
         assert left == 0.0
-
-
-def test_an_outer_momentum_with_a_sparse_codec_warns_once() -> None:
-    for answers in ran(2):
-        early, late, *rest = answers["warned"]
-        for text in (early, late):
-            assert text.startswith(f"local_sgd: {SPARSE}")
-            assert "leave outer_optimizer out" in text
-            assert "|" not in text
-        assert rest == ["", ""]
 
 
 @pytest.mark.parametrize(("old", "new"), [(4, 2), (2, 4), (4, 1)])

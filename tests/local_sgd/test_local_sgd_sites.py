@@ -7,7 +7,9 @@ import time
 from collections.abc import Callable
 from copy import deepcopy
 from functools import cache, partial
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -28,7 +30,7 @@ KINDS = ("alone", "alone, unequal", "ddp", "ddp, one of each", "ddp, unequal", "
 OPTIONS: dict[str, dict[str, Any]] = {
     "int8": {},
     "delay": {"delay": 1},
-    "sparse": {"codec": "topk:ratio=0.25", "decay": 1.0, "sync_codec": "none"},
+    "sparse": {"codec": "topk:ratio=0.25", "sync_codec": "none"},
     "low memory": {"low_memory": True, "codec": "int4", "sync_codec": "none"},
     "low rank": {"low_rank": 4, "codec": "eden:bits=4", "sync_codec": "none"},
     "torch's optimizer": {"outer_optimizer": partial(torch.optim.SGD, lr=1.0), "delay": 1},
@@ -134,8 +136,10 @@ def sends_one_model(rank: int, kind: str) -> None:
 
 
 def chooses_once(rank: int, kind: str) -> None:
+    clock = SimpleNamespace(time=lambda: time.time() * 100 ** (rank % 2))
     for every in ("auto", 2):
-        model, local = made(kind, every=every, codec="auto", clock=lambda: time.time() * 100 ** (rank % 2))
+        with patch("dance.local_sgd.auto.time", clock):
+            model, local = made(kind, every=every, codec="auto")
         for step in range(16):
             learn(kind, model, step)
             local.step()
@@ -210,8 +214,9 @@ def refusals(rank: int) -> None:
     mesh = DeviceMesh.from_group(groups()[1], "cpu")
     with pytest.raises(ValueError, match="sites of unequal size"):
         LocalSGD(fully_shard(torch.nn.Linear(6, 6), mesh=mesh), every=1)
+    _, local = made("ddp, one of each", every="auto", hierarchical=False)
     with pytest.raises(ValueError, match="drift apart"):
-        made("ddp, one of each", every="auto", hierarchical=False)
+        local.step()
     model, local = pickle.loads(pickle.dumps(made("alone, unequal", every=1)))
     learn("alone", model, 0)
     local.step()
@@ -219,14 +224,14 @@ def refusals(rank: int) -> None:
 
 
 def only_leaders(rank: int) -> None:
-    """As in released programs, one rank of each site averages, and the others make no LocalSGD."""
+    """One rank of each site averages, and the others make no LocalSGD."""
     mesh, _ = groups()
     model = DistributedDataParallel(torch.nn.Linear(4, 4), process_group=mesh.get_group(1))
     if rank % 2 == 0:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sites, "_PATIENCE_S", 0.2)
-            with pytest.warns(UserWarning, match="hierarchical=False"):
-                local = LocalSGD(model, every=1, codec="none", group=mesh.get_group("between"))
+        options = {"every": 1, "codec": "none", "group": mesh.get_group("between")}
+        with patch.object(sites, "_PATIENCE_S", 0.2), pytest.raises(ValueError, match="hierarchical=False"):
+            LocalSGD(model, **options)
+        local = LocalSGD(model, hierarchical=False, **options)
         expected = vector(model) + 1.0
         for each in model.parameters():
             each.detach().add_(rank)
@@ -256,10 +261,12 @@ CASES |= {"tensor parallel": tensor_parallel, "refusals": refusals}
 CASES["only leaders"] = only_leaders  # last, because ranks have then made unequally many
 
 
+@patch("dance.local_sgd.shared_model.choose_decay", lambda codec: 1.0)  # residuals then keep all
 def _averages(rank: int, world: int) -> list[str]:
     return run_cases(AVERAGES, rank)
 
 
+@patch("dance.local_sgd.shared_model.choose_decay", lambda codec: 1.0)  # residuals then keep all
 def _others(rank: int, world: int) -> list[str]:
     return run_cases(CASES, rank)
 

@@ -23,8 +23,6 @@ from dance.distributed.gloo import receiver
 from dance.distributed.gloo.wire import Wire
 from dance.local_sgd import LocalSGD, rounds, wait_timer, waiting
 from dance.local_sgd.message import Costs
-from dance.local_sgd.schedule import Schedule
-from dance.local_sgd.waiting import Delays, advise
 
 SIDE, STEPS = 300, 8
 STEP_S, LATE_S = 1 / 32, 1 / 4
@@ -128,21 +126,6 @@ class TestStats:
         found = run_once(_figures, world)[0]
         stats, (text,) = found["slow"]
         assert stats["wait_s"] == STEPS * LATE_S
-        # Ranks wait for 8 of 9 parts of the time, and are advised the steps of two waits.
-        assert re.search(rf"89% of the time; rank {world - 1} is slower.* delay=1, extra_steps=16 ", text)
+        # Ranks wait for 8 of 9 parts of the time.
+        assert re.search(rf"89% of the time; rank {world - 1} is slower.* a delay and extra_steps", text)
         assert found["patient"][1] == []
-
-
-@pytest.mark.parametrize(
-    ("codec", "wire_s", "other_s", "expected"),
-    [
-        # A quarter of the model takes 2 s, or 0.5 s in two bits; with the margin that is 25 and 6.25 steps.
-        ("eden:bits=2", 8.0, 0.0, "too slow.* every=100, delay=25 at all"),
-        ("int8", 8.0, 0.0, "too slow.* every=28, delay=7, codec='eden:bits=2' at all"),
-        ("int8", 0.0, 0.79, "encoding and decoding.* every=40, delay=10 at all"),
-        ("sign", 0.1, 0.0, "every=20, delay=5 at all"),
-    ],
-)
-def test_advice_hides_the_message(codec: str, wire_s: float, other_s: float, expected: str) -> None:
-    delays = Delays(transfer_s=wire_s, coding_s=other_s)
-    assert re.search(expected, advise(delays, None, Schedule(every=20, delay=0), dance.codec(codec), 0.1))

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from dance.lowrank.look_ahead import choose_length, make_look_ahead
+from dance.lowrank.migration import convert_look_ahead
 
 LR = 0.01
 STEPS = 12
@@ -188,7 +189,8 @@ def test_a_resume_is_exact_and_one_from_version_0_6_does_not_jump(make_optimizer
     script = Script(make_optimizer)
     weight = script.train()
     steps = []
-    for snapshot in (script.look_ahead.state_dict(), {"offsets": {"weight": weight}}, None):
+    old_snapshot = convert_look_ahead({"offsets": {"weight": weight}})
+    for snapshot in (script.look_ahead.state_dict(), old_snapshot, None):
         resumed = Script(make_optimizer, 0 if snapshot is None else None)
         resumed.weight.data.copy_(weight)
         resumed.look_ahead.load_state_dict(snapshot)

@@ -4,7 +4,6 @@ import copy
 import os
 import subprocess
 import sys
-import warnings
 from functools import partial
 
 import pytest
@@ -27,7 +26,6 @@ from torch import nn
 
 import dance.ddp
 from benchmarks.outside import tcp_bytes
-from dance.ddp import algorithm
 
 pytestmark = pytest.mark.processes
 
@@ -120,7 +118,7 @@ def follow_remedies():
         ({"look_ahead": 2}, "pass optimizer=optimizer"),
         ({"optimizer": torch.optim.Adam(Net().parameters())}, "none of this model's"),
         ({"optimizer": torch.optim.Adam}, "got type"),
-        ({"optimizer": optimizer, "feedback": False}, "feedback=None"),
+        ({"optimizer": optimizer, "feedback": False}, "without feedback"),
         ({"optimizer": optimizer, "look_ahead": dist.get_rank()}, "look_ahead"),
     ]:
         with pytest.raises(ValueError, match=message):
@@ -128,14 +126,6 @@ def follow_remedies():
     dance.ddp.attach(ddp, "lowrank", optimizer=optimizer)
     twin = copy.deepcopy(ddp)
     dance.ddp.attach(twin, "lowrank", optimizer=torch.optim.Adam(twin.parameters()))
-
-    algorithm._warn_once.cache_clear()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        Script(codec="eden:bits=1")
-        for codec in ("sign", "sign", "int8", "powersgd:rank=1", "powersgd:rank=4"):
-            dance.ddp.attach(nn.parallel.DistributedDataParallel(Net()), codec)
-    return [str(warning.message).split("'")[1] for warning in caught if "look-ahead" in str(warning.message)]
 
 
 class OddShapes(nn.Module):
@@ -177,7 +167,7 @@ def run_scripts(rank, world):
     results["outliers"] = count_outliers()
     results["pair"] = resume_on_two_ranks()
     results["bits"] = {bits: count_bits(bits) for bits in (0.25, 1, 4)}
-    results["warned"] = follow_remedies()
+    follow_remedies()
     results["sign"] = [Script(codec="sign", look_ahead=length).train(range(3)) for length in (0, 3, None)]
     return results
 
@@ -233,10 +223,6 @@ def test_fewer_ranks_resume_with_the_whole_residual():
 def test_the_kernel_counts_the_bits_that_were_asked_for():
     for bits, counted_bits in collect("bits")[0].items():
         assert counted_bits == pytest.approx(bits, rel=0.1)  # ranks are rounded, and there are headers
-
-
-def test_only_harmful_codecs_without_look_ahead_warn_and_only_once():
-    assert collect("warned")[0] == ["sign:block=256", "powersgd:rank=1"]
 
 
 def test_other_codecs_look_ahead_too():

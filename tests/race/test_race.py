@@ -8,6 +8,7 @@ import re
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -56,10 +57,11 @@ def work(rank: int, world: int) -> dict[str, Any]:
     return found
 
 
+@patch("dance.local_sgd.shared_model.choose_decay", lambda codec: 1.0)
 def sparse_rounds(rank: int) -> tuple[list[Any], int]:
     """Two rounds of local SGD without a decay: what they change, where ranks have moved by their rows."""
     weight = torch.zeros(NUMEL)
-    local = LocalSGD({"w": weight}, every=1, codec=SPARSE, decay=1.0)
+    local = LocalSGD({"w": weight}, every=1, codec=SPARSE)
     changed, sent = [], dd.stats()["bytes_sent"]
     for step in range(2):
         before = weight.clone()

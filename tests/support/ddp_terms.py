@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+
+from dance.ddp.overlap import submit_bucket
+from dance.lowrank.peers import Peers
 
 # Used in another order than made, so that DDP's buckets are others after the first step.
 _ORDER = ("conv.weight", "first.bias", "norm.weight", "last.weight", "first.weight", "last.bias", "norm.bias")
@@ -100,3 +104,15 @@ def equal_at_all_ranks(tensors: Mapping[str, torch.Tensor], group: dist.ProcessG
 
 def same(one: Mapping[str, torch.Tensor], other: Mapping[str, torch.Tensor]) -> bool:
     return one.keys() == other.keys() and all(torch.equal(one[name], other[name]) for name in one)
+
+
+def make_world_peers() -> Peers:
+    """Returns all ranks as peers, for a reducer that runs without DDP."""
+    return Peers(
+        world=dist.get_world_size(),
+        submit=partial(submit_bucket, group=None, sites=None),
+        link=None,
+        hierarchical=False,
+        seed=0,
+        count=lambda work, raw_bytes: None,
+    )

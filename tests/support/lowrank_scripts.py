@@ -14,7 +14,7 @@ CODEC = "lowrank:bits=0.5"
 SEEN_TOKENS = 40
 HABITS = [
     "plain", "two optimizers", "no_sync", "accumulation", "scaler", "bfloat16", "tied", "frozen", "unused",
-    "compile", "sites", "bucket view", "rules", "start_step", "changing rate", "own seeds", "eval mode",
+    "compile", "sites", "bucket view", "rules", "changing rate", "own seeds", "eval mode",
 ]  # fmt: skip
 GPU_HABITS = ["plain", "bfloat16", "sites", "changing rate"]
 
@@ -61,7 +61,6 @@ class Script:
             "sites": {"group": [[0, 1], [2]]},
             "rules": {"rules": {"*.bias": "none", "head.*": "int8"}},
             "own seeds": {"seed": dist.get_rank()},
-            "start_step": {"start_step": 2},
         }.get(habit, {})
         self.state = dance.ddp.attach(self.ddp, codec, optimizer=self.optimizers, min_bytes=0, **options)
 

@@ -453,7 +453,6 @@ def follow_old_habit(rank, habit):
         ("master_weights", "averaged only in optimizer.step()"),
         ("no_backward_pass", "averaged only in optimizer.step()"),
         ("torchscript", "TorchScript"),
-        ("compiled_update", "compiled anew in every step"),
         ("teacher_copied_after_attach", "copies that the script has made"),
         ("clipping_beyond_the_optimizer", "differ from the others'"),
         ("optimizer_in_another_order", "order of the optimizers' parameters"),

@@ -302,8 +302,8 @@ def test_a_launcher_without_the_number_of_machines_gets_the_remedy(monkeypatch):
 
 def test_the_report_names_the_slow_machine_and_the_accumulation_that_balances():
     shares = {0: Share(examples=8, compute_s=0.1), 1: Share(examples=16, compute_s=0.3)}
-    team = Team(size=2, member="machine", numel=1, link=None, is_speaker=True, shares=shares, node=0)
-    line = format_pace(Times(steps=10, compute_s=1.0, wait_s=2.0), team, None)
+    team = Team(size=2, member="machine", is_speaker=True, shares=shares, node=0)
+    line = format_pace(Times(steps=10, compute_s=1.0, wait_s=2.0), team)
     assert "train on 1.00 times as many examples per second" in line  # 24 in 0.3 s, and 8 in 0.1 s
     assert "Node 1 holds up the others" in line
     assert "accumulate 3.0 times as many examples per step at node 0" in line

@@ -286,7 +286,6 @@ def divide_epochs(rank):
         assert multiprocessing.active_children() == []
         with pytest.raises(ValueError, match="once in each pass"):
             list(run.enumerate(loader))
-    assert "more batches" not in Path(f"said{rank}").read_text()
     with pytest.raises(ValueError, match=r"as in run.epochs\(1, 3\)"):
         next(run.epochs(2))
     for _ in run.epochs(1, 2):
@@ -296,10 +295,7 @@ def divide_epochs(rank):
         for _ in batches:
             next(batches)
             learn()
-    return Path(f"said{rank}").read_text()
 
 
-def test_batches_have_a_length_end_their_workers_and_say_what_they_change():
-    for said in direct(run_machines, divide_epochs, (1, 1), {}):
-        for words in ("persistent_workers", "the script's seed", "more batches"):
-            assert said.count(words) == 1
+def test_batches_have_a_length_and_end_their_workers():
+    direct(run_machines, divide_epochs, (1, 1), {})

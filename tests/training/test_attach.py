@@ -14,15 +14,13 @@ from torch import nn
 from torch.distributed import device_mesh
 
 import dance
-from dance.bandwidth.reading import Reading
-from dance.distributed.meters import GroupLink
 from dance.lowrank.settings import Setting
 from dance.lowrank.worth import estimate_worth
 from dance.pace import clock
 from dance.pace.clock import StepClock, Times
 from dance.pace.report import Pace, Team, format_pace
 
-TEAM = Team(size=2, member="machine", numel=10**8, link=GroupLink(None), is_speaker=True)
+TEAM = Team(size=2, member="machine", is_speaker=True)
 
 
 def train(model, optimizer, steps):
@@ -139,7 +137,7 @@ def test_fewer_bits_and_lateness_lower_the_worth_of_a_step(floor_bits):
     ],
 )
 def test_the_verdict_follows_the_progress_and_not_the_examples(lost_steps, progress, verdict):
-    line = format_pace(Times(10, 3.0, 1.0, lost_steps), TEAM, None)
+    line = format_pace(Times(10, 3.0, 1.0, lost_steps), TEAM)
     assert "1.50 times as many examples" in line
     assert line.endswith(f"up to {progress} times its progress at the same global batch{verdict}")
 
@@ -179,21 +177,20 @@ def test_steps_without_the_other_machine_do_not_count_as_its_gain(monkeypatch, c
 
 
 def test_a_run_that_mostly_computes_gets_no_advice():
-    assert format_pace(Times(10, 3.0, 1.0), TEAM, None) == (
+    assert format_pace(Times(10, 3.0, 1.0), TEAM) == (
         "a step computes for 300 ms and waits for 100 ms, so 2 machines train on 1.50 times as many examples "
         "per second as this machine alone"
     )
 
 
-def test_a_run_that_mostly_waits_gets_remedies_with_numbers():
-    """A fifth of 100 million bits takes 2 s at 10 Mbit/s, and with two round trips 11 steps of 0.2 s."""
-    line = format_pace(Times(10, 2.0, 10.0), TEAM, Reading(rate_mbps=10.0, latency_s=0.05))
+def test_a_run_that_mostly_waits_gets_remedies():
+    line = format_pace(Times(10, 2.0, 10.0), TEAM)
     assert "0.33 times as many" in line
     assert "accumulate 15 times" in line
-    assert re.findall(r"every=(\d+), delay=(\d+)", line) == [("55", "11")] * 2
+    assert 'every="auto"' in line
 
 
 def test_a_run_with_late_directions_hears_of_local_sgd():
-    line = format_pace(Times(10, 3.0, 1.0), TEAM, Reading(rate_mbps=100.0, latency_s=0.01), is_late=True)
+    line = format_pace(Times(10, 3.0, 1.0), TEAM, is_late=True)
     assert "accumulate" not in line
-    assert 'LocalSGD(model, every=5, delay=1, codec="eden:bits=1")' in line
+    assert 'every="auto"' in line

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 # By module: tests, with their parameters.
 TESTS: dict[str, list[tuple[Any, ...]]] = {
     "test_ddp": [
-        ("test_rules_start_step_min_bytes_and_the_codec_of_the_moment",),
+        ("test_rules_min_bytes_and_the_codec_of_the_moment",),
         ("test_what_is_not_finite_reaches_all_ranks_and_leaves_residuals_finite",),
     ],
     "test_ddp_state": [

@@ -26,6 +26,7 @@ pulse          shows that a rank runs, even while it holds the GIL
 siblings       what the ranks of one machine know of each other without the store
 progress       how far a rank has come in its script
 outliers       finds nodes whose updates are not finite, or far larger than the others'
+migration      the records of earlier releases
 
 Terms:
 

@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+from dance.distributed.members.migration import convert_generation
 from dance.distributed.torch_internals import Store
 
 KEY = "generation"
@@ -53,7 +54,7 @@ class Generation:
 
 @lru_cache(maxsize=16)  # every heartbeat reads it
 def parse(text: bytes) -> Generation:
-    values = vars(Generation()) | json.loads(text)  # the store may have outlived a run of an earlier release
+    values = convert_generation(json.loads(text), vars(Generation()))
     return Generation(
         number=int(values["number"]),
         starts={int(node): int(start) for node, start in values["starts"].items()},

@@ -6,6 +6,8 @@ import json
 from dataclasses import astuple, dataclass
 from functools import lru_cache
 
+from dance.distributed.members.migration import convert_history
+
 # A store may have outlived a run of version 0.5, whose requests lack this word.
 _FORMAT = "needs-dance-0.6"
 
@@ -66,9 +68,9 @@ class History:
 
 @lru_cache(maxsize=64)
 def parse_history(text: bytes) -> History:
-    values = json.loads(text)
+    values = convert_history(json.loads(text))
     trained_in, finished_in, ended_in, checkpoint = map(int, values[:4])
-    is_resumable, is_saved = values[4:] or (True, False)  # the store may have outlived a run of version 0.6
+    is_resumable, is_saved = values[4:]
     return History(
         trained_in=trained_in,
         finished_in=finished_in,

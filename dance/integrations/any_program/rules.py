@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass
 
 from dance.codecs import Codec, Like, Lossless, Uncompressed
@@ -11,7 +10,6 @@ from dance.codecs.sparse import SPARSE
 
 KINDS = ("sums", "pairs", "copies")
 LOSSLESS = Lossless()
-_NUMEL = 1 << 20  # for the bits of an element; the header is negligible at this size
 
 
 @dataclass(frozen=True, eq=False)
@@ -43,14 +41,6 @@ def make_rules(*, sums: Like, pairs: Like, copies: Like, always: bool) -> Rules:
             f"copies: expected 'lossless' or 'none', got '{copies}'; gathers and broadcasts must be exact, "
             "because checkpoints are made with them"
         )
-    if codecs["pairs"] is not None:
-        bits = 8 * codecs["pairs"].packet_nbytes(_NUMEL) / _NUMEL
-        if bits < 8:
-            warnings.warn(
-                f"dance: pairs='{pairs}' has {bits:.1f} bits per element, which damages activations and "
-                "their gradients; 'fp8' and 'int8:block=32' suit them",
-                stacklevel=3,
-            )
     return Rules(codecs, bool(always))
 
 

@@ -22,7 +22,7 @@ from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
 from dance.integrations.synchronous.node import Node, Options
 from dance.integrations.synchronous.ranks import Ranks
-from dance.integrations.turns import Turns
+from dance.integrations.turns import Turns, follow_loaders
 
 _REQUIRED_ATTRIBUTES = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "step")
 
@@ -105,17 +105,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             self._whole_loaders[id(loader)] = copy.copy(loader.base_dataloader)
             turns.add(loader)
 
-        for loader in accelerator._dataloaders:
-            add_loader(loader)
-
-        @self.patches.around(accelerator, "prepare_data_loader")
-        def prepare(
-            original: Callable[..., Any], data_loader: object, *args: object, **kwargs: object
-        ) -> object:
-            prepared_loader = original(data_loader, *args, **kwargs)
-            if prepared_loader is not data_loader:  # otherwise it was prepared before
-                add_loader(prepared_loader)
-            return prepared_loader
+        follow_loaders(accelerator, self.patches, add_loader)
 
     def _join_when_prepared(self) -> None:
         accelerator = self._accelerator

@@ -174,7 +174,7 @@ class Node(ABC):
         figures = self.stats()
         self.run.close()
         if self._is_delegate:
-            report.say(report.format_last_line(figures, other_nbytes=0, sharded=False))
+            report.say(report.format_last_line(figures, sharded=False))
             report.say(f"the nodes took part in these numbers of steps: {figures['steps_by_node']}")
 
 

@@ -149,8 +149,6 @@ class Averaging:
         return Participants(
             size=len(reports),
             member="machine",
-            numel=sum(param.numel() for param in self._state.list_active().values()),
-            link=round_.link,
             is_speaker=True,
             shares={
                 node: Share(examples=each.weight, compute_s=each.compute_s) for node, each in reports.items()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -13,7 +12,6 @@ from torch.utils.data import DataLoader
 from dance.synchronous.ddp.reader import Reading
 from dance.synchronous.loading import is_stream, load_later_batches
 
-_LOG = logging.getLogger("dance.synchronous")
 _Batch = TypeVar("_Batch")
 
 
@@ -61,7 +59,6 @@ class OwnReader(Generic[_Batch]):
         loader = self._loader
         if type(loader) is DataLoader and not is_stream(loader):
             return load_later_batches(loader, index)
-        _LOG.warning("dance: this rank reads its loader up to batch %d, where the run continues", index)
         if self._batches is None:
             return islice(loader, index, None)
         if index > self.index:

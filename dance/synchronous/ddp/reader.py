@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count, islice, tee
 from typing import Any, NamedTuple, TypeGuard
 
-from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
+from torch.utils.data import BatchSampler, DistributedSampler
 
 from dance.distributed.members import Machine
 from dance.synchronous.ddp import division
@@ -35,12 +35,10 @@ class QueueReader:
 
     Attributes:
         num_examples: Those of the last batch.
-        total_batches: Those that it has read so far.
     """
 
     def __init__(self, loader: Iterable[Any], machine: Machine, node: int, seed: int = 0) -> None:
         self.num_examples = 0
-        self.total_batches = 0
         self._loader = unwrap_loader(loader)
         if is_stream(self._loader):
             raise ValueError(
@@ -82,19 +80,6 @@ class QueueReader:
         """Whether this step alone has read more than a whole epoch."""
         return self._num_read > len(self._order)
 
-    def list_ignored(self) -> list[str]:
-        """Returns what the loader would do by itself, and does not do here."""
-        ignored = []
-        if self._loader.persistent_workers:
-            ignored.append("starts new workers despite persistent_workers")
-        sampler = self._loader.batch_sampler if self._plain_sampler is None else self._plain_sampler.sampler
-        if not (_is_distributed(sampler) or isinstance(sampler, (SequentialSampler, Sequence))):
-            ignored.append(
-                f"takes the sampler {type(sampler).__name__} for the order of all ranks together, and seeds "
-                "it by the epoch instead of the script's seed"
-            )
-        return ignored
-
     def describe_mismatch(self) -> str:
         return (
             "have other examples, or another order or drop_last. Give all the same dataset and sampler. For "
@@ -129,7 +114,6 @@ class QueueReader:
         indices = self._find_indices(self._queue, self._num_read, size)
         self._num_read += size
         self._num_batches += 1
-        self.total_batches += 1
         if next(self._plan, None) != indices:
             self._restart(indices)
         self.num_examples = len(indices)

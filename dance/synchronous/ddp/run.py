@@ -9,7 +9,7 @@ import os
 import sys
 import traceback
 from collections.abc import Generator, Iterable, Iterator, Mapping, MutableMapping, Sequence, Sized
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import AbstractContextManager, closing
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -35,11 +35,6 @@ from dance.synchronous.training_state import Stateful
 
 _LOG = logging.getLogger("dance")
 _VERSION = 1
-_LONGER_EPOCH = (
-    "this epoch of run.batches has more batches than its length, since it takes over examples of other "
-    "machines or completes an accumulation. A schedule by steps may end early; under run.enumerate(loader) "
-    "an epoch always has the same steps"
-)
 _Batch = TypeVar("_Batch")
 _Metric = TypeVar("_Metric", float, Tensor)
 
@@ -111,7 +106,7 @@ class ElasticRun:
         self._epoch: int | None = None  # that `epochs` has yielded
         self._last_stop = 0  # of the script's earlier loops over epochs
         self._last_total = 0  # of those over steps
-        self._warnings: set[str] = set()
+        self._has_warned = False
 
     @property
     def step(self) -> int:
@@ -239,10 +234,12 @@ class ElasticRun:
         if self._epoch is not None:
             yield from enumerate_epoch(worker, loader, start)
             return
-        if worker.division.epoch > self._last_stop:
-            self._warn_once(
-                f"the run is in epoch {worker.division.epoch}, so that many loops over run.enumerate stay "
-                "empty. If the script leaves out finished epochs itself, loop over run.epochs(start, stop)"
+        if worker.division.epoch > self._last_stop and worker.machine.is_delegate and not self._has_warned:
+            self._has_warned = True
+            _LOG.warning(
+                "dance: the run is in epoch %d, so that many loops over run.enumerate stay empty. If the "
+                "script leaves out finished epochs itself, loop over run.epochs(start, stop)",
+                worker.division.epoch,
             )
         for _ in self.epochs(self._last_stop, self._last_stop + 1):
             yield from enumerate_epoch(worker, loader, start)
@@ -282,19 +279,12 @@ class ElasticRun:
                 f"attach: run.batches would not call {type(loader).__name__}.__iter__; pass a plain "
                 "DataLoader, or loop over run.enumerate(loader), which reads a loader as it is"
             )
-        for ignored in reader.list_ignored():
-            self._warn_once(f"run.batches {ignored}; run.enumerate(loader) reads a loader as it is")
-        length = math.inf
-        with suppress(TypeError, NotImplementedError):  # a sampler need not have a length
-            length = self._count_batches(loader)
         with closing(reader):
             while not worker.division.is_over(drops_last=reader.drops_last):
                 worker.meet()
                 if worker.division.epoch != epoch:  # the others have gone on while this machine was away
                     return
                 yield from self._read_step(reader)
-                if reader.total_batches > length:
-                    self._warn_once(_LONGER_EPOCH)
         worker.division.go_to_epoch(epoch + 1)
 
     def _read_step(self, reader: QueueReader) -> Iterator[Any]:
@@ -329,11 +319,6 @@ class ElasticRun:
                 worker.catch_skipped_step()
             finally:
                 worker.end_step()
-
-    def _warn_once(self, message: str) -> None:
-        if self._worker.machine.is_delegate and message not in self._warnings:
-            self._warnings.add(message)
-            _LOG.warning("dance: %s", message)
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Returns a context in which backward passes only accumulate. A DDP module's own works too."""

@@ -232,15 +232,6 @@ class Remedies:
                 if gan.is_main:
                     self.g(torch.randn(8, 4))
 
-    def discarded_gradients(self):
-        for _ in self.attach().batches(range(33)):
-            fake = self.g(torch.randn(8, 4))
-            descend(self.d_sgd, d_loss(self.d(torch.randn(8, 3)), self.d(fake.detach())))
-            self.g_sgd.zero_grad()
-            self.d(fake).mean().neg().backward()
-            nn.utils.clip_grad_norm_((self.g if self.is_fixed else self.d).parameters(), 1.0)
-            self.g_sgd.step()
-
 
 MESSAGES = {
     Remedies.third_optimizer: "Pass attach lists of networks and of their optimizers",
@@ -251,7 +242,6 @@ MESSAGES = {
     Remedies.unequal_streams: "pass a loader that can be read again",
     Remedies.batches_in_advance: "read no batches in advance",
     Remedies.preview_with_gradients: "torch.no_grad()",
-    Remedies.discarded_gradients: "Clip and log only those of the optimizer that steps next",
 }
 
 

@@ -133,6 +133,9 @@ RENEWED = (
     r"^0\.[67]\.0/hsdp-lowrank-resumed/\d/compression/residuals/",
     # These count the steps of one process, and only tell whether the ranks' files belong together.
     r"/\d/dance/steps$",
+    # Up to 0.13, local SGD kept these samples of the weights for two warnings. No training has read them.
+    r"/local-sgd-[^/]*/\d/.*/(origin|weights/sample)$",
+    r"/\d/dance/states/\d+/(origin|weights/sample)$",
     # Lightning completes the epoch at whose end it has saved.
     r"/lightning-[^/]*/\d/trainer/(epoch|loops/fit_loop/epoch_progress/)",
     # A GAN sets the random generators at its first batch, and repeats the scheduler's step after the save.

@@ -10,4 +10,5 @@
     loaders, sampler, rng              a rank's batches, their samples, and the random generators
     generator_turn                     the state in which a script trains its generator
     sector_marks, stats                the sectors of a resumed script, and a rank's counters
+    migration                          the wrappers' states of earlier releases
 """

@@ -1,13 +1,11 @@
-"""Saves the state that a wrapper keeps beside its optimizer's, such as the count of a warm-up.
-
-Version 0.7 saved only the wrapper's ``state_dict``, and version 0.8 only that of the optimizer inside.
-"""
+"""Saves the state that a wrapper keeps beside its optimizer's, such as the count of a warm-up."""
 
 from __future__ import annotations
 
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.base.packing import pack
+from dance.gan.attached.base.migration import find_wrapper_state
 
 _KEY = "dance_wrapper"
 _TYPE_KEY = "dance_wrapper_type"
@@ -54,10 +52,8 @@ def load_wrapper(wrapper: Optimizer, state: StateDict) -> None:
         raise ValueError(state[_ERROR_KEY])
     if state.get(_TYPE_KEY) == type(wrapper).__name__:
         _load(wrapper, state[_KEY])
-        return
-    own_keys = save_wrapper(wrapper).get(_KEY, {}).keys()
-    if own_keys and own_keys <= state.keys():  # version 0.7
-        _load(wrapper, state)
+    elif own_state := find_wrapper_state(state, save_wrapper(wrapper).get(_KEY, {}).keys()):
+        _load(wrapper, own_state)
 
 
 def _load(wrapper: Optimizer, state: StateDict) -> None:

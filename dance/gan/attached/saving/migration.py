@@ -1,7 +1,6 @@
 """Converts the states of earlier releases on loading, so that the roles know only the present form.
 
-What depends on the present run is converted where it is loaded: by `divide_snapshot` and `Worker` under
-local SGD, and by `load_wrapper` for the wrapper of an optimizer.
+What depends on the present run is converted where it is loaded, by the `migration` of `base` and `local_sgd`.
 """
 
 from __future__ import annotations
@@ -78,8 +77,8 @@ def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
         role.setdefault("norms", None)  # since 0.7
     if role.get("gossip"):
         role["gossip"] = {"moving": [], **role["gossip"]}
-    if "training" in role:
-        role["training"] = {"batch_norm": None, **role["training"]}  # since 0.7
+    if "shared" in role and "local" in role:  # of local SGD, with "drift" since 0.6 and the other since 0.7
+        role["training"] = {"drift": None, "batch_norm": None, **role.get("training", {})}
     # Since 0.6, and "is_pinned" since 0.11. Only rank 0 reads it.
     new_joining = {"joins_calls": True, "has_joined_calls": False, "is_pinned": False}
     role["joining"] = new_joining | role.get("joining", {})

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import time
-import warnings
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -19,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from dance.base.patching import PatchSet
 from dance.batch_norm import AllSitesNorm
 from dance.codecs import Codec
 from dance.distributed.bypass import bypass
@@ -41,9 +39,6 @@ from dance.gan.attached.methods.local_sgd.untrained import UntrainedParameters
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto
 
-# `LocalSGD.sync` warns if compression has left a part of the change unsent. Here the next round sends it.
-# It also warns if dance's own tables outweigh small networks.
-_IGNORED_WARNINGS = "local_sgd: (after sync|buffers that change, such as '(sketches|summaries))"
 _AUTO_CODECS = ("int8", "int4:block=256", "eden:bits=3")  # with error feedback, more bits gain nothing
 _FIRST_ROUND_S = 15.0  # assumed until a round has been timed
 
@@ -93,7 +88,6 @@ class Averager:
         self.has_fixed_group = cluster.recovery is None
         self.wait_s = 0.0
         self._cluster = cluster
-        self._patches = PatchSet()
         self._codec: Codec | Auto = options.codecs.fixed_codecs.get(MODEL, Auto(_AUTO_CODECS))
         self._has_extra_steps = options.extra_steps > 0
         self._statistics_locations = _find_statistics(models)
@@ -190,20 +184,16 @@ class Averager:
         if self._has_extra_steps:  # only a wait for a thread can be given up
             self.wait_for_round(self.start_round())
             return
-        with self._record_round(), warnings.catch_warnings():
-            warnings.filterwarnings("ignore", _IGNORED_WARNINGS)
+        with self._record_round():
             self._sync()
 
     def start_round(self) -> Future[None]:
         """Starts to average in a thread."""
-        # The filter lasts until `close`, because `warnings.catch_warnings` is not thread-safe.
-        self._patches.ignore_warnings(_IGNORED_WARNINGS, module=r"dance\.gan\.")
         return round_threads.run_in_thread(self._sync, self.shared_state.vector.device)
 
     def close(self) -> None:
-        """Restores the BatchNorm layers and the filters of warnings."""
+        """Restores the BatchNorm layers."""
         self.norm.remove()
-        self._patches.undo()
 
     def wait_for_round(self, future: Future[None]) -> None:
         """Blocks until the round of `start_round` has ended, and raises its error if it has failed."""

@@ -22,9 +22,8 @@ def divide_snapshot(
     own = unwrap_snapshot(save())
     state["start"] = _divide(state["start"], numels)
     state["trained"] = list(numels) if state.get("trained") else []
-    state["weights"] = {"digests": {}, "sample": own["weights"]["sample"]}
+    state["weights"] = {"digests": {}}
     state["outer_optimizer"] = own["outer_optimizer"]  # it has no momentum to keep
-    state.pop("origin", None)
     if state["feedback"] is not None:
         feedback = unwrap_snapshot(state["feedback"])
         feedback["residuals"] = _divide(feedback["residuals"], numels)

@@ -37,7 +37,7 @@ class WorkerState(ModelState):
     shared: Mapping[str, Tensor]  # from `RoundTensors.save`
     local: Mapping[str, object]  # the state dict of `LocalSGD`
     rounds: int  # that the skew meter has counted
-    training: LocalTrainingState  # missing before version 0.6
+    training: LocalTrainingState
 
 
 class Worker(Role):
@@ -440,10 +440,7 @@ class Worker(Role):
             worker_state = cast(WorkerState, state)
             self._averager.load_states(worker_state["shared"], worker_state["local"])
             self._skew_meter.rounds = worker_state["rounds"]
-            if "training" in state:
-                self._training.load_state_dict(worker_state["training"])
-            else:
-                self.sectors.is_halved = True
+            self._training.load_state_dict(worker_state["training"])
 
     def stats(self) -> RankStats:
         averager = self._averager
