@@ -19,7 +19,7 @@ from outline_files import (
     write_series,
 )
 from PIL import Image
-from pydicom import uid
+from pydicom import dcmread, uid
 from scan_files import index_folder, make_texture, write_dicom, write_nifti, write_picture
 
 import dance.data
@@ -147,6 +147,16 @@ def test_other_series_are_no_background(names_series, has_references, cause):
     contour = square(0, 2, 12, *images[:1] * has_references)
     write_rtstruct(images[0], [("tumour", [contour])], names_series=names_series)
     check([None] * 4 if cause else [100, 0, None, None], cause)
+
+
+def test_a_region_in_another_frame_of_reference_has_no_position_here():
+    [image] = write_series("a", [0])
+    write_rtstruct(image, [("tumour", [square(0, 2, 7)]), ("tumour on MRI", [square(0)])])
+    file = dcmread("site/plan.dcm")
+    for region, space in zip(file.StructureSetROISequence, [image.FrameOfReferenceUID, "1.7"], strict=True):
+        region.ReferencedFrameOfReferenceUID = space
+    file.save_as("site/plan.dcm")
+    check([25], "a frame of reference that is missing")
 
 
 def test_only_a_table_places_outlines_whose_identifiers_have_changed():

@@ -38,6 +38,7 @@ class Tracing:
     sources: Collection[Source]  # on which it was drawn
     points: Array  # in the patient; of a frame, its first pixel and those at the ends of its row and column
     kind: str = ""  # of a contour
+    space: str = ""  # its frame of reference, if the file has several
     bits: bytes = b""  # of a frame, compressed
 
     @property
@@ -154,13 +155,17 @@ def _pack(area: Area) -> bytes:
 def _parse_contours(dataset: Dataset) -> OutlineFile:
     regions = dataset.get("StructureSetROISequence", ())
     labels = {int(region.ROINumber): region.get("ROIName") for region in regions}
+    own_spaces = {int(x.ROINumber): str(x.get("ReferencedFrameOfReferenceUID") or "") for x in regions}
     tracings = []
     point_names = []
     for region in dataset.get("ROIContourSequence", ()):
         number = int(region.ReferencedROINumber)
         name = name_structure(labels.get(number), number)
+        space = own_spaces.get(number, "") if len(set(own_spaces.values())) > 1 else ""
         contours = [
-            Tracing(name, number, _list_sources(x, "ContourImageSequence"), points, x.ContourGeometricType)
+            Tracing(
+                name, number, _list_sources(x, "ContourImageSequence"), points, x.ContourGeometricType, space
+            )
             for x in region.get("ContourSequence", ())
             if len(points := _parse_points(x))
         ]

@@ -71,16 +71,19 @@ class _Slices:
         # A stack has one image at each position, unlike a film, a localizer, or a series of several phases.
         self.is_stack = bool(are_apart.all()) and np.allclose(self._normals[1:], self._normals[:1], atol=0.01)
         self._rows: defaultdict[Source, list[int]] = defaultdict(list)
+        self._rows_by_space: defaultdict[str, list[int]] = defaultdict(list)  # all are under the empty one
         for row, frame in enumerate(frames):
+            for space in {"", frame.space}:
+                self._rows_by_space[space].append(row)
             for source in frame.sources:
                 self._rows[source].append(row)
 
     def find(self, tracing: Tracing, sources: Collection[Source]) -> dict[_Frame, float]:
         """Returns a tracing's frames and its offsets from them, or raises ValueError with the reason."""
         named_rows = [row for source in sources for row in self._rows.get(source, ())]
-        rows = np.array(named_rows if sources else range(len(self.frames)), int)
+        rows = np.array(named_rows if sources else self._rows_by_space[tracing.space], int)
         if not len(rows):
-            raise ValueError("names an image that is missing")
+            raise ValueError(f"names {'an image' if sources else 'a frame of reference'} that is missing")
         offsets = tracing.probes @ self._normals[rows].T - self._depths[rows]
         if np.isnan(offsets).all():
             if len(rows) > 1 or len(sources) > 1:
