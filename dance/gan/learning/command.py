@@ -181,12 +181,13 @@ def _announce(config: LearnConfig, info: RunInfo, recipe: Recipe) -> None:
 def _train(
     config: LearnConfig, recipe: Recipe, batches: Iterable[Batch], device: torch.device, title: str
 ) -> SiteModel:
-    _, channels, side, _ = recipe.own.images.images.shape
+    channels = recipe.own.images.images.shape[1]
     with seeded(config.seed, device):
         student = Student(channels, len(recipe.class_names), segments=recipe.segments).to(device)
         for _ in track_progress(step_on_batches(student, batches, config.steps), config.steps, title):
             pass
-    return SiteModel(recipe.colours, student.cpu(), recipe.symmetry, side).requires_grad_(False).eval()
+    model = SiteModel(recipe.colours, student.cpu(), recipe.symmetry, recipe.side)
+    return model.requires_grad_(False).eval()
 
 
 def _score(model: SiteModel, examples: Examples, class_names: Sequence[str]) -> list[ClassResult]:

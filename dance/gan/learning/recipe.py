@@ -21,7 +21,7 @@ from dance.gan.styled.crossing import describe_unlinked_sites
 from dance.gan.styled.generator import exaggerate_classes
 from dance.gan.styled.pairs import PAIRS, Pairs
 from dance.gan.styled.runs import RunInfo, draw_for_site, load_network, read_info
-from dance.gan.styled.students import Batch, Examples, Symmetry, weigh_evenly
+from dance.gan.styled.students import Batch, Examples, Symmetry, choose_side, weigh_evenly
 
 _SAMPLES = 4000  # of all styles together
 _OWN_STYLE_WEIGHT = 3.0
@@ -63,6 +63,7 @@ class Recipe:
                 f"{problem}, or pass --all-classes (all_classes=True) if their images look alike"
             )
         self.segments = pairs is not None
+        self.side = choose_side(info.image_size, self.segments)
         self.class_names = list(info.class_names)
         if pairs is not None:
             self.class_names = pairs.class_names

@@ -85,9 +85,14 @@ def from_bytes(images: Tensor) -> Tensor:
     return images / 127.5 - 1
 
 
-def _shrink(images: Tensor, segments: bool) -> Tensor:
+def choose_side(image_size: int, segments: bool) -> int:
+    """Returns the side at which a student sees images of this size."""
     unit = 2 ** len(_WIDTHS)
-    side = unit * math.ceil(min(images.shape[2], _MAX_SIDES[segments]) / unit)
+    return unit * math.ceil(min(image_size, _MAX_SIDES[segments]) / unit)
+
+
+def _shrink(images: Tensor, segments: bool) -> Tensor:
+    side = choose_side(images.shape[2], segments)
     return images if side == images.shape[2] else F.interpolate(images, side, mode="bilinear", antialias=True)
 
 

@@ -230,6 +230,21 @@ def test_hounsfield_units_are_kept(root):
         MixedBatches("ct", root / "a")
 
 
+def test_a_site_without_masks_predicts_at_the_side_of_its_training(root, mask_run, monkeypatch):
+    monkeypatch.setattr("dance.gan.styled.students._MAX_SIDES", {False: 16, True: 32})
+    monkeypatch.setattr("dance.gan.learning.command.save_model", lambda _, __, path: path.touch())
+    sides = set()
+    forward = Student.forward
+
+    def record_side(student, images):
+        sides.add(images.shape[-1])
+        return forward(student, images)
+
+    monkeypatch.setattr(Student, "forward", record_side)
+    learn(mask_run, root / "a", site="a", steps=1).network(torch.zeros(1, 1, 32, 32))
+    assert sides == {32}
+
+
 @pytest.mark.parametrize(("pad", "folder"), [(False, "outlined"), (True, "outlined"), (False, "a")])
 def test_a_segmenter_draws_masks_that_fit_the_new_pictures(root, mask_run, capsys, pad, folder):
     """The folder `a` has no masks, and learns from samples alone."""
