@@ -33,7 +33,7 @@ RUNS = {
     "hub, in turn": replace(_MODEL, g_nodes=2, acgan=AcganConfig(attachment="partition", rotate_every=3)),
     "ring, overlap": replace(_MODEL, topology="ring", acgan=AcganConfig(order="overlap")),
     "gradient": replace(_MODEL, acgan=AcganConfig(aggregation="gradient")),
-    "low-rank, stacked": replace(_MODEL, stack="on", acgan=AcganConfig(aggregation="low-rank")),
+    "low-rank": replace(_MODEL, acgan=AcganConfig(aggregation="low-rank")),
     "models exchanged": replace(_DATA, acgan=AcganConfig(sync_period=3)),
     "generators gossip": replace(_DATA, topology="ring", acgan=AcganConfig(sync_period=3, g_sync="choco")),
     "generators averaged": replace(_DATA, acgan=AcganConfig(g_sync="gradient")),

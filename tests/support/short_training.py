@@ -35,7 +35,6 @@ RUNS = {
     "gradient penalty": replace(SHORT["md-gan"], loss="wgan-gp"),
     "several generators": replace(SHORT["md-gan"], mixture=3),
     "two discriminators": replace(SHORT["md-gan"], loss="d2gan"),
-    "gradient penalty, stacked": replace(SHORT["md-gan"], loss="wgan-gp", stack="on"),
 }
 PAINTERS = {
     f"painter, {algorithm}": with_model_defaults(

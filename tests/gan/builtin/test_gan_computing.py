@@ -111,9 +111,9 @@ def test_bad_times_are_refused(compute: str | None, stragglers: str | None) -> N
         parse_computing(compute, stragglers, 4, 0)
 
 
-@pytest.mark.parametrize("field", ["compute", "links", "stack"])
+@pytest.mark.parametrize("field", ["compute", "links"])
 def test_a_run_of_real_nodes_takes_none_of_it(field: str) -> None:
-    value = {"compute": "20ms", "links": "10mbit", "stack": "auto"}[field]
+    value = {"compute": "20ms", "links": "10mbit"}[field]
     validate(replace(CONFIG, **{field: value}))
     with pytest.raises(ValueError, match=rf"{field}: .*--simulate"):
         validate(replace(CONFIG, simulate=False, **{field: value}))

@@ -7,12 +7,11 @@ from dataclasses import replace
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, stack_module_state, vmap
 from torch.nn.functional import softplus
 
 from dance.gan.builtin.config import MODELS, RunConfig
 from dance.gan.builtin.models import FlatModule, Models, NetShape
-from dance.gan.builtin.models.build import discriminator, generator, seeded_discriminator
+from dance.gan.builtin.models.build import discriminator, generator
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.custom import factory_named, registered
 from dance.gan.builtin.models.layers import SpectralConv2d, SpectralLinear, one_hot
@@ -148,23 +147,6 @@ def test_spectral_layers_are_functions_of_their_parameters_alone() -> None:
         first(images((2, 8, 8)))
     second.load_state_dict(first.state_dict())
     assert torch.equal(first(images((2, 8, 8))), second(images((2, 8, 8))))
-
-
-@pytest.mark.parametrize("model", MODELS)
-def test_discriminators_can_be_stacked(model: str) -> None:
-    """torch.func.vmap over nodes, as the simulation may run them, agrees with one after the other."""
-    config = replace(CONFIG, model=model, d_norm="spectral", conditional=True, num_classes=3)
-    nets = [seeded_discriminator(seed, config, (1, 8, 8)).module for seed in range(3)]
-    given, labels = images((3, 1, 8, 8), 3), torch.tensor([[0, 1, 2], [2, 2, 1], [1, 0, 0]])
-    parameters, buffers = stack_module_state(nets)
-
-    def one(p: dict[str, Tensor], b: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
-        made: Tensor = functional_call(nets[0], (p, b), (x, y))
-        return made
-
-    stacked = vmap(one)(parameters, buffers, given, labels)
-    for k, net in enumerate(nets):
-        torch.testing.assert_close(stacked[k], net(given[k], labels[k]), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("model", MODELS)

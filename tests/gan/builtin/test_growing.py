@@ -118,7 +118,6 @@ def test_a_run_grows_saves_its_size_and_goes_on_from_there(tmp_path: Path) -> No
         ({"discriminator": "nets:judge"}, "--model sngan"),
         ({"attention": True}, "drop --attention or --grow-rounds"),
         ({"algorithm": "experts"}, "use --algorithm standalone"),
-        ({"stack": "on"}, "--stack off"),
     ],
 )
 def test_what_does_not_grow_is_refused(changes: dict[str, Any], words: str) -> None:

@@ -277,7 +277,6 @@ ATTACH = r"dance\.gan\.attach"
         ({"discriminator": Applied(lambda f, x: f(Once.apply(x)))}, {}, "second derivative.*--r1 0"),
         ({"discriminator": Applied(threading.Lock())}, {}, "deepcopy fails"),
         ({"discriminator": nn.SyncBatchNorm(1)}, {}, "use BatchNorm"),
-        ({"discriminator": Discriminator()}, {"stack": "on"}, "--stack off"),
     ],
 )
 def test_what_cannot_be_trained_is_refused(

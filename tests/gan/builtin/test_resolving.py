@@ -163,3 +163,9 @@ def test_the_help_says_for_which_runs_a_default_holds(capsys: pytest.CaptureFixt
     text = " ".join(capsys.readouterr().out.split())
     assert "(default for networks: 2000)" in text
     assert "(default for networks: mlp)" in text
+
+
+def test_the_stack_of_earlier_versions_is_accepted_with_a_warning() -> None:
+    found = resolve(RunConfig(simulate=True, stack="auto"), ["simulate", "stack"], choose=True)
+    assert found.config.algorithm == "ac-gan"
+    assert found.warnings == ("--stack has no effect: simulated nodes compute one by one; drop it",)

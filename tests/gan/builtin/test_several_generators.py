@@ -98,7 +98,7 @@ def test_generators_share_all_but_their_first_layer(model: str) -> None:
         RunConfig(layout="model-parallel", g_nodes=2),
         RunConfig(acgan=AcganConfig(sync_period=2, switch_after=4, switch_above=-1.0)),
         RunConfig(algorithm="md-gan"),
-        RunConfig(algorithm="fl-gan", stack="auto"),
+        RunConfig(algorithm="fl-gan"),
         RunConfig(algorithm="standalone"),
     ],
     ids=lambda config: config.algorithm + " " + config.layout,
@@ -127,7 +127,6 @@ def test_every_algorithm_trains_them_and_a_last_number_chooses(config: RunConfig
         ({"discriminator": "nets:judge"}, "nets:judge has no classifier.*--model mlp, dcgan or sngan"),
         ({"loss": "d2gan"}, "another --loss"),
         ({"acgan": AcganConfig(feedback_weights="f2u")}, "f2u omits their classifier; use mean"),
-        ({"stack": "on"}, "--stack off"),
     ],
 )
 def test_what_does_not_go_with_them_is_refused(changes: dict[str, Any], words: str) -> None:

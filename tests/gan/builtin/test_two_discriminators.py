@@ -77,10 +77,9 @@ def test_the_two_share_nothing_and_are_both_penalised(classes: int) -> None:
     torch.testing.assert_close(r1_penalty(both, images), alone[0] + alone[1])
 
 
-@pytest.mark.parametrize("stack", ["off", "on"])
-def test_nodes_train_and_average_both(tmp_path: Path, stack: str) -> None:
+def test_nodes_train_and_average_both(tmp_path: Path) -> None:
     config = RunConfig(loss="d2gan", layout="model-parallel", simulate=True, d_nodes=2, rounds=4)
-    run(replace(config, stack=stack, evaluate_images=64, out=str(tmp_path)))  # type: ignore[arg-type]
+    run(replace(config, evaluate_images=64, out=str(tmp_path)))
     assert load_generator(tmp_path).sample(2).shape == (2, 1, 8, 8)
 
 

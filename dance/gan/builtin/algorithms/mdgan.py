@@ -20,11 +20,10 @@ from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.gan.builtin.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.simulation import ABSORB, GENERATE
+from dance.gan.builtin.config.simulation import ABSORB, FEEDBACK, GENERATE, UPDATE
 from dance.gan.builtin.nodes.network import HUB
 from dance.gan.builtin.nodes.node import build_generator
 from dance.gan.builtin.nodes.node_data import NodeData
-from dance.gan.builtin.nodes.stacked import DiscriminatorGroup
 
 
 def swap_pairs(seed: int, round_index: int, nodes: Sequence[int]) -> list[tuple[int, int]]:
@@ -45,22 +44,21 @@ class Mdgan(Algorithm):
         if HUB in self.network.local_nodes:
             self.generators[HUB] = build_generator(config, self.shape, HUB)
         self.discriminators = self._build_discriminators(parts)
-        self.workers = DiscriminatorGroup(config, self.network, self.discriminators)
 
     @property
     def waits_first(self) -> bool:
         return True
 
     def round(self, round_index: int) -> None:
-        feedback_batches = {}
-        training_batches = {}
+        grads = {}
         for node, (feedback_batch, training_batch) in self._send_images(round_index).items():
-            feedback_batches[node] = [feedback_batch]
-            training_batches[node] = training_batch
-        self.workers.update(round_index, training_batches)
-        for discriminator in self.discriminators.values():
+            discriminator = self.discriminators[node]
+            with self.network.charge_time(node, share=UPDATE):
+                discriminator.local_update(round_index, training_batch)
             discriminator.optimizer.end_round()
-        self._step_generator(round_index, feedback_batches)
+            with self.network.charge_time(node, share=FEEDBACK):
+                grads[node] = discriminator.feedback(feedback_batch)
+        self._step_generator(round_index, grads)
         if self.swap_every and (round_index + 1) % self.swap_every == 0:
             self._swap(round_index)
 
@@ -77,11 +75,10 @@ class Mdgan(Algorithm):
         shape = (2, self.config.batch_size, *self.shape)
         return self.network.from_hub("image", outbox, shape, round_index, device=self.network.device)
 
-    def _step_generator(self, round_index: int, images: Mapping[int, Sequence[Tensor]]) -> None:
+    def _step_generator(self, round_index: int, grads: Mapping[int, Tensor]) -> None:
         """Sends gradients at the first batch to the server, which sums those of one batch and steps."""
-        outbox = {node: grads[0] for node, grads in self.workers.feedback(images).items()}
         shape = (self.config.batch_size, *self.shape)
-        inbox = self.network.to_hub("feedback", outbox, shape, round_index, device=self.network.device)
+        inbox = self.network.to_hub("feedback", grads, shape, round_index, device=self.network.device)
         if HUB in self.generators:
             with self.network.charge_time(HUB, share=ABSORB):
                 grad_sums = {

@@ -232,8 +232,7 @@ class RunConfig:
     virtual_seconds: Positive | None = None
     """Stop early, after this many seconds of the virtual clock (needs --simulate)."""
     stack: Stack = "off"
-    """Batch the discriminators of simulated nodes: off (bit-identical to real nodes), on (equal up to
-    rounding) or auto (on for mlp without labels)."""
+    """Has no effect; earlier versions computed the discriminators of simulated nodes in one batch."""
 
     out: str | None = None
     """Output folder; by default runs/ALGORITHM-DATA."""

@@ -70,7 +70,6 @@ def _unsupported_by_painter(config: Config) -> Mapping[str, bool]:
         "--mixture": config.mixture > 1,
         "--latent outside of 32 to 1024": not 32 <= config.latent <= 1024,
         f"--loss {config.loss}": config.loss in ("wgan-gp", "d2gan"),
-        "--stack on": config.stack == "on",
         "--experts.distil": bool(config.experts.distil),
         "--acgan.sectors": config.acgan.sectors,
         "--acgan.feedback-weights": config.acgan.feedback_weights != "mean",

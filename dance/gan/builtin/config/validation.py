@@ -143,8 +143,6 @@ def _check_growing(config: RunConfig, generator: str, discriminator: str) -> Non
         raise refusal("grow_rounds", "only networks of sngan grow; use --model sngan, or drop --grow-rounds")
     if config.attention:
         raise refusal("grow_rounds", "growing networks have no attention; drop --attention or --grow-rounds")
-    if config.stack == "on":
-        raise refusal("grow_rounds", "a stack keeps its size; use --stack off")
 
 
 def _check_mixture(config: RunConfig, generator: str, discriminator: str) -> None:
@@ -162,8 +160,6 @@ def _check_mixture(config: RunConfig, generator: str, discriminator: str) -> Non
     weights = config.acgan.feedback_weights
     if weights != "mean":
         raise refusal("mixture", f"--acgan.feedback-weights {weights} omits their classifier; use mean")
-    if config.stack == "on":
-        raise refusal("mixture", "a stack takes no labels, which select the generator; use --stack off")
 
 
 def _check_codecs(config: RunConfig) -> None:
@@ -195,19 +191,14 @@ def _check_simulation(config: RunConfig) -> None:
         raise refusal("links", str(error)) from None
     parse_computing(config.compute, config.stragglers, config.num_nodes, config.seed)
     parse_lost_nodes(config)
-    if config.stack == "on" and config.conditional:
-        raise refusal("stack", "labels are not supported in a stack; use --stack off or drop --conditional")
-    if config.stack == "on" and (config.augment or config.mirror):
-        flags = " and ".join(f"--{name}" for name in ("augment", "mirror") if getattr(config, name))
-        raise refusal("stack", f"a stack changes no images; use --stack off, or drop {flags}")
     if config.outlier is not None and config.simulate:
         raise refusal("outlier", f"{config.outlier:g} is for runs without --simulate; drop one")
     simulation_settings = ["virtual_seconds", "evaluate_megabytes", "lose"]
     if not config.spec.pooled:  # a run of a single node is in one process anyway
-        simulation_settings += ["links", "compute", "stack"]
+        simulation_settings += ["links", "compute"]
     for name in simulation_settings:
         value = getattr(config, name)
-        if value and value != "off" and not config.simulate:
+        if value and not config.simulate:
             raise refusal(name, f"{value} is for simulated runs; add --simulate or drop it")
 
 

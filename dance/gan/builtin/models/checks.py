@@ -118,11 +118,6 @@ def _check_discriminator(config: RunConfig, image_shape: Sequence[int]) -> Itera
     name = describe_model(config.discriminator, "discriminator")
     net = build.seeded_discriminator(0, config, image_shape)
     images, *labels = example_inputs("discriminator", build.net_shape(config, image_shape), config.batch_size)
-    # A stack computes the discriminators of several simulated nodes in one batch.
-    if config.stack == "on" and (
-        net.state() or couples_samples(net.module, "discriminator", config, image_shape)
-    ):
-        raise ValueError(f"--stack: {name} has buffers, frozen layers or batch statistics; use --stack off")
     try:
         logits = net.module(images.requires_grad_(True), *labels)
         torch.autograd.grad(logits.sum(), images, retain_graph=True)

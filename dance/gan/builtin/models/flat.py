@@ -35,7 +35,9 @@ class FlatModule:
         self.sizes = [parameter.numel() for parameter in self._parameters]
         self.gradient = torch.zeros(sum(self.sizes), device=self._parameters[0].device)
         self._gradients = list(self.parts(self.gradient).values())
-        self.move_to(torch.cat([parameter.detach().reshape(-1) for parameter in self._parameters]))
+        self.theta = torch.cat([parameter.detach().reshape(-1) for parameter in self._parameters])
+        for parameter, part in zip(self._parameters, self.parts(self.theta).values(), strict=True):
+            parameter.data = part
 
     def state(self) -> dict[str, Tensor]:
         """Returns the rest of the module's state_dict, not copied: buffers and frozen parameters."""
@@ -68,12 +70,6 @@ class FlatModule:
         """Returns the parts of a vector like `theta`, as views of it in their parameters' shapes, by name."""
         pieces = zip(self._names, self._parameters, torch.split(flat, self.sizes), strict=True)
         return {name: piece.view_as(parameter) for name, parameter, piece in pieces}
-
-    def move_to(self, place: Tensor) -> None:
-        """Makes the parameters views of `place`, such as a matrix row, which must already hold theta."""
-        self.theta = place
-        for parameter, part in zip(self._parameters, torch.split(place, self.sizes), strict=True):
-            parameter.data = part.view_as(parameter)
 
     def backward(self, loss: Tensor, weight: Tensor | None = None) -> None:
         """Overwrites `gradient` with that of `loss`. `weight` is autograd's `grad_outputs` for `loss`."""

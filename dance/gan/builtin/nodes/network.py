@@ -352,17 +352,15 @@ class Network:
     # ---- clocks and state ----------------------------------------------------------------------------------
 
     @contextmanager
-    def charge_time(self, *nodes: int, share: float = 0.0) -> Iterator[None]:
-        """Charges the block's time to the clocks of `nodes`, an equal part to each.
+    def charge_time(self, node: int, share: float = 0.0) -> Iterator[None]:
+        """Charges the block's time to the clock of `node`.
 
         `share` is the block's fraction of a node's work in one round, for simulated compute times. `message`
         and `packet` charge their own time, so call them outside of the block.
         """
         start_s = time.perf_counter()
         yield
-        seconds = (time.perf_counter() - start_s) / max(1, len(nodes))
-        for node in nodes:
-            self.exchange.compute(node, seconds, share)
+        self.exchange.compute(node, time.perf_counter() - start_s, share)
 
     def forget(self, node: int) -> None:
         """Resets a node's policy and link measurements."""

@@ -46,12 +46,6 @@ class Optimizer(ABC):
         for tensor in self._tensors.values():
             tensor.zero_()
 
-    def move_to(self, storage: Mapping[str, Tensor]) -> None:
-        """Rebinds the state to `storage`, such as rows of a stack, which must already hold its values."""
-        for name in self._tensors:
-            self._tensors[name] = storage[name]
-            setattr(self, name, storage[name])
-
     def state_dict(self) -> dict[str, Tensor]:
         return dict(self._tensors)
 
@@ -103,7 +97,7 @@ class BlockAdam(Optimizer):
         v_hat = self.local_second_moment() / (1 - rates.beta2 ** (num_rounds + 1))
         if num_rounds:
             shared_v_hat = self.v / (1 - rates.beta2**num_rounds)
-            spike_mask = detect_spikes(self.squares / steps_in_round, shared_v_hat, rates)
+            spike_mask = self.squares / steps_in_round * (1 - rates.beta2) > shared_v_hat
             v_hat = torch.where(spike_mask, v_hat, shared_v_hat)
         denominator = v_hat.sqrt() + rates.epsilon
         step_sizes = scale * rates.learning_rate / (1 - rates.beta1**num_steps) / denominator
@@ -126,11 +120,6 @@ class BlockAdam(Optimizer):
         self.squares.zero_()
         self.counts[_ROUNDS] += 1
         self.counts[_STEPS_IN_ROUND] = 0
-
-
-def detect_spikes(mean_square: Tensor, v: Tensor, rates: Rates) -> Tensor:
-    """Returns where a round's mean squares are too large to be divided by a second moment that lags it."""
-    return mean_square * (1 - rates.beta2) > v
 
 
 class Adam(Optimizer):

@@ -269,7 +269,9 @@ def list_ineffective_settings(config: RunConfig, among: Collection[str] | None =
         group, _, member = name.partition(".")
         owners = [algorithm for algorithm, spec in SPECS.items() if group in spec.settings]
         prerequisite = _PREREQUISITES.get(name)
-        if owners and group not in config.spec.settings:
+        if name == "stack":
+            yield f"{flag} has no effect: simulated nodes compute one by one; drop it"
+        elif owners and group not in config.spec.settings:
             alternatives = " or ".join(owners)
             yield f"{flag} has no effect in {config.algorithm}; drop it, or use --algorithm {alternatives}"
         elif name in config.spec.ignores:

@@ -17,16 +17,15 @@ from dance.gan.builtin.algorithms.acgan.average import FeedbackAverage
 from dance.gan.builtin.algorithms.acgan.gossip import Gossip
 from dance.gan.builtin.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.simulation import UPDATE
+from dance.gan.builtin.config.simulation import FEEDBACK, UPDATE
 from dance.gan.builtin.models import FlatModule
 from dance.gan.builtin.nodes.network import Network
 from dance.gan.builtin.nodes.node import DNode
 from dance.gan.builtin.nodes.optimizers import BlockAdam
-from dance.gan.builtin.nodes.stacked import DiscriminatorGroup
 from dance.gan.builtin.nodes.state import add_prefix, strip_prefix
 
 
-class SyncedDiscriminators(DiscriminatorGroup):
+class SyncedDiscriminators:
     """`nodes` are the D-Nodes of this process; all D-Nodes now hold the weights of `initial_net`."""
 
     def __init__(
@@ -38,7 +37,8 @@ class SyncedDiscriminators(DiscriminatorGroup):
         *,
         aggregates: bool = True,
     ) -> None:
-        super().__init__(config, network, nodes)
+        self.network = network
+        self.nodes = dict(nodes)
         self.local_steps = config.local_steps
         # The block Adam optimizers, which share their second moments; empty for other kinds.
         self.optimizers = {
@@ -72,7 +72,9 @@ class SyncedDiscriminators(DiscriminatorGroup):
     def update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
         """Takes the local steps of a round, each node's against its own fakes."""
         if self.average is None:
-            super().update(round_index, fakes)
+            for node, discriminator in self.nodes.items():
+                with self.network.charge_time(node, share=UPDATE):
+                    discriminator.local_update(round_index, fakes[node])
             return
         for step in range(self.local_steps):
             for node, discriminator in self.nodes.items():
@@ -85,6 +87,14 @@ class SyncedDiscriminators(DiscriminatorGroup):
                 with self.network.charge_time(node):
                     discriminator.net.gradient.copy_(mean)
                     discriminator.step(round_index)
+
+    def feedback(self, images: Mapping[int, Sequence[Tensor]]) -> dict[int, list[Tensor]]:
+        """Returns each node's feedback on each of its batches."""
+        grads = {}
+        for node, batches in images.items():
+            with self.network.charge_time(node, share=FEEDBACK):
+                grads[node] = [self.nodes[node].feedback(batch) for batch in batches]
+        return grads
 
     def aggregate(self, round_index: int) -> None:
         """Ends the round of all D-Nodes, with a gossip if one is due."""
