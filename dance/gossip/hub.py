@@ -15,11 +15,10 @@ copy of every node: rounding errors of a running sum m += mean of q_i would accu
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict, cast
+from typing import Any
 
 import torch
 
-from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.codecs.coding import mix
 from dance.codecs.packet import Packet
@@ -91,13 +90,6 @@ class HubNode(NodeBase):
         return {"reference": self.reference, "relayed": self.relayed}
 
 
-class _RelayScalars(TypedDict):
-    """The entries of a relay's snapshot beside its vectors."""
-
-    round: int
-    codec: str
-
-
 class HubRelay:
     """The hub, with a copy of each node. Per round call `receive` with all their packets, then `encode`.
 
@@ -127,18 +119,9 @@ class HubRelay:
         self.copies = Copies(initial_copy, range(num_nodes))  # theta_hat of each node, in their order
         self.mean = initial_copy.clone()  # m
         self.relayed = initial_copy.clone()  # m_hat
-        self._codec = to_codec(self.options.codec)
+        self.codec = to_codec(self.options.codec)  # may be set before any round
         self._packet: Packet | None = None  # kept to reuse its memory
         self._received = False  # True between `receive` and `encode`
-
-    @property
-    def codec(self) -> Codec:
-        """The codec of the relay's next packet. It may be set before any round."""
-        return self._codec
-
-    @codec.setter
-    def codec(self, codec: Like) -> None:
-        self._codec = to_codec(codec)
 
     def receive(self, packets: Sequence[Packet]) -> None:
         """Decodes the packets of all nodes, in the order of the nodes."""
@@ -170,7 +153,7 @@ class HubRelay:
         self._packet = encode_change(
             self.mean,
             self.relayed,
-            self._codec,
+            self.codec,
             self.options,
             round_=self.round,
             sender=self.node,
@@ -186,15 +169,13 @@ class HubRelay:
         if self._received:
             raise ValueError("gossip: a round is under way; save the state between encode and receive")
         vectors = {name: vector.clone() for name, vector in self._get_state_vectors().items()}
-        scalars = _RelayScalars(round=self.round, codec=str(self._codec))
-        return {**scalars, **vectors}
+        return {"round": self.round, "codec": str(self.codec), **vectors}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot; a round that was under way is dropped."""
         load_vectors(self._get_state_vectors(), state)
-        scalars = cast(_RelayScalars, state)
-        self.round = int(scalars["round"])
-        self._codec = to_codec(scalars["codec"])
+        self.round = int(state["round"])
+        self.codec = to_codec(state["codec"])
         self._received = False
         self._packet = None
 

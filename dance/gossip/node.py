@@ -21,7 +21,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, ClassVar, TypedDict, cast
+from typing import Any, ClassVar
 
 import torch
 
@@ -45,16 +45,6 @@ from dance.topology import Topology
 
 _COPIES_NBYTES = 1 << 30  # beyond this size of all copies, memory="auto" keeps their sum
 _LOG = logging.getLogger("dance.gossip")
-
-
-class _NodeScalars(TypedDict):
-    """The fixed keys of a node's snapshot. It also has the public copies, and "guard.KEY.NAME" entries."""
-
-    round: int
-    codec: str
-    full_step: float  # the step size before any halving
-    backoff: float
-    alarm: bool
 
 
 class NodeBase(Copyable):
@@ -194,14 +184,13 @@ class NodeBase(Copyable):
         """Returns a snapshot of everything but theta, which belongs to the caller."""
         if self._sent is not None:
             raise ValueError("gossip: a round is under way; save the state between receive and encode")
-        scalars: _NodeScalars = {
+        state: dict[str, Any] = {
             "round": self.round,
             "codec": str(self._codec),
-            "full_step": self._full_step,
+            "full_step": self._full_step,  # the step size before any halving
             "backoff": self._backoff,
             "alarm": self.alarm,
         }
-        state = dict(scalars)
         for key, guard in self._guards.items():
             for name, value in guard.state_dict().items():
                 state[f"guard.{key}.{name}"] = value
@@ -212,16 +201,15 @@ class NodeBase(Copyable):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot; a round that was under way is dropped."""
         load_vectors(self._get_state_vectors(), state)
-        scalars = cast(_NodeScalars, state)
-        self._codec = to_codec(scalars["codec"])
-        self._full_step = float(scalars["full_step"])
-        self._backoff = float(scalars["backoff"])
-        self.alarm = bool(scalars["alarm"])
+        self._codec = to_codec(state["codec"])
+        self._full_step = float(state["full_step"])
+        self._backoff = float(state["backoff"])
+        self.alarm = bool(state["alarm"])
         for key, guard in self._guards.items():
             prefix = f"guard.{key}."
             guard_names = [name for name in state if name.startswith(prefix)]
             guard.load_state_dict({name.removeprefix(prefix): state[name] for name in guard_names})
-        self.round = int(scalars["round"])
+        self.round = int(state["round"])
         self._sent = None
         self._packets.clear()
 
@@ -279,7 +267,7 @@ class GossipNode(NodeBase):
         choose_step_size = partial(default_step_size, topology=topology)
         if options is None:
             options = GossipOptions()
-        super().__init__(theta, options, self.ids[position], choose_step_size, self._public_copies)
+        super().__init__(theta, options, self.ids[position], choose_step_size, self._own)
         self._theirs: Copies | Sums  # the public copies of its neighbours
         if self._should_keep_sums():
             self._theirs = Sums(initial_copy, position, topology.weights()[position])
@@ -287,44 +275,34 @@ class GossipNode(NodeBase):
             self._theirs = Copies(initial_copy, all_neighbors)
 
     @property
-    def _public_copies(self) -> dict[int, torch.Tensor]:
-        """This node's public copies, by key. Pickles store them as ``_own``."""
-        return self._own
-
-    @property
-    def _neighbor_copies(self) -> Copies | Sums:
-        """The neighbours' public copies, or their sum. Pickles store them as ``_theirs``."""
-        return self._theirs
-
-    @property
     def reference(self) -> torch.Tensor:
         """The public copy theta_hat of this node, on a fixed graph."""
         if not self._fixed:
             raise ValueError(f"gossip: on {self.topology} every edge has its own copy; use sent_to")
-        return self._public_copies[self.position]
+        return self._own[self.position]
 
     def sent_to(self, peer: int) -> torch.Tensor:
         """Returns this node's public copy as ``peer`` (its id) holds it."""
-        return self._public_copies[self._get_copy_key(self.ids.index(peer))]
+        return self._own[self._get_copy_key(self.ids.index(peer))]
 
     def received_from(self, peer: int) -> torch.Tensor:
         """Returns the public copy of ``peer`` (its id); ValueError with memory="sum"."""
-        if isinstance(self._neighbor_copies, Sums):
+        if isinstance(self._theirs, Sums):
             raise ValueError("gossip: memory='sum' keeps no copies of other nodes; use memory='copies'")
-        return self._neighbor_copies.vectors[self.ids.index(peer)]
+        return self._theirs.vectors[self.ids.index(peer)]
 
     @property
     def keeps_sums(self) -> bool:
         """Whether this node keeps the weighted sum of its neighbours' public copies in place of each."""
-        return isinstance(self._neighbor_copies, Sums)
+        return isinstance(self._theirs, Sums)
 
     def rebuild_sum(self, copies: Mapping[int, Packet]) -> None:
         """Computes the weighted sum anew from the whole public ``copies`` of all neighbours, by id."""
-        if not isinstance(self._neighbor_copies, Sums):
+        if not isinstance(self._theirs, Sums):
             raise ValueError("gossip: memory='copies' keeps no sum; write to received_from(peer) instead")
         packets = {self.ids.index(peer): packet for peer, packet in copies.items()}
         packets[self.position] = encode(self.reference, Uncompressed())
-        self._neighbor_copies.add(packets, rebuild=True)
+        self._theirs.add(packets, rebuild=True)
 
     def keep_packet(self, spare: Packet | None = None) -> Packet:
         """Returns the packet of `encode` on a fixed graph, and leaves it intact so that it can be resent.
@@ -360,10 +338,10 @@ class GossipNode(NodeBase):
         sent_packets = self._require_sent_packets()
         self._check_packets(packets)
         neighbor_packets = {neighbor: packets[self.ids[neighbor]] for neighbor in self._get_neighbors()}
-        if isinstance(self._neighbor_copies, Sums):
-            self._neighbor_copies.add({**sent_packets, **neighbor_packets}, rebuild=self._is_rebuild_round())
+        if isinstance(self._theirs, Sums):
+            self._theirs.add({**sent_packets, **neighbor_packets}, rebuild=self._is_rebuild_round())
         else:
-            self._neighbor_copies.add(neighbor_packets)
+            self._theirs.add(neighbor_packets)
         self._sent = None
         self._mix()
         self.round += 1
@@ -439,7 +417,7 @@ class GossipNode(NodeBase):
 
     def _encode_copy(self, key: int) -> Packet:
         """Returns this round's packet for the public copy ``key``: its change, or all of it for a rebuild."""
-        reference = self._public_copies[key]
+        reference = self._own[key]
         if not self._is_rebuild_round():
             seed_suffix = "" if self._fixed else f"/{self.ids[key]}"
             return self._encode_change(key, reference, seed_suffix)
@@ -457,20 +435,18 @@ class GossipNode(NodeBase):
         """Moves theta towards the public copies of the neighbours of this round."""
         neighbors = self._get_neighbors()
         with self._guard_mix(self._get_copy_keys(neighbors)):
-            if isinstance(self._neighbor_copies, Sums):
-                self._neighbor_copies.mix(self.theta, self.reference, self.step_size)
+            if isinstance(self._theirs, Sums):
+                self._theirs.mix(self.theta, self.reference, self.step_size)
             else:
-                sent_copies = {
-                    neighbor: self._public_copies[self._get_copy_key(neighbor)] for neighbor in neighbors
-                }
+                sent_copies = {neighbor: self._own[self._get_copy_key(neighbor)] for neighbor in neighbors}
                 row = self.topology.weights(self.round)[self.position]
-                self._neighbor_copies.mix(self.theta, sent_copies, row, self.step_size)
+                self._theirs.mix(self.theta, sent_copies, row, self.step_size)
 
     def _get_state_vectors(self) -> dict[str, torch.Tensor]:
         """Returns the public copies of this node and of its neighbours, under their names in a snapshot."""
         vectors = {}
-        for key, vector in self._public_copies.items():
+        for key, vector in self._own.items():
             vectors[f"sent.{self.ids[key]}"] = vector
-        for key, vector in self._neighbor_copies.vectors.items():
+        for key, vector in self._theirs.vectors.items():
             vectors[f"received.{self.ids[key]}"] = vector
         return vectors

@@ -13,10 +13,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypedDict
+from typing import Any, TypedDict
 
 import torch
 
+from dance.base.records import convert
 from dance.codecs import Uncompressed
 from dance.codecs.coding import decode, encode, mix
 from dance.codecs.packet import Packet
@@ -29,21 +30,11 @@ KEPT_PACKETS = 2  # a node is ahead of its neighbours by one round at most, and 
 _KIND = "copy"
 
 
-class _CountersJson(TypedDict):
-    """`EdgeCounters` as they travel. JSON has only strings as keys."""
-
-    round: int
-    halvings: int
-    sums: bool
-    sent: dict[str, int]
-    held: dict[str, int]
-
-
 class GossipStatus(TypedDict):
     """The message that a node sends to all others when a new group forms."""
 
     round: int
-    facts: _CountersJson
+    facts: dict[str, Any]  # its `EdgeCounters`
     loaded: bool  # whether it has loaded a checkpoint since the last group formed
 
 
@@ -64,27 +55,6 @@ class EdgeCounters:
     keeps_sums: bool
     sent_counts: dict[int, int] = field(default_factory=dict)
     received_counts: dict[int, int] = field(default_factory=dict)
-
-    def to_json(self) -> _CountersJson:
-        """Returns the counters in the form in which they travel."""
-        return {
-            "round": self.round,
-            "halvings": self.halvings,
-            "sums": self.keeps_sums,
-            "sent": {str(peer): count for peer, count in self.sent_counts.items()},
-            "held": {str(peer): count for peer, count in self.received_counts.items()},
-        }
-
-    @classmethod
-    def from_json(cls, message: _CountersJson) -> EdgeCounters:
-        """Inverts `to_json`."""
-        return cls(
-            round=message["round"],
-            halvings=message["halvings"],
-            keeps_sums=message["sums"],
-            sent_counts={int(peer): int(count) for peer, count in message["sent"].items()},
-            received_counts={int(peer): int(count) for peer, count in message["held"].items()},
-        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,7 +84,7 @@ class Repair:
             self._neighbors[member] = [roster.nodes[index] for index in graph.distinct_neighbors(position)]
         self.counters = dict.fromkeys(roster.nodes, EdgeCounters(keeps_sums=node.keeps_sums))
         for member, status in roster.statuses.items():
-            self.counters[member] = EdgeCounters.from_json(status["facts"])
+            self.counters[member] = convert(status["facts"], EdgeCounters, strict=False)  # keys are texts
         newcomers = self._find_newcomers(roster)
         for newcomer in newcomers:
             self.counters[newcomer] = replace(self.counters[newcomer], sent_counts={}, received_counts={})

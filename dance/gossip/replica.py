@@ -13,7 +13,7 @@ import logging
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from hashlib import blake2b
 from typing import TypeVar
 from weakref import WeakKeyDictionary
@@ -248,7 +248,7 @@ class GossipReplica:
             sent_counts=self._sent_counts,
             received_counts=self._received_counts,
         )
-        return {"round": node.round, "facts": counters.to_json(), "loaded": self._has_loaded_checkpoint}
+        return {"round": node.round, "facts": asdict(counters), "loaded": self._has_loaded_checkpoint}
 
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group with the theta and the copies of this node, or those of a neighbour."""

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, TypedDict, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -168,14 +168,6 @@ def theory_step_size(codec: Like, topology: Topology) -> float:
     return delta**2 * contraction / divisor
 
 
-class _GuardState(TypedDict, total=False):
-    """The saved state of a `DivergenceGuard`."""
-
-    rows: list[list[float]]  # per round: the distance, the gossip update and the node's own update
-    distance: float | None
-    last: torch.Tensor  # the sample after the last mix; missing before the first
-
-
 class DivergenceGuard:
     """Detects a step size that is too large: the distance of theta to its public copy keeps growing.
 
@@ -267,20 +259,19 @@ class DivergenceGuard:
     def state_dict(self) -> dict[str, Any]:
         """Returns the history, the distance of this round and, if there is one, the last sample."""
         distance = None if self._distance is None else float(self._distance)
-        state: _GuardState = {"rows": [list(row) for row in self._rows], "distance": distance}
+        state: dict[str, Any] = {"rows": [list(row) for row in self._rows], "distance": distance}
         if self._last is not None:
             state["last"] = self._last.clone()
-        return dict(state)
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Replaces the history by that of a `state_dict`."""
-        guard_state = cast(_GuardState, state)
         self.reset()
-        for distance, gossip_norm, local_norm in guard_state["rows"]:
+        for distance, gossip_norm, local_norm in state["rows"]:
             self._rows.append((float(distance), float(gossip_norm), float(local_norm)))
-        if guard_state["distance"] is not None:
-            self._distance = float(guard_state["distance"])
-        last_sample = guard_state.get("last")
+        if state["distance"] is not None:
+            self._distance = float(state["distance"])
+        last_sample = state.get("last")
         self._last = None if last_sample is None else last_sample.to("cpu", copy=True)
 
 

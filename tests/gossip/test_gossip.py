@@ -209,7 +209,7 @@ def test_the_mean_through_a_hub_does_not_drift_with_the_rounds(text: str, step_s
     thetas = vectors(6)
     x = torch.stack(thetas).double()
     nodes, relay = hub(thetas, codec=text, step_size=step_size)
-    relay.codec = "none"
+    relay.codec = dance.codec("none")
     drifts = []
     for number in range(1, 1001):
         through(nodes, relay)
@@ -402,7 +402,7 @@ def test_a_guard_only_raises_the_alarm_and_halving_together_keeps_the_mean(kind:
     relay = None
     if kind == "hub":
         nodes, relay = hub(thetas, **options)
-        relay.codec = "none"
+        relay.codec = dance.codec("none")
     agreed = False
     for number in range(1, 501):
         if relay is not None:
