@@ -112,21 +112,7 @@ class Trace:
 
 
 def steps(mbps: Sequence[float], *, hold_s: float = 30.0) -> Trace:
-    """Makes a trace of given rates.
-
-    Args:
-        mbps: The rates in Mbit/s.
-        hold_s: Duration of each rate.
-
-    Returns:
-        A trace that cycles through the rates.
-
-    Raises:
-        ValueError: ``hold_s`` is not positive, or `Trace` rejects the rates.
-
-    Example:
-        >>> trace = steps([100, 10], hold_s=30)
-    """
+    """Returns a trace that cycles through the rates."""
     _check_positive(hold_s=hold_s)
     return _make_even_trace(np.array(mbps, dtype=np.float64), hold_s)
 
@@ -139,23 +125,7 @@ def markov(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Samples a trace from a Markov chain.
-
-    Args:
-        mbps: Its states: two or more rates in Mbit/s.
-        hold_s: Mean seconds in a state, at least ``step_s``.
-        duration_s, step_s: Length of the trace, and of each of its 1 to 10^7 steps.
-        seed: Seed of the rates.
-
-    Returns:
-        A trace that switches to each other rate with equal probability.
-
-    Raises:
-        ValueError: An argument is out of range.
-
-    Example:
-        >>> trace = markov([100, 10], seed=1)
-    """
+    """Samples a Markov chain that switches to each other rate with equal probability."""
     count = _count_steps(duration_s, step_s)
     if len(mbps) < 2 or not hold_s >= step_s:
         raise ValueError(
@@ -180,24 +150,7 @@ def walk(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Samples a trace whose log rate is a random walk.
-
-    Args:
-        mbps: The first rate in Mbit/s.
-        volatility: Standard deviation of the log rate after one second (0.1: about 10 %).
-        span: Largest factor between a rate and ``mbps``; above 1.
-        duration_s, step_s: Length of the trace, and of each of its 1 to 10^7 steps.
-        seed: Seed of the rates.
-
-    Returns:
-        A trace that is reflected at mbps / span and mbps * span.
-
-    Raises:
-        ValueError: An argument is out of range.
-
-    Example:
-        >>> trace = walk(20, volatility=0.2)
-    """
+    """Samples a trace whose log rate is a random walk, reflected at mbps / span and mbps * span."""
     _check_positive(mbps=mbps, volatility=volatility)
     if not 1.0 < span < math.inf:
         raise ValueError(f"walk: expected span above 1, got {span:g}")
@@ -212,22 +165,7 @@ def walk(
 
 
 def periodic(mbps: float, *, amplitude: float = 0.5, period_s: float = 60.0, step_s: float = 1.0) -> Trace:
-    """Makes a sinusoidal trace.
-
-    Args:
-        mbps: The mean rate in Mbit/s.
-        amplitude: In [0, 1].
-        period_s, step_s: Length of a period, and of each of its 3 to 10^7 steps.
-
-    Returns:
-        One period of mbps * (1 + amplitude * sin(2 pi time / period)).
-
-    Raises:
-        ValueError: An argument is out of range.
-
-    Example:
-        >>> trace = periodic(50, amplitude=0.8)
-    """
+    """Returns one period of mbps * (1 + amplitude * sin(2 pi time / period))."""
     _check_positive(mbps=mbps)
     if not 0.0 <= amplitude <= 1.0:
         raise ValueError(f"periodic: expected amplitude in [0, 1], got {amplitude:g}")
@@ -247,24 +185,7 @@ def cellular(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Samples a trace whose log rate is a Gauss-Markov process, a model of shadow fading (Gudmundson 1991).
-
-    Args:
-        mbps: The mean rate in Mbit/s.
-        deviation: Standard deviation of the rates, relative to ``mbps``.
-        correlation_s: Seconds in which the correlation of log rates falls by a factor e.
-        duration_s, step_s: Length of the trace, and of each of its 1 to 10^7 steps.
-        seed: Seed of the rates.
-
-    Returns:
-        A trace of lognormal rates.
-
-    Raises:
-        ValueError: An argument is out of range.
-
-    Example:
-        >>> trace = cellular(20, seed=1)
-    """
+    """Samples a log rate from a Gauss-Markov process, a model of shadow fading (Gudmundson 1991)."""
     _check_positive(mbps=mbps, deviation=deviation, correlation_s=correlation_s)
     noise = np.random.default_rng(seed).normal(size=_count_steps(duration_s, step_s))
     correlation = math.exp(-step_s / correlation_s)
@@ -295,9 +216,21 @@ def is_synthetic(text: str) -> bool:
 def parse_trace(text: str) -> Trace:
     """Parses the description of a synthetic trace.
 
+    There are five kinds, shown with the defaults of their options:
+
+    - ``steps:100,10,hold=30s`` cycles through the rates. ``100,10@30s`` is the same.
+    - ``markov:100,10,hold=10s`` switches between the rates at random, and stays for ``hold`` on average.
+    - ``walk:20,volatility=0.1,span=10`` is a random walk from that rate. It changes by about 10 % in a
+      second, and by at most the factor ``span`` in all.
+    - ``periodic:50,amplitude=0.5,period=60s`` is a sine around that mean, with an amplitude in [0, 1].
+    - ``cellular:20,deviation=0.5,correlation=10s`` has lognormal rates of that mean and relative standard
+      deviation. The correlation of their logarithms falls by a factor e in ``correlation``.
+
+    All but the first take ``step=1s``, and the random ones also ``duration=600s`` and ``seed=0``. A trace has
+    at most 10^7 steps.
+
     Args:
-        text: `steps`, `markov`, `walk`, `periodic` or `cellular`, rates in Mbit/s (or 500kbit, 1gbit), and
-            that function's arguments; times drop their ``_s`` and take a unit. ``@30s`` is hold=30s.
+        text: The kind, its rates in Mbit/s (or 500kbit, 1gbit), and any options.
 
     Returns:
         The trace.
