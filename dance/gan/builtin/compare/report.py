@@ -35,12 +35,6 @@ class CodecSpan(NamedTuple):
     codec: str
 
 
-class _Picture(NamedTuple):
-    caption: str
-    aside: str
-    url: str
-
-
 def write(contents: Contents, out: Path) -> None:
     """Writes the report to `out`. Raises DanceError if writing fails."""
     make_folder(out)
@@ -70,12 +64,10 @@ def render_markdown(contents: Contents, out: Path) -> str:
         paragraphs.append(_markdown_table(contents.at_bytes))
 
     pictures = []
-    for label, method_runs in by_label(contents.runs).items():
-        run = _find_run_with_file(method_runs, "samples.png")
-        if run is not None:
-            caption = escape_markdown(label)
-            url = path_to_url(relpath(run.folder / "samples.png", out))
-            pictures.append(f"{caption}:\n\n![{caption}]({url})")
+    for label, run in _find_runs_with_samples(contents.runs).items():
+        caption = escape_markdown(label)
+        url = path_to_url(relpath(run.folder / "samples.png", out))
+        pictures.append(f"{caption}:\n\n![{caption}]({url})")
     if pictures:
         paragraphs += ["## Generated images", *pictures]
 
@@ -117,7 +109,8 @@ def render_html(contents: Contents) -> str:
         vars(contents),
         methods=runs_by_label,
         colours=assign_css_classes(runs_by_label),
-        images=_collect_pictures(contents.runs),
+        sampled=_find_runs_with_samples(contents.runs),
+        to_data_url=_to_data_url,
         shares=_average_class_shares(contents.runs),
         spans=spans_by_label,
         codecs=assign_css_classes(codecs),
@@ -128,14 +121,10 @@ def render_html(contents: Contents) -> str:
     )
 
 
-def _collect_pictures(runs: Sequence[Finished]) -> list[_Picture]:
-    """Returns one picture of each method's samples, as far as the runs have any."""
-    pictures = []
-    for label, method_runs in by_label(runs).items():
-        run = _find_run_with_file(method_runs, "samples.png")
-        if run is not None:
-            pictures.append(_Picture(label, f"seed {run.seed}", _to_data_url(run.folder / "samples.png")))
-    return pictures
+def _find_runs_with_samples(runs: Sequence[Finished]) -> dict[str, Finished]:
+    """Returns the first run of each method that has a picture of samples."""
+    runs_by_label = by_label([run for run in runs if (run.folder / "samples.png").exists()])
+    return {label: method_runs[0] for label, method_runs in runs_by_label.items()}
 
 
 def _average_class_shares(runs: Sequence[Finished]) -> dict[str, list[float]]:
@@ -148,13 +137,6 @@ def _average_class_shares(runs: Sequence[Finished]) -> dict[str, list[float]]:
         if histograms:
             shares_by_label[label] = [statistics.fmean(shares) for shares in zip(*histograms, strict=True)]
     return shares_by_label
-
-
-def _find_run_with_file(runs: Sequence[Finished], file_name: str) -> Finished | None:
-    for run in runs:
-        if (run.folder / file_name).exists():
-            return run
-    return None
 
 
 def find_codec_spans(lines: Sequence[Mapping[str, object]]) -> dict[str, list[CodecSpan]]:

@@ -67,12 +67,8 @@ def build_equal_bytes_table(runs: Sequence[Finished]) -> ResultTable:
         metric = partial(_fid_at_budget, budget_mb=budget_mb)
         columns.append(Column(format_bytes(budget_mb * 1e6), metric, _format_short, "min"))
     table = _build_table(runs, columns, ranked_labels={run.label for run in runs})
-    rows = {label: cells for label, cells in table.rows.items() if _has_measurement(cells)}
+    rows = {label: cells for label, cells in table.rows.items() if set(cells) - {Cell(_NOT_MEASURED)}}
     return ResultTable(columns=table.columns, rows=rows)
-
-
-def _has_measurement(cells: Sequence[Cell]) -> bool:
-    return any(cell.text != _NOT_MEASURED for cell in cells)
 
 
 def _choose_columns(runs: Sequence[Finished]) -> list[Column]:

@@ -34,9 +34,8 @@ def train_in_processes(
     rounds_done = 0
     if config.resume is not None:  # Thus a damaged checkpoint is reported once, not by every process.
         rounds_done = checkpoint.round_of(checkpoint.newest_readable(Path(config.resume)))
-    poll: Callable[[], None] = _do_nothing
-    if on_evaluation is not None:
-        poll = Follower(config.folder / "metrics.jsonl", on_evaluation, rounds_done)
+    metrics_path = config.folder / "metrics.jsonl"
+    poll = (lambda: None) if on_evaluation is None else Follower(metrics_path, on_evaluation, rounds_done)
     summary_path = config.folder / "summary.json"
     old_mtime_ns = summary_path.stat().st_mtime_ns if summary_path.exists() else None
     try:
@@ -84,7 +83,3 @@ def _launch_nodes(
             environment={RUN: session},
             poll=poll,
         )
-
-
-def _do_nothing() -> None:
-    pass
