@@ -231,3 +231,15 @@ def test_the_steps_that_a_site_has_missed_are_counted(options, victim):
         assert 60 * shares[victim] == pytest.approx(40 - catch_up_steps, abs=6)
     assert f"{int(100 * main_shares[victim])} % at site {victim}" in lines[-1]
     assert ("the run's steps from step 0" in lines[-1]) == (victim == 0)
+
+
+def check_state_without_sectors(rank):
+    _, state, _ = train(rank, sectors=False, **DATA_PARALLEL)
+    assert state["method"]["scaled_rates"]
+    del state["sectors"], state["role"]["training"]  # as version 0.4 wrote it
+    _, state, _ = train(rank, state=state, sectors=False, **DATA_PARALLEL)
+    assert not state["method"]["scaled_rates"]
+
+
+def test_local_sgd_from_before_the_sectors_keeps_its_plain_steps():
+    run_ranks(check_state_without_sectors, 3)

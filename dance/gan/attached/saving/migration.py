@@ -48,12 +48,16 @@ def _undo_interrupted_steps(units: Mapping[str, str], fields: Mapping[str, Any])
 
 def convert_gan_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Takes a result of `AttachedGan.state_dict`, or the fields that a checkpoint shares with it."""
+    role = state.get("role", {})
+    sectors = state.get("sectors")  # since 0.5
+    if not sectors and "shared" in role:  # the plain steps of such local SGD go with halved sectors
+        sectors = {"weights": {}, "is_used": False, "follows_labels": True}
     return {
         "batch_counts": {},  # since 0.6
         **state,
         "method": state.get("method") or {"name": "auto"},  # since 0.7
-        "role": _convert_role(state.get("role", {})),
-        "sectors": _convert_sectors(state["sectors"]) if state.get("sectors") else None,  # since 0.5
+        "role": _convert_role(role),
+        "sectors": _convert_sectors(sectors) if sectors else None,
     }
 
 
