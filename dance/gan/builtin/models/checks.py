@@ -127,6 +127,8 @@ def _check_discriminator(config: RunConfig, image_shape: Sequence[int]) -> Itera
             "change it in place"
         ) from error
     yield from _check_training(name, net, logits)
+    if last_operation(logits) == "Logit":  # added by the hook that undoes a final Sigmoid
+        yield f"{name} ends in a Sigmoid, and is trained on the logits before it; drop it, for precision"
     is_wasserstein = loss_named(config.loss).penalised
     penalty_weight = config.gradient_penalty if is_wasserstein else config.r1
     if penalty_weight:
