@@ -87,7 +87,7 @@ def from_bytes(images: Tensor) -> Tensor:
 
 def choose_side(image_size: int, segments: bool) -> int:
     """Returns the side at which a student sees images of this size."""
-    unit = 2 ** len(_WIDTHS)
+    unit: int = 2 ** len(_WIDTHS)
     return unit * math.ceil(min(image_size, _MAX_SIDES[segments]) / unit)
 
 
