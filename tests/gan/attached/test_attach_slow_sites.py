@@ -21,7 +21,6 @@ from dance.distributed.torch_internals import get_store
 from dance.gan import attach
 from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.continued_loader import ContinuedLoader
-from dance.gan.attached.g_node.paces import Paces
 from dance.gan.attached.g_node.turns import Pause, Turn, TurnOrder
 from dance.gan.attached.protocol.requests import Call, Done, Envelope, Gradients
 
@@ -90,19 +89,6 @@ def test_a_slow_site_does_not_train_alone_after_a_stream_or_a_break():
     (generator_steps, main_step), (_, site_step) = run_ranks(count_generator_steps, 2)
     assert generator_steps == [STEPS] * 3
     assert main_step == site_step <= 3 * (STEPS + 1)  # the site completes a batch that it has begun
-
-
-def test_rank_0_says_once_that_epochs_are_shorter_than_a_slow_batch(caplog):
-    paces = Paces()
-    paces.slowdowns = {2: 2.0, 3: 4.0}
-    for num_batches in (3, 3, 40, 3, 4, 4, 4):
-        paces.check_epoch_length(num_batches)
-    assert not caplog.messages
-    for num_batches in (3, 3, 3, 40) * 2:
-        paces.check_epoch_length(num_batches)
-    [message] = caplog.messages
-    assert "site 3 sets the pace" in message
-    assert "num_samples=40 * batch_size" in message
 
 
 def test_the_schedule_keeps_the_bound_and_lets_no_returning_site_step_alone():

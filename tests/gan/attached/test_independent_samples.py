@@ -68,7 +68,7 @@ class Counting(nn.Module):
         ("fixed batch", [9, 3, 3, 3]),
     ],
 )
-def test_sites_get_the_results_of_separate_passes_and_one_spoils_no_other(habit, passes, caplog):
+def test_sites_get_the_results_of_separate_passes_and_one_spoils_no_other(habit, passes):
     torch.manual_seed(0)
     hub = Hub(Counting(3 if habit == "fixed batch" else -1))
     plain = deepcopy(hub.generator)
@@ -81,7 +81,6 @@ def test_sites_get_the_results_of_separate_passes_and_one_spoils_no_other(habit,
     samples = hub.draw(inputs, slow_sites=[2] if habit == "slow" else [])
     assert hub.generator.batch_sizes == passes
     assert hub.failures.failed_sites == ({2} if habit == "bad label" else set())
-    assert ("take any batch size" in caplog.text) == (habit == "fixed batch")
 
     grads = {site: torch.randn(sizes[site], 3) for site in range(2 if habit in spoilers else 3)}
     assert hub.learn(grads)

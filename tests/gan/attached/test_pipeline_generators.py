@@ -146,12 +146,8 @@ class Script:
 
 def activations_and_versions(rank):
     """Three sites accumulate. The hook sees the activations that are alive, and the memory of the weights."""
-    for recompute, free_nbytes, most in (
-        (False, 1 << 50, 3 * 12),
-        (False, 0, 3 * 12),
-        (True, 1 << 50, 1),
-    ):
-        mock.patch.object(memory, "_read_free_nbytes", return_value=free_nbytes).start()
+    mock.patch.object(memory, "_read_free_nbytes", return_value=0).start()
+    for recompute, most in ((False, 3 * 12), (True, 1)):
         g, alive, counts, versions = mlp(4, 8, 3), weakref.WeakSet(), [], []
 
         def count(layer, inputs, alive=alive, counts=counts, versions=versions):
@@ -165,7 +161,7 @@ def activations_and_versions(rank):
             fake.sum().backward()
         assert rank or g[-1].bias.grad.tolist() == pytest.approx([6 * 12] * 3)
         script.g_adam.step()
-        assert ("is short of memory" in script.finish()) == (rank == free_nbytes == 0)
+        script.finish()
         assert rank or (max(counts), len({weight.data_ptr() for weight in versions})) == (most, 1)
 
 
@@ -416,13 +412,6 @@ def a_changed_container_is_refused(rank):
     script.finish()
 
 
-def a_collective_is_named(rank):
-    script = Script(mlp(4, 8, 3))
-    for _ in script.samples():
-        dist.barrier()
-    assert "a collective in every step" in script.finish()
-
-
 def what_batch_norm_sees(rank):
     class WithScalar(nn.BatchNorm2d):
         def forward(self, images):
@@ -451,7 +440,7 @@ def full_memory_holds_the_lag(rank):
         mock.patch.object(memory, "_read_free_nbytes", return_value=free_nbytes).start()
         script = Script(mlp(4, 8, 3), pipeline="auto")
         assert max(script.gan.stats()["lag"] for _ in script.samples()) == lag
-        assert ("recompute=True" in script.finish()) == (rank == lag == 0)
+        script.finish()
 
 
 def short_messages_are_timed(rank):
@@ -493,7 +482,6 @@ def hidden_noise_is_named(rank):
         reused_tensors,
         lost_parts_are_named,
         a_changed_container_is_refused,
-        a_collective_is_named,
         what_batch_norm_sees,
         one_nan_costs_one_step,
         full_memory_holds_the_lag,

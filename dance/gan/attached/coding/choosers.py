@@ -136,10 +136,6 @@ class MatchedSamples:
         self._seed = -1
         self._last_bits: float | None = None
 
-    @property
-    def is_coarsest(self) -> bool:
-        return self._fineness == 1
-
     def encode(self, images: Tensor, allowance: Allowance, bits: float, seed: int) -> Encoding | None:
         """``seed`` changes with each step."""
         if seed != self._seed and self._last_bits is not None:

@@ -12,7 +12,6 @@ from torch import Tensor
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.gan.attached.base.codecs import LIMITS, Codecs, count_bits
-from dance.gan.attached.base.role import Notices
 from dance.gan.attached.coding.choosers import (
     Contest,
     MatchedFeedback,
@@ -47,7 +46,6 @@ class Encoder:
         self.bits = 0.0
         """That matched images may take for each value."""
         self._peer = peer
-        self._notices = Notices()
         self._codecs = codecs
         self._own_allowances = own_allowances
         self._peer_allowances: Mapping[Shape, Allowance] = {}
@@ -105,13 +103,6 @@ class Encoder:
         encoding = self._samples[shape].encode(images, allowance, bits, seed)
         if encoding is not None:
             return encoding
-        if self._samples[shape].is_coarsest or not images.isfinite().all():  # otherwise the steps will adapt
-            self._notices.log_once(
-                "raw",
-                f"some samples for node {self._peer} travel uncompressed, since they have NaN or lie "
-                "thousands of rounding steps from its real images; check the generator's range, or raise "
-                "max_error",
-            )
         return encode_all([Leaf(images, packets.kind, None, 0)])[0]
 
 

@@ -19,11 +19,10 @@ import torch.distributed as dist
 
 from dance.distributed.members import Group, interrupt, without_store_logging
 from dance.distributed.torch_internals import count_collectives, get_store
-from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, Notices
+from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG
 from dance.gan.attached.cluster.private_world import BACKEND, find_script_group
 
 LIMIT_S = 15.0
-_HABIT_STEPS = 5
 _POLL_S = 0.5
 _SKIPPED_BATCHES = (
     "with extra_steps or patience_s a slow site skips batches. Move it after the loop, or leave out "
@@ -50,8 +49,6 @@ class CollectiveWatch:
 
     def __init__(self, *, main_has_data: bool, skips_steps: bool, is_pipelined: bool = False) -> None:
         self._is_pipelined = is_pipelined
-        self._num_in_a_row = 0  # of the bodies with a collective
-        self._notices = Notices()
         self._skips_steps = skips_steps
         self._lacks_main = not main_has_data
         self._has_seen_collective = False
@@ -72,15 +69,6 @@ class CollectiveWatch:
         if self._body is not None and self._body.has_used_group():
             self._lacks_main = False  # the operations complete without rank 0, as send and recv do
             self._has_seen_collective = True
-            self._num_in_a_row += 1
-        else:
-            self._num_in_a_row = 0
-        if self._is_pipelined and self._num_in_a_row == _HABIT_STEPS:
-            self._notices.log_once(
-                "collective",
-                "the script calls a collective in every step, so the sites wait for each other, and the "
-                "pipeline cannot hide the round trip. Log each site's own losses, or reduce them more rarely",
-            )
         self._body = None
 
     @contextmanager

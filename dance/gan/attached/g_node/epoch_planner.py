@@ -86,7 +86,6 @@ class EpochPlanner:
         done_sites = [site for site, request in requests.items() if request.is_done]
         if len(done_sites) < num_sites:
             return False
-        self._turns.paces.check_epoch_length(self._turns.count_batches(done_sites))
         self.end()
         return True
 

@@ -115,14 +115,8 @@ class Joining:
         if isinstance(error, (MemoryError, torch.OutOfMemoryError)):  # which may pass
             self._say("memory", "sees the sites apart while memory is short; use smaller batches")
             return
-        if self._is_declared:
-            if isinstance(error, FloatingPointError):  # of one site's inputs
-                return
-            self._notices.log_once(
-                "apart",
-                "despite independent_samples=True each site gets a pass of its own, because a joint pass has "
-                f"failed with {error!r:.200}; let the generator take any batch size, and put it first",
-            )
+        if self._is_declared and isinstance(error, FloatingPointError):  # of one site's inputs
+            return
         self.stop(f"because a joint pass has failed with {error!r:.200}; {_FREE_BATCH_SIZE}")
 
     def stop(self, reason: str) -> None:

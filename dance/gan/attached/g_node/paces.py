@@ -7,15 +7,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from statistics import median_low
 
-from dance.gan.attached.base.role import LOG, MAIN_RANK
+from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.protocol.requests import OUTSIDE_LOOP, Call, Envelope
 
 _TIMED_BATCHES = 3
 _SLOW_FACTOR = 1.75  # late feedback is stale, so sites that are only a little slower are waited for
 _FIRST_BATCH_S = 1.0  # assumed until a batch has been timed
-_MIN_SPEED_SHARE = 0.85  # an epoch is short if waiting at its end leaves the prompt sites less of their speed
-_SHORT_EPOCHS = 3  # in a row, before a warning
-_ADVISED_SLOW_BATCHES = 10  # per epoch
 
 
 @dataclass
@@ -38,7 +35,6 @@ class Paces:
         self.slowdowns: dict[int, float] = {}
         """For each slow site, its time as a multiple of `typical_s`."""
         self._timers: dict[int, _Timer] = defaultdict(_Timer)
-        self._short_epochs = 0
 
     def record_answer(self, site: int, now_s: float) -> None:
         self._timers[site].silent_since_s = now_s
@@ -65,19 +61,3 @@ class Paces:
         self.slowdowns = {
             site: time_s / self.typical_s for site, time_s in times_s.items() if time_s > limit_s > 0
         }
-
-    def check_epoch_length(self, num_batches: int) -> None:
-        """Warns once if epochs keep ending well before a slow site has completed a single batch."""
-        if self._short_epochs == _SHORT_EPOCHS:
-            return
-        slowdown = max(self.slowdowns.values(), default=0.0)
-        is_short = 0 < num_batches < _MIN_SPEED_SHARE * slowdown
-        self._short_epochs = self._short_epochs + 1 if is_short else 0
-        if self._short_epochs == _SHORT_EPOCHS:
-            site = max(self.slowdowns, key=self.slowdowns.__getitem__)
-            LOG.warning(
-                f"dance.gan: site {site} sets the pace despite extra_steps: its batch takes {slowdown:.1f} "
-                f"steps, and all sites wait for it after each epoch of {num_batches}. Use fewer and longer "
-                "epochs, e.g. with DataLoader(data, batch_size, sampler=RandomSampler(data, "
-                f"num_samples={_ADVISED_SLOW_BATCHES * round(slowdown)} * batch_size))"
-            )

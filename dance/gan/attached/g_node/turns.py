@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from dance.gan.attached.base.role import MAIN_RANK
@@ -100,10 +100,6 @@ class TurnOrder:
             return Pause() if silent_sites else None
         return self._choose_in_order(heads, silent_sites, step, now_s)
 
-    def count_batches(self, sites: Iterable[int]) -> int:
-        """Returns the most batches that one of ``sites`` has needed to finish this epoch; 0 if none has."""
-        return max((self._batches[site].final_number or 0 for site in sites), default=0)
-
     def _excuse_sites(self, heads: Mapping[int, Envelope], silent_sites: Collection[int]) -> None:
         """Excuses the unfinished sites if all of them have had fewer batches than a finished one."""
         for site, head in heads.items():
@@ -111,7 +107,7 @@ class TurnOrder:
             if batch.final_number is None and _is_finished(head):
                 batch.final_number = batch.number
         sites = [*heads, *silent_sites]
-        num_batches = self.count_batches(sites)
+        num_batches = max((self._batches[site].final_number or 0 for site in sites), default=0)
         unfinished_sites = {site for site in sites if self._batches[site].final_number is None}
         if all(self._batches[site].number < num_batches for site in unfinished_sites):
             self.excused_sites.update(unfinished_sites)

@@ -207,7 +207,6 @@ class Controller:
 
     def __init__(self, lag: int, gossip_every: int, *, fills: bool) -> None:
         self.lag = lag
-        self.wanted_lag = lag  # if memory were no limit
         self.gossip_every = gossip_every
         self.step_s: float | None = None
         self.links: dict[int, LinkControl] = defaultdict(lambda: LinkControl(fills=fills))
@@ -222,8 +221,7 @@ class Controller:
         links = [self.links[site] for site in windows]
         if limits.max_lag is not None:
             circuits = [self._predict(links, lag, limits.queue_s) for lag in range(limits.max_lag + 1)]
-            self.wanted_lag = choose_lag(circuits, self.lag)
-            self.lag = min(self.wanted_lag, limits.fitting_lag)
+            self.lag = min(choose_lag(circuits, self.lag), limits.fitting_lag)
         self.step_s = self._predict(links, self.lag, queue_s=0.0).predict_step_s(self.lag)
         times_s = [max(link.gossip_s for link in links) / every for every in limits.gossip_intervals]
         index = self._gossip_choice.choose(times_s, self._gossip_share * self.step_s, self._step)

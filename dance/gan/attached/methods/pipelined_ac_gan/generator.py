@@ -16,7 +16,7 @@ from torch import Tensor
 
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.base.role import Notices, Progress
+from dance.gan.attached.base.role import Progress
 from dance.gan.attached.g_node.forward import PassSettings
 from dance.gan.attached.g_node.generator import ServedGenerator
 from dance.gan.attached.g_node.joining import JoiningState
@@ -81,8 +81,6 @@ class LookAheadGenerator:
         )
         self.size = self._served.size
         self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=False)
-        self._notices = Notices()
-        self._recomputes = options.recompute
         self._check_inputs = options.check_inputs
         self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
         self._period = 1  # the steps between the last two updates
@@ -155,7 +153,7 @@ class LookAheadGenerator:
     def update(self, reports: Mapping[int, StepReport], attendees: Attendees) -> None:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
         if any(report.is_accumulating for report in reports.values()):
-            self._keep_accumulated_graphs()
+            self._served.forward_passes.retain_graphs()  # a repeated pass could see other globals
         queues = {site: deque(report.updates) for site, report in reports.items()}
         for site, queue in queues.items():
             if queue:
@@ -170,16 +168,6 @@ class LookAheadGenerator:
                 queues[site].popleft()
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
-
-    def _keep_accumulated_graphs(self) -> None:
-        """Only ``recompute`` frees them, since a repeated pass could see other globals."""
-        self._served.forward_passes.retain_graphs()
-        if not self._recomputes and not self.memory.has_room():
-            self._notices.log_once(
-                "accumulation",
-                "rank 0 keeps the graphs of all accumulated batches, and is short of memory; pass "
-                "recompute=True to attach, or accumulate fewer batches",
-            )
 
     def _hold(self, queues: Mapping[int, deque[Update]]) -> None:
         """Keeps late feedback for the next update, if the scripts do not step the generator in each batch."""

@@ -26,12 +26,7 @@ class MemoryMeter:
         self._flight_nbytes = dict.fromkeys(devices, 1)  # the most that the passes of one step have kept
         self._most_used_nbytes = dict.fromkeys(devices, 0)  # after any of them
         self._num_flights = 0
-        self._num_free = 0
         self._earlier_peaks = {device: _read_peak_nbytes(device) for device in devices if has_site}
-
-    def has_room(self) -> bool:
-        """Returns whether the graphs of the steps until the next probe fit."""
-        return self._num_free >= _PROBE_FLIGHTS + _SPARE_FLIGHTS
 
     @contextmanager
     def measure_flight(self, num_earlier: int) -> Iterator[None]:
@@ -44,8 +39,8 @@ class MemoryMeter:
             self._most_used_nbytes[device] = max(self._most_used_nbytes[device], nbytes)
         self._num_flights += 1
         if self._num_flights < _PROBE_FLIGHTS or self._num_flights % _PROBE_FLIGHTS == 0:
-            self._num_free = min(map(self._count_free_flights, self._flight_nbytes))
-            self.max_lag = max(0, num_earlier + self._num_free - _SPARE_FLIGHTS)
+            num_free = min(map(self._count_free_flights, self._flight_nbytes))
+            self.max_lag = max(0, num_earlier + num_free - _SPARE_FLIGHTS)
 
     def _count_free_flights(self, device: torch.device) -> int:
         """A peak from before the run, as of pretraining, says nothing about the discriminator."""

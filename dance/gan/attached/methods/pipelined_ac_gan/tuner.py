@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from dance.distributed.connections import estimate_path
-from dance.gan.attached.base.role import MAIN_RANK, Notices
+from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.links.controller import WINDOW_STEPS, Controller, Limits, Window
 from dance.gan.attached.links.peer_links import Links
@@ -39,7 +39,6 @@ class Tuner:
         self._controllers: dict[int, Controller] = {}
         self._steps: dict[int, list[_Step]] = defaultdict(list)  # the first only marks a window's beginning
         self._sites: Collection[int] = ()
-        self._notices = Notices()
 
     def _find_controller(self, site: int) -> Controller:
         key = site if self._options.extra_steps else MAIN_RANK
@@ -75,25 +74,12 @@ class Tuner:
     def follow_noise(self, sectors: Sectors) -> None:
         """Adopts the method's interval of gossip, which depends on whether the sites draw from sectors."""
         self._least_every = resolve_method(self._options.choice, sectors).every
-        if self._options.every is None and self._least_every > tuning.DEFAULT_GOSSIP_EVERY:
-            self._notices.log_once(
-                "gossip",
-                f"each weight is gossiped once in {self._least_every} steps, which suits sites whose data "
-                f"differ; if yours are alike, pass every={tuning.DEFAULT_GOSSIP_EVERY}, and on slow links "
-                'also codec={"discriminator": "eden:bits=1"}',
-            )
 
     def limit_lag(self, fitting_lag: int) -> None:
         """Keeps an automatic lag within the G-Node's memory."""
         self._fitting_lag = fitting_lag
         for controller in self._controllers.values() if self._is_automatic else ():
             controller.lag = min(controller.lag, fitting_lag)
-            if controller.wanted_lag > fitting_lag:
-                self._notices.log_once(
-                    "memory",
-                    f"a lag of {controller.wanted_lag} would be faster, but the memory of rank 0 allows only "
-                    f"{fitting_lag}; pass recompute=True to attach, or use smaller batches",
-                )
 
     def restart(self) -> None:
         self._steps.clear()
