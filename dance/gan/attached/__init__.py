@@ -268,11 +268,7 @@ def attach(
     gan = AttachedGan(
         role,
         builder,
-        layout,
         weight,
-        spec=spec,
-        generators=generators,
-        discriminators=discriminators,
         lengths=lengths,
         board=board,
         lasting_notes=None if members is None else notes,

@@ -23,10 +23,9 @@ from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress, Role
 from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
 from dance.gan.attached.cluster.groups import Cluster, get_rank, runs_alone
-from dance.gan.attached.cluster.start import Start, Status, agree_on_start
+from dance.gan.attached.cluster.start import RankSetup, Start, Status, agree_on_start
 from dance.gan.attached.diagnostics.advice import log_replicas
-from dance.gan.attached.diagnostics.watch import ScriptWatch
-from dance.gan.attached.methods.spec import MethodSpec, RankSetup
+from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.attached.untrained_discriminator import allow_saving
 
@@ -51,16 +50,16 @@ class RoleBuilder:
         self.is_alone = runs_alone(members)
         self.rank = MAIN_RANK if self.is_alone else get_rank(members)
         self.checkpoints: Checkpoints | None = None
-        self._generators = generators
-        self._discriminators = discriminators
+        self.generators = generators
+        self.discriminators = discriminators
         self._all_models = generators + discriminators
         self._constants = ConstantBuffers(discriminators)
-        self._options = options
+        self.options = options
         marked_sectors = take_mark(self._all_models.optimizers)
         self._sectors = options.sectors or marked_sectors
         self._settings = describe_settings(options, self._all_models)
         self._discriminator_backup: ModelState | None = None
-        self._spec = spec
+        self.spec = spec
         self._progress = Progress()
         self._cluster = None if self.is_alone else Cluster(members, self._settings, options, self._progress)
         self.attendance = None if self._cluster is None else self._cluster.attendance
@@ -95,7 +94,7 @@ class RoleBuilder:
             self._constants,
             {**self._settings, "main_has_data": main_has_data},
             self._cluster,
-            self._spec.are_same_settings,
+            self.spec.are_same_settings,
         )
 
     @property
@@ -104,47 +103,45 @@ class RoleBuilder:
 
     def _select_trained_models(self) -> ModelSet:
         """Returns the networks that this rank trains, and therefore saves."""
-        if not self._options.is_model_parallel:
+        if not self.options.is_model_parallel:
             return self._all_models
         if self.rank != MAIN_RANK:
-            return self._discriminators
+            return self.discriminators
         if self._main_has_data:
             return self._all_models
-        return self._generators
+        return self.generators
 
     def agree_with_peers(self) -> Start:
         """Returns the point at which all ranks start, after they have compared their checkpoints."""
         status = self._make_status()
         has_trained = status.d_steps > 0 or status.position.step > 0
         if self._cluster is not None:
-            self._spec.prepare(self._make_setup(self._cluster), has_trained=has_trained)
-        has_only_served = self._options.is_model_parallel and not self._is_d_node
+            self.spec.prepare(self._make_setup(self._cluster), has_trained=has_trained)
+        has_only_served = self.options.is_model_parallel and not self._is_d_node
         self._constants.has_own_values = status.d_steps > 0 if has_only_served else has_trained
         # Rank 0 may become a site, and sites may join a later start of a process that runs alone.
-        if not self._constants.has_own_values and (self._options.is_model_parallel or self._cluster is None):
+        if not self._constants.has_own_values and (self.options.is_model_parallel or self._cluster is None):
             self._constants.mark_all()
         if self._cluster is None:
             start = Start(status.position, is_exact=False)
         else:
-            start = agree_on_start(
-                status, self._generators, self._discriminators, self._constants, self._settings, self._cluster
-            )
+            start = agree_on_start(self._make_setup(self._cluster), status, self._settings)
             self._cluster.start_step = start.position.step
-        if self._options.is_model_parallel and has_trained:
+        if self.options.is_model_parallel and has_trained:
             # A new site receives the discriminator of a peer, which `resume` may have to undo.
-            self._discriminator_backup = self._discriminators.state_dict()
+            self._discriminator_backup = self.discriminators.state_dict()
         return start
 
     @property
     def _is_d_node(self) -> bool:
-        return self._options.is_model_parallel and (self.rank != MAIN_RANK or self._main_has_data)
+        return self.options.is_model_parallel and (self.rank != MAIN_RANK or self._main_has_data)
 
     def _make_setup(self, cluster: Cluster) -> RankSetup:
         return RankSetup(
-            generators=self._generators,
-            discriminators=self._discriminators,
+            generators=self.generators,
+            discriminators=self.discriminators,
             constants=self._constants,
-            options=self._options,
+            options=self.options,
             progress=self._progress,
             cluster=cluster,
         )
@@ -156,16 +153,16 @@ class RoleBuilder:
         if self.checkpoints is not None:
             position = self.checkpoints.position
             exact_nodes = self.checkpoints.exact_nodes
-        d_steps = self._discriminators.count_steps()
-        if any(layer in _TRAINED_DISCRIMINATORS for layer in self._discriminators.layers()):
+        d_steps = self.discriminators.count_steps()
+        if any(layer in _TRAINED_DISCRIMINATORS for layer in self.discriminators.layers()):
             d_steps = max(d_steps, 1)
         return Status(
             position=position,
             exact_nodes=exact_nodes,
-            g_steps=self._generators.count_steps(),
+            g_steps=self.generators.count_steps(),
             d_steps=d_steps,
             # Autograd counts the in-place writes to a tensor in `_version`.
-            g_writes=sum(parameter._version for parameter in self._generators.trained_parameters()),
+            g_writes=sum(parameter._version for parameter in self.generators.trained_parameters()),
             sectors=self._sectors,
             main_has_data=self._main_has_data,
         )
@@ -175,22 +172,22 @@ class RoleBuilder:
         if self._cluster is None:
             return Role(self._all_models, self._progress)
         # Sites cannot see or clear the gradients that earlier training has left at a rank without data.
-        for optimizer in self._generators.optimizers:
+        for optimizer in self.generators.optimizers:
             optimizer.zero_grad()
-        role = self._spec.make_role(self._make_setup(self._cluster))
+        role = self.spec.make_role(self._make_setup(self._cluster))
         if role.takes_data:
             self._save_as_site()
         return role
 
     def _save_as_site(self) -> None:
         """Lets rank 0 save its discriminator."""
-        allow_saving(self._discriminators)
+        allow_saving(self.discriminators)
         if self.checkpoints is not None and self.rank == MAIN_RANK:
             self.checkpoints.admit_main(self._all_models)
 
     def resume(self, role: Role, start: Start) -> None:
         """Moves a new role to ``start``, or to the epoch of the run in progress that it has joined."""
-        role.choice = self._options.choice
+        role.choice = self.options.choice
         if self._cluster is not None and self._cluster.recovery is not None:
             self._cluster.recovery.sectors = role.sectors
         is_exact = start.is_exact and not role.has_joined  # a fault may have come after the agreement
@@ -208,7 +205,7 @@ class RoleBuilder:
             if role.has_joined:
                 self._check_not_ahead(role, saved_step)
                 role.progress.epoch = role.run_epoch
-            if self._options.is_model_parallel and self.rank == MAIN_RANK:
+            if self.options.is_model_parallel and self.rank == MAIN_RANK:
                 _warn_if_generator_is_behind(role, saved_step)
                 if role.has_joined:  # the feedback since its checkpoint has died with the last rank 0
                     role.missed_steps.update(
@@ -217,10 +214,14 @@ class RoleBuilder:
             self.checkpoints.load_role(role, is_exact=is_exact)
         if self._discriminator_backup is not None and not is_exact:  # an exact resume has loaded it
             role.restore_discriminator(self._discriminator_backup)
-        if role.takes_data and role.choice.has_replicas and not self.is_alone:
-            log_replicas(self.rank)
         if role.takes_data:
-            _TRAINED_DISCRIMINATORS.update(self._discriminators.modules)
+            self._note_site()
+
+    def _note_site(self) -> None:
+        """Notes that this rank trains its discriminators from now on."""
+        if self.options.choice.has_replicas and not self.is_alone:
+            log_replicas(self.rank)
+        _TRAINED_DISCRIMINATORS.update(self.discriminators.modules)
 
     def add_main_site(self, g_node: Role) -> Role:
         """Returns the role of a rank 0 that has only served so far, and has got a loader."""
@@ -228,31 +229,25 @@ class RoleBuilder:
         assert g_node.add_site is not None
         self._cluster.admit_main()
         role = g_node.add_site()
-        role.choice = self._options.choice
+        role.choice = self.options.choice
         self._save_as_site()
         self._constants.list_in_optimizers()
-        if role.choice.has_replicas:
-            log_replicas(self.rank)
-        _TRAINED_DISCRIMINATORS.update(self._discriminators.modules)
+        self._note_site()
         return role
 
     def check_serving(self) -> None:
         """Raises ValueError if the run has too few sites without rank 0."""
         assert self._cluster is not None
-        check_min_nodes(self._options, len(self._cluster.group.nodes) - 1)
+        check_min_nodes(self.options, len(self._cluster.group.nodes) - 1)
 
     def _check_not_ahead(self, role: Role, saved_step: int) -> None:
         """Leaves the run and raises ValueError if joining it would discard a more advanced checkpoint."""
-        if saved_step > role.progress.step + self._options.max_lead_steps:
+        if saved_step > role.progress.step + self.options.max_lead_steps:
             role.close(failed=True)
             raise ValueError(
                 f"attach: this rank has a checkpoint of step {saved_step}, but the others "
                 f"began without it and are at step {role.progress.step}; stop them, and start all together"
             )
-
-    def make_watch(self, role: Role) -> ScriptWatch:
-        """Returns the observer that warns about mistakes in the script's loop."""
-        return ScriptWatch(role, owns_default_group=not self.is_alone)
 
 
 def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:

@@ -25,7 +25,6 @@ from dance.errors import PeerError
 from dance.gan.attached.base.arguments import check_one_of, find_averaged_optimizer
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.generator_turn import GeneratorTurn
-from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.sampler import Sampler, use_eval_mode
 from dance.gan.attached.batches import Batches, LoaderLengths
@@ -39,6 +38,7 @@ from dance.gan.attached.diagnostics.habits import (
     warn_about_repeated_epochs,
 )
 from dance.gan.attached.diagnostics.report import Report
+from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.evaluation.board import Board
 from dance.gan.attached.evaluation.evaluator import Evaluation, Evaluator
 from dance.gan.attached.evaluation.scores import Scores
@@ -46,7 +46,6 @@ from dance.gan.attached.evaluation.summary import Dinov2Features, Summarizer
 from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
 from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
-from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.rescue import Rescue
 from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.attached.saving.resumption import Stateful
@@ -72,12 +71,8 @@ class AttachedGan:
         self,
         role: Role,
         builder: RoleBuilder,
-        layout: str,
         weight: float | str,
         *,
-        spec: MethodSpec,
-        generators: ModelSet,
-        discriminators: ModelSet,
         lengths: LoaderLengths | None,
         board: Board | None,
         lasting_notes: NoteStore | None,
@@ -86,14 +81,14 @@ class AttachedGan:
     ) -> None:
         self.rank = builder.rank
         self._builder = builder
-        self._generators = generators
-        self._discriminators = discriminators
-        self._generator = generators.modules[0]
-        self._turn = GeneratorTurn(self._generator, generators.trained_parameters())
+        self._generators = builder.generators
+        self._discriminators = builder.discriminators
+        self._generator = self._generators.modules[0]
+        self._turn = GeneratorTurn(self._generator, self._generators.trained_parameters())
         self._rescue = Rescue(self._generator)
         self._inputs: object = None
-        self._spec = spec
-        self._layout = layout
+        self._spec = builder.spec
+        self._layout = builder.options.layout
         self._weight = weight
         self._lengths = lengths
         self._board = board
@@ -107,9 +102,9 @@ class AttachedGan:
         self._is_closed = False
         self._has_served = role.has_joined
         self._has_trained_here = False
-        self._sample_norms = SampleNorms(discriminators.modules)
+        self._sample_norms = SampleNorms(self._discriminators.modules)
         self._take_role(role)
-        g_optimizer = generators.optimizers[0] if layout == "model-parallel" else None
+        g_optimizer = self._generators.optimizers[0] if self._layout == "model-parallel" else None
         self._losses = GeneratorLosses(lambda: self._role.generator_step, g_optimizer)
         self._dinov2 = Dinov2Features(role.models.device)
         self._patches = patches
@@ -117,7 +112,7 @@ class AttachedGan:
         self._patches.on_undo(register_optimizer_step_pre_hook(self._before_step).remove)
         atexit.register(self._close_at_exit)
         if not role.takes_data and role.progress.step > 0:
-            forbid_saving(discriminators, self._rescue)
+            forbid_saving(self._discriminators, self._rescue)
 
     def _take_role(self, role: Role) -> None:
         """Builds all that belongs to a role. Rank 0 takes a second one if it becomes a site."""
@@ -125,7 +120,7 @@ class AttachedGan:
         self._role = role
         self._match = torch.compiler.disable(role.match)  # type: ignore[no-untyped-call]
         self._progress = role.progress
-        self._watch = self._builder.make_watch(role)
+        self._watch = ScriptWatch(role, owns_default_group=not self._is_alone)
         models = self._generators + self._discriminators
         self._script = ScriptState(role, models, self._checkpoints, self._lasting_notes)
         self._loop = Loop(

@@ -47,7 +47,7 @@ def encode(envelopes):
 
 
 def transmit(envelopes):
-    return protocol.RequestDecoder(SIZE).decode(1, encode(envelopes))
+    return protocol.decode_requests(1, encode(envelopes), SIZE)
 
 
 def test_all_requests_arrive_as_they_were_sent():
@@ -100,22 +100,14 @@ def test_an_invalid_request_names_its_site(invalid_request, reason):
 )
 def test_a_malformed_message_is_refused(message):
     with pytest.raises(PeerError, match="node 1 sent an invalid message"):
-        protocol.RequestDecoder(SIZE).decode(1, message)
+        protocol.decode_requests(1, message, SIZE)
 
 
-def test_sites_with_equal_descriptions_keep_their_own_payloads():
-    decoder = protocol.RequestDecoder(SIZE)
-    header, gradients, feedback, call, inputs = encode([Envelope(0, 0, GRADIENTS), Envelope(0, 1, CALL)])
-    decoder.decode(1, [header, gradients, feedback, call, inputs])
-    zero = torch.zeros(1)
-    _, envelopes = decoder.decode(2, [header, gradients, [[zero]], call, ([zero], {})])
-    assert envelopes == [
-        Envelope(0, 0, replace(GRADIENTS, feedback=[[zero]])),
-        Envelope(0, 1, replace(CALL, inputs=([zero], {}))),
-    ]
+def test_a_payload_that_does_not_fit_its_request_is_refused():
+    header, gradients, _, call, _ = encode([Envelope(0, 0, GRADIENTS), Envelope(0, 1, CALL)])
     for description, payload in [(gradients, [[]]), (gradients, [[1.0]]), (call, (1, 2)), (call, None)]:
         with pytest.raises(PeerError, match="node 3 sent an invalid message"):
-            decoder.decode(3, [header, description, payload])
+            protocol.decode_requests(3, [header, description, payload], SIZE)
 
 
 def test_an_answer_of_another_type_is_refused():

@@ -110,7 +110,7 @@ class Cluster:
         """Continues with the ``replica`` and the ``progress`` of a rank 0 that has become a site."""
         self._progress = progress
         if self.recovery is not None:
-            self.recovery.replace_replica(replica)
+            self.recovery.replica = replica
 
     def make_first_roster(self, joined: Sequence[int]) -> Roster:
         """Returns the roster of a run that starts in this group, where ``joined`` lack trained networks."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TypeVar
 
 import torch
@@ -33,7 +33,12 @@ _T = TypeVar("_T")
 
 
 class GanRecovery(Recovery):
-    """Regroups the ranks of `attach`. ``get_step`` returns the step of this rank's networks."""
+    """Regroups the ranks of `attach`. ``get_step`` returns the step of this rank's networks.
+
+    It is its own `Replica`: it extends the status of the attached ``replica``, and checks each new group.
+    """
+
+    replica: Replica
 
     def __init__(
         self,
@@ -55,7 +60,6 @@ class GanRecovery(Recovery):
         self._attendance = attendance
         self._shortage: AbortError | None = None
         self._has_saved = False
-        self._checked_replica: _CheckedReplica | None = None
 
     def enter(self, *, min_nodes: int | None = None) -> Roster:
         """Waits for the first group, which has at least ``min_nodes`` sites."""
@@ -93,13 +97,11 @@ class GanRecovery(Recovery):
 
     def attach(self, replica: Replica, *, begun: bool = False) -> None:
         self._attendance.record_group(self._get_step(), self.roster.nodes)
-        self._checked_replica = _CheckedReplica(replica, self._add_status, self._check_roster)
-        super().attach(self._checked_replica, begun=begun)
+        self.replica = replica
+        super().attach(self, begun=begun)
 
-    def replace_replica(self, replica: Replica) -> None:
-        """Rebuilds ``replica`` in later groups, in place of the attached one."""
-        if self._checked_replica is not None:
-            self._checked_replica.replica = replica
+    def rebuild(self, roster: Roster) -> None:
+        self.replica.rebuild(self._check_roster(roster))
 
     def run(self, work: Callable[[], _T]) -> _T:
         self._raise_shortage()
@@ -129,7 +131,8 @@ class GanRecovery(Recovery):
         reasons = set((self.members.lost() or self._lost).values())
         return not self._options.is_model_parallel and reasons == {_HAS_LEFT}
 
-    def _add_status(self, status: Mapping[str, object]) -> Mapping[str, object]:
+    def status(self) -> Mapping[str, object]:
+        status = self.replica.status()
         weights = self.sectors.weights
         has_data = self.members.node in weights if weights else not self.needs_site
         attendance = self._attendance.make_record()
@@ -228,18 +231,3 @@ def is_overtaken(roster: Roster, step: int) -> bool:
         return False
     steps = gather_directly(roster.group.message_group, torch.tensor([step], device="cpu"))
     return bool(steps.max() > max(status["gan_step"] for status in roster.statuses.values()))
-
-
-@dataclass
-class _CheckedReplica:
-    """Extends the status of ``replica``, and checks each group before it rebuilds there."""
-
-    replica: Replica
-    add_status: Callable[[Mapping[str, object]], Mapping[str, object]]
-    check_roster: Callable[[Roster], Roster]
-
-    def status(self) -> Mapping[str, object]:
-        return self.add_status(self.replica.status())
-
-    def rebuild(self, roster: Roster) -> None:
-        self.replica.rebuild(self.check_roster(roster))

@@ -19,9 +19,10 @@ from dance.distributed.members import Group
 from dance.distributed.recovery import transfer
 from dance.distributed.settings_check import GroupGather, check_same, gather_settings
 from dance.errors import PeerError
+from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Position
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress
 from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.cluster.recovery import is_overtaken
@@ -30,6 +31,18 @@ from dance.gan.attached.cluster.recovery import is_overtaken
 _MAX_STATE_FACTOR = 8  # the bytes of a tensor with its optimizer state, relative to the tensor alone
 _TENSOR_OVERHEAD_NBYTES = 4096
 _STATE_OVERHEAD_NBYTES = 1 << 20
+
+
+@dataclass(frozen=True, kw_only=True)
+class RankSetup:
+    """All that the role of a rank is built from."""
+
+    generators: ModelSet
+    discriminators: ModelSet
+    constants: ConstantBuffers
+    options: Options
+    progress: Progress
+    cluster: Cluster
 
 
 class _Age(NamedTuple):
@@ -80,51 +93,37 @@ class Start:
     sectors: SectorKind | None = "directions"
 
 
-def agree_on_start(
-    status: Status,
-    generators: ModelSet,
-    discriminators: ModelSet,
-    constants: ConstantBuffers,
-    settings: Mapping[str, object],
-    cluster: Cluster,
-) -> Start:
+def agree_on_start(setup: RankSetup, status: Status, settings: Mapping[str, object]) -> Start:
     """Forms the first group, gives trained networks to the ranks that need them, and returns the start.
 
     A rank that joins a run in progress has nobody to agree with, and gets the position of its own ``status``.
     ValueError is raised if the ranks differ in ``settings``.
     """
+    cluster = setup.cluster
     if cluster.recovery is None:
         group = cluster.form_fixed_group()
         check_same("attach", settings, group.message_group)  # no rank can continue without the others
-        return _compare_checkpoints(cluster, group, status, generators, discriminators, constants, settings)
+        return _compare_checkpoints(setup, group, status, settings)
     while True:
         roster = cluster.recovery.enter()
         with suppress(PeerError, RuntimeError):  # a rank was lost
             if not roster.statuses:
-                return _compare_checkpoints(
-                    cluster, roster.group, status, generators, discriminators, constants, settings
-                )
+                return _compare_checkpoints(setup, roster.group, status, settings)
             if not is_overtaken(roster, status.position.step):
                 cluster.recovery.check_restart(roster, status.position.step)
                 return Start(status.position, is_exact=False)
 
 
 def _compare_checkpoints(
-    cluster: Cluster,
-    group: Group,
-    status: Status,
-    generators: ModelSet,
-    discriminators: ModelSet,
-    constants: ConstantBuffers,
-    settings: Mapping[str, object],
+    setup: RankSetup, group: Group, status: Status, settings: Mapping[str, object]
 ) -> Start:
     """Agrees on the start in a ``group`` of new processes."""
     statuses = _gather_statuses(group, status, settings)
     if any(peer.main_has_data for peer in statuses.values()):
-        cluster.admit_main()
+        setup.cluster.admit_main()
     start = _choose_start(statuses)
     if not start.is_exact:
-        _share_networks(group, statuses, generators, discriminators, constants, settings)
+        _share_networks(setup, group, statuses)
         _warn_about_loaded_weights(group.nodes[group.message_group.rank()], statuses)
     return start
 
@@ -176,42 +175,37 @@ def _choose_sectors(statuses: Mapping[int, Status]) -> SectorKind | None:
     return None if was_trained and not has_checkpoint else "directions"
 
 
-def _share_networks(
-    group: Group,
-    statuses: Mapping[int, Status],
-    generators: ModelSet,
-    discriminators: ModelSet,
-    constants: ConstantBuffers,
-    settings: Mapping[str, object],
-) -> None:
+def _share_networks(setup: RankSetup, group: Group, statuses: Mapping[int, Status]) -> None:
     """Sends trained networks to the ranks that need them.
 
     In the data parallel layout those are all that are behind, since any of them may be the only survivor. In
     the model parallel layout it is the first rank that uses a network, unless it has trained its own.
     """
     generator_ages = {rank: status.generator_age for rank, status in statuses.items()}
-    if settings["layout"] == "data-parallel":
+    if not setup.options.is_model_parallel:
         donor = max(generator_ages, key=lambda rank: generator_ages[rank])
         ages = {rank: status.discriminator_age for rank, status in statuses.items()}
         if ages[donor] == _UNTRAINED < max(ages.values()):  # the donor was a G-Node without data
-            _send_most_trained(group, ages, [donor], discriminators, "discriminator")
+            _send_most_trained(group, ages, [donor], setup.discriminators, "discriminator")
         newest_age = generator_ages[donor]
         receivers = [rank for rank, age in generator_ages.items() if age < newest_age]
-        _send_most_trained(group, generator_ages, receivers, generators + discriminators, "networks")
+        _send_most_trained(
+            group, generator_ages, receivers, setup.generators + setup.discriminators, "networks"
+        )
         return
     if generator_ages.get(MAIN_RANK) == _UNTRAINED:
         _check_generator_exists(statuses)
-        _send_most_trained(group, generator_ages, [MAIN_RANK], generators, "generator")
+        _send_most_trained(group, generator_ages, [MAIN_RANK], setup.generators, "generator")
     main_has_data = any(status.main_has_data for status in statuses.values())
     sites = [rank for rank in statuses if rank != MAIN_RANK or main_has_data]
     discriminator_ages = {site: statuses[site].discriminator_age for site in sites}
     if sites and discriminator_ages[sites[0]] == _UNTRAINED:
-        statistics = constants.find_statistics()
-        with constants.allow_copies():
+        statistics = setup.constants.find_statistics()
+        with setup.constants.allow_copies():
             withheld = _send_most_trained(
-                group, discriminator_ages, sites[:1], discriminators, "discriminator", statistics
+                group, discriminator_ages, sites[:1], setup.discriminators, "discriminator", statistics
             )
-        constants.note_withheld(withheld, donor=max(sites, key=lambda site: discriminator_ages[site]))
+        setup.constants.note_withheld(withheld, donor=max(sites, key=lambda site: discriminator_ages[site]))
 
 
 def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:

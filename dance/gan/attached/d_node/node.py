@@ -23,13 +23,12 @@ from dance.batch_norm import NormState
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
-from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import Tolerance
-from dance.gan.attached.base.constant_buffers import ConstantBuffers
-from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Progress, Role
+from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Role
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import Cluster, SiteStatus, check_main_is_present
+from dance.gan.attached.cluster.groups import SiteStatus, check_main_is_present
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.d_node.remote_generator import GeneratorState, RemoteGenerator
 from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.diagnostics.data_guard import DataGuard, make_guard
@@ -51,6 +50,7 @@ from dance.gan.attached.protocol.requests import (
     Header,
     Receipt,
     Request,
+    RequestQueue,
     Step,
     decode_answer,
     encode_requests,
@@ -89,72 +89,87 @@ class Aggregation:
         """Takes the place of the script's step at a D-Node that has no batch."""
 
 
-class DNode(Role):
-    """The role of a rank with data. It is also the `RequestQueue` of its remote generator."""
+class ServedSite(Role):
+    """What the D-Nodes with and without a pipeline share: a generator whose requests go to ``queue``."""
 
     _generator_class = RemoteGenerator
 
-    def __init__(
-        self,
-        generator: ModelSet,
-        discriminator: ModelSet,
-        progress: Progress,
-        cluster: Cluster,
-        links: Links,
-        *,
-        options: Options,
-        aggregation: type[Aggregation],
-        constants: ConstantBuffers,
-        sectors: Sectors | None = None,
-    ) -> None:
-        super().__init__(discriminator, progress, sectors)
-        self._constants = constants
-        self._discriminator = discriminator
-        self._cluster = cluster
+    def __init__(self, setup: RankSetup, links: Links, queue: RequestQueue, sectors: Sectors | None) -> None:
+        super().__init__(setup.discriminators, setup.progress, sectors)
+        self.skips_steps = setup.options.extra_steps > 0
+        self._constants = setup.constants
+        self._discriminator = setup.discriminators
+        self._cluster = setup.cluster
         self._links = links
-        self.guard: DataGuard | None = make_guard(options, links.node)
+        self.guard: DataGuard | None = make_guard(setup.options, links.node)
         self._generator = self._generator_class(
-            generator.modules[0],
-            generator.optimizers[0],
-            self,
+            setup.generators.modules[0],
+            setup.generators.optimizers[0],
+            queue,
             self.sectors,
-            options.noise_only,
+            setup.options.noise_only,
             links.matcher,
             self.guard,
         )
-        self.sharing = SharedDiscriminator(discriminator, links, options, self.sectors)
-        self._donation = Donation(discriminator, options.choice, constants)
+        self._donation = Donation(setup.discriminators, setup.options.choice, setup.constants)
+        self._nodes: tuple[int, ...] = ()
+        self._main_has_data = False  # whether rank 0 is in this site's ring
+
+    @property
+    def remote_steps(self) -> int:
+        return self._generator.gradients.steps
+
+    @property
+    def _has_trained(self) -> bool:
+        return self._constants.has_own_values or self._discriminator.count_steps() > 0
+
+    def run_with_retries(self, work: Callable[[], _T]) -> _T:
+        """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
+        return self._cluster.run(work)
+
+    def _adopt_division(self, division: Division) -> None:
+        self.sectors.set_weights(division.weights)
+        self.sectors.unlike_sites = division.merge_unlike_sites(self.sectors.unlike_sites)
+
+    def match(self, real: object, tolerance: Tolerance) -> object:
+        return self._links.matcher.match(real, tolerance)
+
+    def stats(self) -> RankStats:
+        return self._links.stats(self._nodes)
+
+
+class DNode(ServedSite):
+    """The role of a rank with data. It is also the `RequestQueue` of its remote generator."""
+
+    def __init__(
+        self, setup: RankSetup, links: Links, aggregation: type[Aggregation], sectors: Sectors | None = None
+    ) -> None:
+        super().__init__(setup, links, self, sectors)
+        self.sharing = SharedDiscriminator(setup.discriminators, links, setup.options, self.sectors)
         self.norm = self.sharing.norms.offsets
         self._labels = LabelReporter(self.sectors)
         self._step_hooks: list[RemovableHandle] = []
         self._weight = 0.0
         self._is_idle = False  # whether the script gets no more batches in this epoch
         self._queue: list[Envelope] = []
-        self._nodes: tuple[int, ...] = ()
         self._has_begun_training = False
         self._has_main_ended = False
         self._steps_outside = 0  # of the generator, since the last loop
         self._has_answer_in_batch = False
         self._is_in_batch = False
         self._awaits_reply = False
-        self._main_has_data = False  # whether rank 0 is in this site's ring
         self._waiting_state: DNodeState | None = None  # of a ring with rank 0, which is not formed yet
         self._failure: Failure | None = None  # that the script has yet to get
         self._is_following = False
         self._run_step = OUTSIDE_LOOP  # that the current batch has reached, if this site has skipped steps
         self._next_step = 0
         self._is_excused = False  # from the batches that it has left when the faster sites are done
-        self.skips_steps = options.extra_steps > 0
         self._aggregation = aggregation(self)
 
     @property
     def is_exact(self) -> bool:
         """Whether results must equal those of the plain script: one site, and no compression."""
         return len(self._nodes) == 2 and not self._main_has_data and self._links.codecs.is_exact
-
-    @property
-    def remote_steps(self) -> int:
-        return self._generator.gradients.steps
 
     @property
     def has_discriminator_offsets(self) -> bool:
@@ -192,10 +207,6 @@ class DNode(Role):
         if failed:
             LOG.warning(f"dance.gan: rank {self._links.node} has failed, and stays until the other sites end")
             refuse_collectives(self._cluster.group)
-
-    def run_with_retries(self, work: Callable[[], _T]) -> _T:
-        """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
-        return self._cluster.run(work)
 
     def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
         """Sends the queue and ``requests``, and returns the answers to the latter as ``answer_type``."""
@@ -254,8 +265,7 @@ class DNode(Role):
             self.must_follow = is_needed and receipt.others_train
 
     def _adopt_division(self, division: Division) -> None:
-        self.sectors.set_weights(division.weights)
-        self.sectors.unlike_sites = division.merge_unlike_sites(self.sectors.unlike_sites)
+        super()._adopt_division(division)
         # Gossip scales what this site learns by its weight, relative to the largest one.
         self.sharing.gossip.change_scale = self._weight / division.max_weight if division.max_weight else 1.0
 
@@ -363,7 +373,7 @@ class DNode(Role):
             self.progress.step,
             tell_seed(),
             has_failed=self._is_following,
-            has_trained=self._constants.has_own_values or self._discriminator.count_steps() > 0,
+            has_trained=self._has_trained,
             has_main_in_ring=self._main_has_data,
         )
         [answer] = self._exchange(request)
@@ -444,9 +454,6 @@ class DNode(Role):
         self.progress.step = max(self.progress.step, self._run_step)
         return decode_answer(bool, answer)
 
-    def match(self, real: object, tolerance: Tolerance) -> object:
-        return self._links.matcher.match(real, tolerance)
-
     def status(self) -> SiteStatus:
         """Returns this site's step, which all ranks compare when a new group forms."""
         return {"round": self.progress.step}
@@ -515,9 +522,6 @@ class DNode(Role):
     def _load_sharing(self, state: DNodeState) -> None:
         self.sharing.load_states(state["gossip"], state["mean"])
         self.sharing.norms.load_state_dict(state["norms"])
-
-    def stats(self) -> RankStats:
-        return self._links.stats(self._nodes)
 
     def close(self, *, failed: bool) -> None:
         """Leaves the run.

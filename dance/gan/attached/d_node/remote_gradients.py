@@ -57,7 +57,7 @@ class _FeedbackState(Enum):
 
 
 class RemoteGradients:
-    """Turns a script's use of the gradients into requests. It implements `stand_ins.GradientAccess`."""
+    """Turns a script's use of the gradients, which `stand_ins` passes on, into requests."""
 
     def __init__(self, parameters: list[nn.Parameter], optimizer: Optimizer, requests: RequestQueue) -> None:
         self.steps = 0
@@ -131,6 +131,7 @@ class RemoteGradients:
         return index in self._parameters_with_grad
 
     def zero(self, index: int) -> None:
+        """Discards a parameter's gradient, of which zeros remain."""
         self.clear(index)
         self._zeroed_parameters.add(index)
 

@@ -8,15 +8,17 @@ Stand-ins are subclasses of Tensor, so torch passes every operation on them to `
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 
 from dance.base.patching import PatchSet
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
+from dance.gan.attached.base.trees import find_leaves
+from dance.gan.attached.d_node.remote_gradients import RemoteGradients
 from dance.gan.attached.protocol.requests import CHANGES
 
 # These do not read a tensor's values, so they can run on a stand-in.
@@ -47,33 +49,11 @@ _CONVERSIONS = {"to", "type_as", "cpu", "cuda", "float", "double", "half", "bflo
 _NORMS = {"norm", "linalg_vector_norm", "linalg_norm"}
 
 
-class GradientAccess(Protocol):
-    """The gradients at the G-Node, by the index of their parameter."""
-
-    def exists(self, index: int) -> bool:
-        """Returns whether the parameter has a gradient."""
-
-    def zero(self, index: int) -> None:
-        """Discards the gradient, of which zeros remain."""
-
-    def clear(self, index: int) -> None:
-        """Discards the gradient."""
-
-    def compute_norm(self, index: int, order: float) -> float:
-        """Returns the vector norm of the gradient."""
-
-    def change(self, index: int, method: str, arguments: list[float | None]) -> None:
-        """Applies one of the in-place `CHANGES` to the gradient."""
-
-    def unscale(self, factor: float) -> bool:
-        """Multiplies all gradients by ``factor``, once per step; returns whether they are finite."""
-
-
 @dataclass(frozen=True)
 class _RemoteTensor:
     """The tensor at the G-Node that a stand-in represents."""
 
-    gradients: GradientAccess
+    gradients: RemoteGradients
     index: int
     label: str  # names the tensor in error messages
 
@@ -138,7 +118,7 @@ def refuse(usage: str) -> NoReturn:
     )
 
 
-def convert(tensor: Tensor, gradients: GradientAccess, index: int, name: str, patches: PatchSet) -> None:
+def convert(tensor: Tensor, gradients: RemoteGradients, index: int, name: str, patches: PatchSet) -> None:
     """Turns a parameter or a buffer into a stand-in until ``patches`` are undone, and frees its memory."""
     gradient = make_gradient(tensor, gradients, index, name)
     # Only finite buffers are averaged, so a later stage must find the same ones finite as rank 0 does.
@@ -167,7 +147,7 @@ def _restore(tensor: Tensor, strides: tuple[int, ...], is_finite_buffer: bool) -
         tensor.data.zero_()
 
 
-def make_gradient(tensor: Tensor, gradients: GradientAccess, index: int, name: str) -> Tensor:
+def make_gradient(tensor: Tensor, gradients: RemoteGradients, index: int, name: str) -> Tensor:
     """Returns a stand-in for the gradient of ``tensor``."""
     gradient = _make_placeholder(tensor).as_subclass(_Gradient)
     gradient._remote = _RemoteTensor(gradients, index, f"the gradient of the generator's {name!r}")
@@ -183,7 +163,7 @@ def _make_placeholder(tensor: Tensor) -> Tensor:
 def _find_stand_in(call: _Call) -> _StandIn:
     if call.args and isinstance(call.args[0], _StandIn):  # as for each property that a step reads
         return call.args[0]
-    arguments = _flatten([*call.args, *call.kwargs.values()])
+    arguments = find_leaves([*call.args, *call.kwargs.values()])
     return next(argument for argument in arguments if isinstance(argument, _StandIn))
 
 
@@ -303,14 +283,3 @@ def _read_norm_order(call: _Call) -> float:
         if order is not None and order != "fro":
             return float(order)
     return 2.0
-
-
-def _flatten(arguments: Iterable[object]) -> list[object]:
-    """Returns ``arguments`` with lists and tuples replaced by their items, one level deep."""
-    leaves: list[object] = []
-    for argument in arguments:
-        if isinstance(argument, (list, tuple)):
-            leaves.extend(argument)
-        else:
-            leaves.append(argument)
-    return leaves

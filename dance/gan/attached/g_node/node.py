@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import cast
 
 from torch import Tensor
@@ -23,10 +24,11 @@ from torch import Tensor
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Progress, Role
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import Cluster, MainStatus, check_main_is_present
+from dance.gan.attached.cluster.groups import MainStatus, check_main_is_present
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.diagnostics.advice import log_skipped_gossip
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.generator import ServedGenerator
@@ -53,8 +55,8 @@ from dance.gan.attached.protocol.requests import (
     Norms,
     Receipt,
     Request,
-    RequestDecoder,
     Step,
+    decode_requests,
     encode_answer,
     encode_receipt,
 )
@@ -79,24 +81,17 @@ class GNode(Role):
 
     takes_data = False
 
-    def __init__(
-        self,
-        generator: ModelSet,
-        progress: Progress,
-        cluster: Cluster,
-        links: Links,
-        *,
-        extra_steps: int,
-        mean_hub: MeanHub,
-    ) -> None:
-        super().__init__(generator, progress)
-        self._cluster = cluster
+    def __init__(self, setup: RankSetup, links: Links) -> None:
+        super().__init__(setup.generators, setup.progress)
+        extra_steps = setup.options.extra_steps
+        self._cluster = setup.cluster
         self._links = links
         self._failures = Failures()
-        self._mean_hub = mean_hub
+        self._make_mean_hub = partial(MeanHub, setup.discriminators, extra_steps=extra_steps)
+        self._mean_hub = self._make_mean_hub(main_has_data=False)
         self._turns = TurnOrder(extra_steps)
         self._generator = ServedGenerator(
-            generator.modules[0], generator.optimizers[0], self._failures, extra_steps
+            self.models.modules[0], self.models.optimizers[0], self._failures, extra_steps
         )
         self.forward_passes = self._generator.forward_passes
         self._queues: dict[int, deque[Envelope]] = {}
@@ -128,9 +123,9 @@ class GNode(Role):
             while self._cluster.run(self._serve_in_epoch):
                 pass
 
-    def admit_main(self, mean_hub: MeanHub) -> None:
-        """Also serves rank 0 from now on, with a ``mean_hub`` that includes it."""
-        self._mean_hub = mean_hub
+    def admit_main(self) -> None:
+        """Also serves rank 0 from now on, and includes it in the mean."""
+        self._mean_hub = self._make_mean_hub(main_has_data=True)
         self._mean_hub.restart([MAIN_RANK, *self._queues])
 
     def move_to(self, progress: Progress) -> None:
@@ -402,9 +397,8 @@ class GNode(Role):
 
     def _receive(self, sites: Iterable[int]) -> None:
         """Queues the requests of the next message of each of ``sites``."""
-        decoder = RequestDecoder(self._generator.size)
         for site in sites:
-            header, envelopes = decoder.decode(site, self._links.receive(site))
+            header, envelopes = decode_requests(site, self._links.receive(site), self._generator.size)
             self._enqueue(site, header, envelopes)
 
     def _enqueue(self, site: int, header: Header, envelopes: Sequence[Envelope]) -> None:

@@ -12,10 +12,9 @@ from dataclasses import replace
 from typing import TypeVar, cast
 
 from dance.distributed.recovery import Roster
-from dance.gan.attached.base.arguments import Options
-from dance.gan.attached.base.constant_buffers import ConstantBuffers
-from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.cluster.groups import Cluster, MainStatus
+from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.cluster.groups import MainStatus
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.d_node.node import Aggregation, DNode, DNodeState
 from dance.gan.attached.g_node.node import GNode, GNodeState
 from dance.gan.attached.links.peer_links import Links
@@ -35,36 +34,17 @@ class MainSite(DNode):
     _generator_class = HostedGenerator
     _generator: HostedGenerator
 
-    def __init__(
-        self,
-        generator: ModelSet,
-        discriminator: ModelSet,
-        cluster: Cluster,
-        links: Links,
-        *,
-        options: Options,
-        aggregation: type[Aggregation],
-        constants: ConstantBuffers,
-        g_node: GNode,
-    ) -> None:
+    def __init__(self, setup: RankSetup, links: Links, aggregation: type[Aggregation], g_node: GNode) -> None:
         super().__init__(
-            generator,
-            discriminator,
-            replace(g_node.progress),
-            cluster,
-            links,
-            options=options,
-            aggregation=aggregation,
-            constants=constants,
-            sectors=g_node.sectors,
+            replace(setup, progress=replace(g_node.progress)), links, aggregation, g_node.sectors
         )
-        self.models = generator + discriminator
+        self.models = setup.generators + setup.discriminators
         self.site_waits = g_node.site_waits
         self.site_steps = g_node.site_steps
         self._g_node = g_node
-        self._nodes = cluster.group.nodes
+        self._nodes = setup.cluster.group.nodes
         links.follow(self.progress)
-        cluster.hand_over(self, self.progress)
+        setup.cluster.hand_over(self, self.progress)
 
     def run_with_retries(self, work: Callable[[], _T]) -> _T:
         """Runs ``work`` as any site does, while the standby thread keeps off the connections."""

@@ -32,8 +32,9 @@ from dance.gan.attached.base.rules import (
     describe_interval,
     resolve_unshared,
 )
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.d_node.node import Aggregation, DNode
-from dance.gan.attached.methods.spec import MethodSpec, RankSetup
+from dance.gan.attached.methods.spec import MethodSpec
 
 
 class GossipBeforeFeedback(Aggregation):

@@ -19,8 +19,9 @@ from dance.gan.attached.base.rules import (
     describe_interval,
     resolve_unshared,
 )
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.d_node.node import Aggregation
-from dance.gan.attached.methods.spec import MethodSpec, RankSetup
+from dance.gan.attached.methods.spec import MethodSpec
 
 _SUMMARIES = {
     "gossip": "the discriminators gossip on a ring {interval}, and mix it in one round later",
@@ -100,7 +101,7 @@ class Auto(MethodSpec):
             return make_node(setup, LateGossip)
         from dance.gan.attached.methods.local_sgd.worker import Worker  # it loads local SGD
 
-        return Worker(setup.generators, setup.discriminators, setup.progress, setup.cluster, setup.options)
+        return Worker(setup)
 
 
 def _needs_one_discriminator(choice: Choice, history: History) -> bool:

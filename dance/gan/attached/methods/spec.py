@@ -4,29 +4,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import ClassVar, NoReturn, get_args
 
 from dance.codecs import Like
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import Codecs, Setting
-from dance.gan.attached.base.constant_buffers import ConstantBuffers
-from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.base.role import Progress, Role
+from dance.gan.attached.base.role import Role
 from dance.gan.attached.base.rules import Choice, History, Layout, Method
-from dance.gan.attached.cluster.groups import Cluster
-
-
-@dataclass(frozen=True, kw_only=True)
-class RankSetup:
-    """All that the role of a rank is built from."""
-
-    generators: ModelSet
-    discriminators: ModelSet
-    constants: ConstantBuffers
-    options: Options
-    progress: Progress
-    cluster: Cluster
+from dance.gan.attached.cluster.start import RankSetup
 
 
 class MethodSpec(ABC):

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import cached_property
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar, cast
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from torch import Tensor
 
@@ -282,37 +282,20 @@ def encode_requests(header: Header, envelopes: Iterable[Envelope]) -> list[Part]
     return parts
 
 
-class RequestDecoder:
-    """Inverts `encode_requests` for the messages of sites that arrive together.
-
-    `Links` returns their equal descriptions as one object, which is decoded and checked once.
-    """
-
-    def __init__(self, size: GeneratorSize) -> None:
-        self._size = size
-        # By the id of a description, and the type of its payload. A kept description keeps its id.
-        self._envelopes: dict[tuple[int, type], Envelope] = {}
-        self._descriptions: list[object] = []
-
-    def decode(self, site: int, message: Sequence[object]) -> tuple[Header, list[Envelope]]:
-        """Raises PeerError if the message of ``site`` is invalid."""
-        with blame_sender(site):
-            if len(message) < 3 or len(message) % 2 == 0:
-                raise ValueError("expected a header, and two parts per request")
-            header = convert(message[0], Header)
-            descriptions = message[1::2]
-            payloads = message[2::2]
-            return header, list(map(self._decode_request, descriptions, payloads))
-
-    def _decode_request(self, description: object, payload: object) -> Envelope:
-        key = (id(description), type(payload))
-        if key in self._envelopes:
-            return _replace_payload(self._envelopes[key], payload)
-        envelope = _decode_envelope(description, payload)
-        check_request(envelope.request, self._size)
-        self._envelopes[key] = envelope
-        self._descriptions.append(description)
-        return envelope
+def decode_requests(
+    site: int, message: Sequence[object], size: GeneratorSize
+) -> tuple[Header, list[Envelope]]:
+    """Inverts `encode_requests`. Raises PeerError if the message of ``site`` is invalid."""
+    with blame_sender(site):
+        if len(message) < 3 or len(message) % 2 == 0:
+            raise ValueError("expected a header, and two parts per request")
+        header = convert(message[0], Header)
+        descriptions = message[1::2]
+        payloads = message[2::2]
+        envelopes = list(map(_decode_envelope, descriptions, payloads))
+        for envelope in envelopes:
+            check_request(envelope.request, size)
+        return header, envelopes
 
 
 def encode_answer(envelope: Envelope, answer: Answer) -> Part:
@@ -360,20 +343,6 @@ def _decode_envelope(description: object, payload: object) -> Envelope:
             raise ValueError("an unknown request")
 
 
-def _replace_payload(envelope: Envelope, payload: object) -> Envelope:
-    """Returns a valid ``envelope`` with the payload of another site. Raises ValueError."""
-    request = envelope.request
-    match request:
-        case Call():
-            request = replace(request, inputs=convert(payload, cast("type[Inputs]", Inputs)))
-        case Gradients():
-            request = replace(request, feedback=convert(payload, list[list[Tensor]]))
-            _check_feedback(request)
-        case _:
-            return envelope
-    return Envelope(envelope.epoch, envelope.step, request)
-
-
 def check_request(request: Request, size: GeneratorSize) -> None:
     """Raises ValueError for values that have the right type, but cannot be executed."""
     match request:
@@ -381,7 +350,8 @@ def check_request(request: Request, size: GeneratorSize) -> None:
             _check_modes(request.modes, size)
         case Gradients():
             _check_indices(request.parameters_with_grad, size.parameters)
-            _check_feedback(request)
+            if list(map(len, request.outputs)) != list(map(len, request.feedback)):
+                raise ValueError("expected one gradient per output")
         case Change():
             for index, method, _ in request.operations:
                 _check_indices([index], size.parameters)
@@ -389,11 +359,6 @@ def check_request(request: Request, size: GeneratorSize) -> None:
                     raise ValueError(f"an unknown change of a gradient, {method!r}")
         case Step():
             _check_indices(request.parameters_with_grad, size.parameters)
-
-
-def _check_feedback(request: Gradients) -> None:
-    if list(map(len, request.outputs)) != list(map(len, request.feedback)):
-        raise ValueError("expected one gradient per output")
 
 
 def _check_modes(modes: CallModes, size: GeneratorSize) -> None:

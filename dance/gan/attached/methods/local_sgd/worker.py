@@ -15,13 +15,12 @@ from typing import cast
 
 from torch import Tensor
 
-from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import MODEL
-from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.role import LOG, MAIN_RANK, EpochAndStep, Progress, Role
+from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.role import LOG, MAIN_RANK, EpochAndStep, Role
 from dance.gan.attached.base.rules import Method, resolve_method
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import Cluster
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.diagnostics import advice
 from dance.gan.attached.diagnostics.skew_meter import SkewMeter, warn_about_skew
 from dance.gan.attached.methods.local_sgd.averager import Averager
@@ -47,28 +46,22 @@ class Worker(Role):
     others are in, and ``is_behind_run`` until then.
     """
 
-    def __init__(
-        self,
-        generators: ModelSet,
-        discriminators: ModelSet,
-        progress: Progress,
-        cluster: Cluster,
-        options: Options,
-    ) -> None:
-        super().__init__(generators + discriminators, progress)
-        self._generators = generators
-        self._discriminators = discriminators
+    def __init__(self, setup: RankSetup) -> None:
+        super().__init__(setup.generators + setup.discriminators, setup.progress)
+        options = setup.options
+        self._generators = setup.generators
+        self._discriminators = setup.discriminators
         self._steps_per_round = options.steps_per_round
-        self._cluster = cluster
+        self._cluster = setup.cluster
         self._choice = options.choice
-        self._averager = Averager(self.models, cluster, options)
+        self._averager = Averager(self.models, setup.cluster, options)
         self._shared_state = self._averager.shared_state
         self._rank = self._averager.rank
         self.norm = self._averager.norm
         if options.choice.batch_norm == "auto":
-            self.norm.spare_own_statistics(generators.modules)
+            self.norm.spare_own_statistics(setup.generators.modules)
         self._training = LocalTraining(
-            generators, discriminators, self._shared_state.vector, self.norm, options.method
+            setup.generators, setup.discriminators, self._shared_state.vector, self.norm, options.method
         )
 
         # The current epoch.
@@ -91,8 +84,7 @@ class Worker(Role):
         self._background_round: BackgroundRound | None = None
         self._pace = 1.0
 
-        self._discriminators = discriminators
-        self._conditions = ConditionWatch(generators)
+        self._conditions = ConditionWatch(setup.generators)
         self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.vector)
 
         if self._averager.local_sgd.round > 0:  # it has taken over the state of a run in progress

@@ -32,6 +32,7 @@ from dance.gan.attached.base.rules import (
     Method,
     resolve_unshared,
 )
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.methods.ac_gan import AcGan
 from dance.gan.attached.methods.pipelined_ac_gan.d_node import PipelinedDNode
@@ -42,7 +43,6 @@ from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
     RARE_GOSSIP_EVERY,
     get_max_lag,
 )
-from dance.gan.attached.methods.spec import RankSetup
 
 _TIMING_PERIOD = 7  # messages; a prime, so that steps with and without feedback are timed
 

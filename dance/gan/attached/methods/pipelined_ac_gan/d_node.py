@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -17,17 +17,15 @@ from typing import Any, TypeVar, cast
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import ModelState
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
+from dance.gan.attached.base.role import LOG, MAIN_RANK
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
-from dance.gan.attached.d_node.node import DNodeState
-from dance.gan.attached.d_node.remote_generator import RemoteGenerator
+from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.d_node.node import DNodeState, ServedSite
 from dance.gan.attached.diagnostics.advice import tell_seed
-from dance.gan.attached.diagnostics.data_guard import DataGuard, make_guard
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.methods.pipelined_ac_gan.gossip import SlicedGossip, SlicedGossipState
 from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Uplink
@@ -52,12 +50,10 @@ from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
 )
 from dance.gan.attached.methods.pipelined_ac_gan.updates import UpdateQueue, take_result
 from dance.gan.attached.methods.pipelined_ac_gan.watches import ContainerWatch
-from dance.gan.attached.methods.spec import RankSetup
 from dance.gan.attached.protocol.requests import (
     Begin,
     Close,
 )
-from dance.gan.attached.sharing.donation import Donation
 from dance.gan.noise.sectors import Sectors
 
 _T = TypeVar("_T")
@@ -70,38 +66,23 @@ class PipelinedDNodeState(DNodeState):
     site_overflow: float
 
 
-class PipelinedDNode(Role):
-    _generator_class = RemoteGenerator
+class PipelinedDNode(ServedSite):
     _orders: Orders[Any]  # of the current epoch
     _delivery: Delivery  # the latest
 
     def __init__(self, setup: RankSetup, links: Links, sectors: Sectors | None = None) -> None:
-        super().__init__(setup.discriminators, setup.progress, sectors)
-        self._main_has_data = False  # whether rank 0 is in this site's ring
-        self._waiting_slices: SlicedGossipState | None = (
-            None  # of a ring with rank 0, which is not formed yet
-        )
-        self.may_be_excused = setup.options.patience_s is not None
-        self.skips_steps = setup.options.extra_steps > 0
-        self._skipped_steps = 0
-        self._setup = setup
-        self._links = links
-        self._uplink = Uplink(links, setup.cluster)
         self._container_watch = ContainerWatch(setup.generators.modules[0])
         self._updates = UpdateQueue(
-            lambda call: self._run(partial(self._uplink.fetch_preview, call)),
+            lambda call: self.run_with_retries(partial(self._uplink.fetch_preview, call)),
             on_step=lambda: self._container_watch.check(main_has_data=self._main_has_data),
         )
-        self.guard: DataGuard | None = make_guard(setup.options, links.node)
-        self._generator = self._generator_class(
-            setup.generators.modules[0],
-            setup.generators.optimizers[0],
-            self._updates,
-            self.sectors,
-            noise_only=False,
-            matcher=links.matcher,
-            guard=self.guard,
-        )
+        super().__init__(setup, links, self._updates, sectors)
+        # Of a ring with rank 0, which is not formed yet.
+        self._waiting_slices: SlicedGossipState | None = None
+        self.may_be_excused = setup.options.patience_s is not None
+        self._skipped_steps = 0
+        self._options = setup.options
+        self._uplink = Uplink(links, setup.cluster)
         self._writer = OrderWriter(self, self._generator)
         self._levels = make_levels(setup.options.codecs)
         self._tuning = make_first_tuning(setup.options)
@@ -111,8 +92,6 @@ class PipelinedDNode(Role):
             self._levels[0]["discriminator"],
             max_rounds=None if setup.options.is_lock_step else get_max_lag(setup.options) + 2,
         )
-        self._donation = Donation(setup.discriminators, setup.options.choice, setup.constants)
-        self._nodes: tuple[int, ...] = ()
         self._begin: Begin | None = None  # of the latest epoch in which this site has taken part
         self._start: EpochStart | None = None  # None between epochs, and at first in a new group
         self._delivered_step = 0
@@ -124,15 +103,11 @@ class PipelinedDNode(Role):
         self._num_lost_feedback = 0
         self._until_step: int | None = None  # of the running epoch, for a restarted G-Node
 
-    @property
-    def remote_steps(self) -> int:
-        return self._generator.gradients.steps
-
     def advance(self, is_done: bool) -> bool:
         """Waits for the samples of the current step, or follows to the epoch's end if the script has left."""
         if is_done:
             self._leave_loop()
-        is_over = self._run(lambda: self._advance_to(math.inf if is_done else self.progress.step))
+        is_over = self.run_with_retries(lambda: self._advance_to(math.inf if is_done else self.progress.step))
         if not is_over:
             self._updates.is_in_loop = True
             self._generator.start_batch()
@@ -234,8 +209,7 @@ class PipelinedDNode(Role):
         self._tuning = reply.tuning
         self._links.assign_codecs(MAIN_RANK, self._levels[reply.tuning.level], reply.tuning.feedback_bits)
         if reply.division is not None:
-            self.sectors.set_weights(reply.division.weights)
-            self.sectors.unlike_sites = reply.division.merge_unlike_sites(self.sectors.unlike_sites)
+            self._adopt_division(reply.division)
 
     def draw(self, sampler: Sampler, batch: object) -> Draw:
         order = self._orders.get_current()
@@ -255,11 +229,10 @@ class PipelinedDNode(Role):
         if weight:
             self._writer.require_sampler()
         if not self.is_behind_run:
-            has_trained = self._setup.constants.has_own_values or self._setup.discriminators.count_steps() > 0
             self._begin = Begin(
-                length, float(weight), self.progress.step, tell_seed(), has_trained=has_trained
+                length, float(weight), self.progress.step, tell_seed(), has_trained=self._has_trained
             )
-            self._run(self._say_hello)
+            self.run_with_retries(self._say_hello)
         return None if self._start is None or self.is_behind_run else self._start.plan.until_step
 
     def _say_hello(self) -> None:
@@ -299,8 +272,8 @@ class PipelinedDNode(Role):
 
     def _admit_main(self, new_sites: Sequence[int]) -> None:
         """Forms the ring again with rank 0. All ranks call it."""
-        self._setup.cluster.admit_main()
-        roster = self._setup.cluster.make_first_roster(new_sites)
+        self._cluster.admit_main()
+        roster = self._cluster.make_first_roster(new_sites)
         self._form_ring(roster, are_equal=not roster.current)
         if self._waiting_slices is not None:
             self._gossip.load_state_dict(self._waiting_slices)
@@ -308,12 +281,12 @@ class PipelinedDNode(Role):
 
     def _form_ring(self, roster: Roster, *, are_equal: bool) -> None:
         """The sites that have joined copy the discriminator of the first one that has not."""
-        self._main_has_data = self._setup.cluster.main_has_data
+        self._main_has_data = self._cluster.main_has_data
         self._nodes = roster.nodes
         sites = roster.nodes if self._main_has_data else roster.nodes[1:]
         new_sites = [site for site in sites if site in roster.joined]
         donor = next((site for site in sites if site not in new_sites), sites[0])
-        self._donation.copy(self._setup.discriminators.tensors(), roster, donor, new_sites)
+        self._donation.copy(self._discriminator.tensors(), roster, donor, new_sites)
         self._gossip.restart(sites, are_equal=are_equal)
 
     def _skip_to(self, step: int) -> None:
@@ -348,10 +321,6 @@ class PipelinedDNode(Role):
 
     # Lost sites, checkpoints and the end of the run
 
-    def _run(self, work: Callable[[], _T]) -> _T:
-        """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
-        return self._setup.cluster.run(work)
-
     def status(self) -> PipelineStatus:
         if self.is_behind_run:
             return {
@@ -364,7 +333,7 @@ class PipelinedDNode(Role):
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group. Samples and gossip on their way are dropped, and ordered again."""
         self._links.close()
-        check_main_is_present(roster, may_restart=self._setup.options.outlives_hub)
+        check_main_is_present(roster, may_restart=self._options.outlives_hub)
         self._form_ring(roster, are_equal=not roster.statuses)
         if roster.statuses:
             run_status = find_run_status(roster)
@@ -387,7 +356,7 @@ class PipelinedDNode(Role):
 
     def restore_discriminator(self, state: ModelState) -> None:
         if self._prefers_saved_weights:
-            self._setup.discriminators.load_state_dict(state)
+            self._discriminator.load_state_dict(state)
             self._gossip.load_state_dict(None)
 
     def state_dict(self) -> PipelinedDNodeState:
@@ -397,7 +366,7 @@ class PipelinedDNode(Role):
             "mean": None,
             "norms": None,
             "generator": self._generator.state_dict(),
-            "slices": self._gossip.state_dict() if self._setup.options.is_lock_step else None,
+            "slices": self._gossip.state_dict() if self._options.is_lock_step else None,
             "site_overflow": self._updates.overflow,
         }
 
@@ -406,23 +375,16 @@ class PipelinedDNode(Role):
         self.models.load_state_dict(state, load_weights=self._prefers_saved_weights)
         self._generator.load_state_dict(site_state["generator"])
         self._updates.overflow = site_state.get("site_overflow", 0.0)
-        has_equal_rounds = not self.has_joined and self._setup.options.is_lock_step
+        has_equal_rounds = not self.has_joined and self._options.is_lock_step
         slices = site_state.get("slices") if has_equal_rounds else None
-        self._setup.constants.has_own_values |= bool(self.sectors.weights)
+        self._constants.has_own_values |= bool(self.sectors.weights)
         if self.is_main_a_site and not self._main_has_data:
             self._waiting_slices = slices
         else:
             self._gossip.load_state_dict(slices)
 
-    def match(self, real: object, tolerance: Tolerance) -> object:
-        return self._links.matcher.match(real, tolerance)
-
     def stats(self) -> RankStats:
-        return {
-            **self._links.stats(self._nodes),
-            "lag": self._tuning.lag,
-            "gossip_every": self._tuning.gossip_every,
-        }
+        return {**super().stats(), "lag": self._tuning.lag, "gossip_every": self._tuning.gossip_every}
 
     def close(self, *, failed: bool) -> None:
         """After a clean end it waits until rank 0 has ended too."""
@@ -434,4 +396,4 @@ class PipelinedDNode(Role):
                 self._uplink.send(Close())
                 self._uplink.receive()
         self._links.close()
-        self._setup.cluster.close(finished=not failed and not is_awaited)
+        self._cluster.close(finished=not failed and not is_awaited)

@@ -19,6 +19,7 @@ from dance.gan.attached.base.rules import (
 )
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.turns import TurnOrder
 from dance.gan.attached.links.peer_links import Links
@@ -45,7 +46,6 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
 from dance.gan.attached.methods.pipelined_ac_gan.quorum import Standing, decide
 from dance.gan.attached.methods.pipelined_ac_gan.tuner import Tuner
 from dance.gan.attached.methods.pipelined_ac_gan.watches import StallWatch, TurnWatch
-from dance.gan.attached.methods.spec import RankSetup
 from dance.gan.attached.protocol.noise_division import DivisionHub
 from dance.gan.attached.protocol.requests import (
     Call,

@@ -18,6 +18,7 @@ from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparamet
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import PipelineStatus
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.main_site.hosted import HostedGenerator
 from dance.gan.attached.methods.pipelined_ac_gan.d_node import PipelinedDNode, PipelinedDNodeState
@@ -30,7 +31,6 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     SiteMessage,
     StepReport,
 )
-from dance.gan.attached.methods.spec import RankSetup
 
 _T = TypeVar("_T")
 
@@ -89,7 +89,8 @@ class PipelinedMainSite(PipelinedDNode):
         self.site_waits = self._g_node.site_waits
         self.missed_steps = self._g_node.missed_steps
         self._is_serving = False
-        self._step_hook = setup.generators.optimizers[0].register_step_post_hook(self._notice_step)
+        [self._g_optimizer] = setup.generators.optimizers
+        self._step_hook = self._g_optimizer.register_step_post_hook(self._notice_step)
 
     def _notice_step(self, *_: object) -> None:
         """A step of the script after its loop takes the leftover, which this site must not send again."""
@@ -100,21 +101,20 @@ class PipelinedMainSite(PipelinedDNode):
     def generator_step(self) -> int:
         return self._g_node.progress.step
 
-    def _run(self, work: Callable[[], _T]) -> _T:
+    def run_with_retries(self, work: Callable[[], _T]) -> _T:
         with self._g_node.mailboxes.standby.pause():
-            return super()._run(work)
+            return super().run_with_retries(work)
 
     def _run_g_node(self, work: Callable[[], object]) -> None:
         """The G-Node steps with the rates of an earlier step, which the script's schedulers must not see."""
-        [optimizer] = self._setup.generators.optimizers
-        groups = read_hyperparameters(optimizer)
+        groups = read_hyperparameters(self._g_optimizer)
         self._is_serving = True
         try:
             with self._generator.lend():
                 work()
         finally:
             self._is_serving = False
-            set_hyperparameters(optimizer, groups)
+            set_hyperparameters(self._g_optimizer, groups)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         if not self.is_behind_run:

@@ -13,7 +13,8 @@ from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import Codecs, Setting
 from dance.gan.attached.base.role import Role
 from dance.gan.attached.base.rules import BatchNormRule, Choice, History, Method
-from dance.gan.attached.methods.spec import MethodSpec, RankSetup
+from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.methods.spec import MethodSpec
 
 
 class Synchronous(MethodSpec):
@@ -54,14 +55,7 @@ class Synchronous(MethodSpec):
 
         if setup.options.choice.batch_norm != "local":
             refuse_scripted_norms((setup.generators + setup.discriminators).layers())
-        self._site = SynchronousSite(
-            setup.generators,
-            setup.discriminators,
-            setup.progress,
-            setup.cluster,
-            setup.options,
-            has_trained=has_trained,
-        )
+        self._site = SynchronousSite(setup, has_trained=has_trained)
         self._site.catch_up()
 
     def make_role(self, setup: RankSetup) -> Role:

@@ -20,10 +20,10 @@ from torch.optim import Optimizer
 from dance.batch_norm import AllSitesNorm, NormState, find_layers_before_head
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.role import MAIN_RANK, Progress, Role
+from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import Method
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import Cluster
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.diagnostics import advice
 from dance.gan.attached.diagnostics.comparisons import ComparisonWatch
 from dance.gan.attached.diagnostics.unseen_steps import UnseenSteps
@@ -94,18 +94,12 @@ class SynchronousSite(Role):
 
     steps_after_loop = 0  # no mean would precede such a step
 
-    def __init__(
-        self,
-        generators: ModelSet,
-        discriminators: ModelSet,
-        progress: Progress,
-        cluster: Cluster,
-        options: Options,
-        *,
-        has_trained: bool,
-    ) -> None:
-        super().__init__(generators + discriminators, progress)
-        self._cluster = cluster
+    def __init__(self, setup: RankSetup, *, has_trained: bool) -> None:
+        generators = setup.generators
+        discriminators = setup.discriminators
+        options = setup.options
+        super().__init__(generators + discriminators, setup.progress)
+        self._cluster = setup.cluster
         self._codec = parse_gradient_codec(options.gradient_codec)
         self._epoch = _Epoch()
         self._tail: Tail | None = None
