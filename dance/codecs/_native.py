@@ -17,68 +17,13 @@ from dance.base.threads import read_cpu_quota
 
 try:
     import dance._core as _core
+    from dance._core import *  # noqa: F403
 except ImportError as error:
     # The usual cause is a source tree in the current folder, which hides the installed package.
     raise ImportError(
         f"dance._core cannot be imported ({error}): {Path(__file__).parent} is not built. "
         "If dance is installed, run Python in another folder; else `pip install -e .` in the source tree"
     ) from error
-
-Spec = _core.Spec
-LowRankTiling = _core.LowRankTiling
-LowRankSource = _core.LowRankSource
-LowRankLayout = _core.LowRankLayout
-LowRankPasses = _core.LowRankPasses
-choose_prompt_rank = _core.choose_prompt_rank
-PairCoder = _core.PairCoder
-Reduction = _core.Reduction
-Meter = _core.Meter
-codecs = _core.codecs
-address = _core.address
-new_bytes = _core.new_bytes
-readable_floats = _core.readable_floats
-writable_floats = _core.writable_floats
-tensor_floats = _core.tensor_floats
-payload_nbytes = _core.payload_nbytes
-payload_bound = _core.payload_bound
-num_values = _core.num_values
-encode = _core.encode
-decode = _core.decode
-encode_tensors = _core.encode_tensors
-decode_tensors = _core.decode_tensors
-encode_images = _core.encode_images
-decode_images = _core.decode_images
-read_image_rounding = _core.read_image_rounding
-make_image_constants = _core.make_image_constants
-count_image_codes = _core.count_image_codes
-run_image_pass = _core.run_image_pass
-Filter = _core.Filter
-judge_maps = _core.judge_maps
-normalize_maps = _core.normalize_maps
-find_norm_grads = _core.find_norm_grads
-indices = _core.indices
-mix = _core.mix
-encode_update = _core.encode_update
-outer_step = _core.outer_step
-cuda_scratch_nbytes = _core.cuda_scratch_nbytes
-cuda_built = _core.cuda_built
-header_write = _core.header_write
-header_parse = _core.header_parse
-payload_check = _core.payload_check
-crc32c = _core.crc32c
-lossless_digest = _core.lossless_digest
-lossless_encode = _core.lossless_encode
-lossless_decode = _core.lossless_decode
-lossless_check = _core.lossless_check
-lossless_sum = _core.lossless_sum
-lossless_apply = _core.lossless_apply
-lossless_cuda_encode = _core.lossless_cuda_encode
-lossless_cuda_decode = _core.lossless_cuda_decode
-lossless_cuda_encode_packet = _core.lossless_cuda_encode_packet
-lossless_cuda_decode_packet = _core.lossless_cuda_decode_packet
-lossless_cuda_packet_scratch_nbytes = _core.lossless_cuda_packet_scratch_nbytes
-lossless_cuda_scratch_nbytes = _core.lossless_cuda_scratch_nbytes
-version = _core.version
 
 # With fewer elements (in a reduce: times packets) the core uses one thread, however many are allowed.
 # These are half of kGrain, and half of kValueGrain for sparse codecs (csrc/cpu/parallel.h).
@@ -104,7 +49,7 @@ if _THREAD_LIMIT < _MAX_THREADS:
     _core.set_num_threads(min(_core.get_num_threads(), _THREAD_LIMIT))
 
 
-def cuda_problem() -> str:
+def cuda_problem() -> str:  # type: ignore[no-redef]
     """Returns why this process cannot use CUDA memory, and the remedy; "" if it can."""
     torch_version = getattr(sys.modules.get("torch"), "version", None)
     if getattr(torch_version, "hip", None):  # its tensors claim CUDA
@@ -120,7 +65,7 @@ def cuda_problem() -> str:
     return _core.cuda_problem()
 
 
-def set_num_threads(num_threads: int) -> None:
+def set_num_threads(num_threads: int) -> None:  # type: ignore[no-redef]
     """Sets the number of CPU threads of the codecs; results do not depend on it.
 
     The default is PyTorch's number if it is imported, else ``DANCE_NUM_THREADS``, ``OMP_NUM_THREADS``, or the

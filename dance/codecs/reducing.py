@@ -72,7 +72,7 @@ def reduce(
     seed = check_options("reduce", seed, nonfinite)  # returns the seed as a plain int
     weight = float(np.float32(1.0 / len(packets))) if mean else 1.0
     if codec is not None:
-        return _reduce_to_packet(packets, weight, codec, residual, seed, nonfinite, out)
+        return encode_weighted_sum(packets, weight, codec, residual, seed, nonfinite, out)
     if residual is not None:
         raise ValueError("reduce: a residual keeps the error of an encode; pass codec, too")
     if isinstance(out, Packet):
@@ -99,13 +99,6 @@ def reduce(
 
 
 def encode_weighted_sum(
-    packets: Sequence[Packet], weight: float, *, codec: Codec, out: Packet, seed: int, residual: Array
-) -> None:
-    """Does `reduce` into the packet ``out``, and multiplies each of ``packets`` by ``weight``."""
-    _reduce_to_packet(packets, weight, codec, residual, seed, "raise", out)
-
-
-def _reduce_to_packet(
     packets: Sequence[Packet],
     weight: float,
     codec_like: Like,

@@ -213,9 +213,7 @@ class EncodeBuffer:
         residual = self.get_residual(span)
         try:
             with divided([residual], headroom):
-                encode_weighted_sum(
-                    packets, 1 / headroom, codec=self.codec, out=packet, seed=seed, residual=residual
-                )
+                encode_weighted_sum(packets, 1 / headroom, self.codec, residual, seed, "raise", packet)
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
         if headroom == 1:

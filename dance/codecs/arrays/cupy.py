@@ -89,9 +89,7 @@ class CupyKind(Kind):
             out = self._cupy.empty(shape, dtype=numpy_dtype(dtype))
         return int(out.data.ptr), int(out.size), device, out, dtype
 
-    def zeros(self, x: Array, dtype: int | None = None) -> Array:
-        if dtype is None:
-            *_, dtype = self.read(x, "zeros")
+    def zeros(self, x: Array, dtype: int) -> Array:
         with self._view(x).device:
             return self._cupy.zeros(tuple(x.shape), dtype=numpy_dtype(dtype))
 

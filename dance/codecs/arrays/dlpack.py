@@ -66,11 +66,9 @@ class DlpackKind(NumpyKind):
         out = np.empty(shape, BITS)
         return super().write(out, "out")
 
-    def zeros(self, x: Array, dtype: int | None = None) -> Array:
+    def zeros(self, x: Array, dtype: int) -> Array:
         """Returns writable zeros of the shape of ``x``, in its library if that has writable arrays."""
         view = self._view(x, "zeros")
-        if dtype is None:
-            *_, dtype = super().read(view, "zeros")
         _, _, _, out, _ = self.new_output(view.shape, CPU, dtype)
         out[...] = 0
         zeros = self.result(out)

@@ -68,8 +68,8 @@ class Kind(Protocol):
     def new_output(self, shape: tuple[int, ...], device: int, dtype: int) -> Memory:
         """Returns the memory of a new array."""
 
-    def zeros(self, x: Array, dtype: int | None = None) -> Array:
-        """Returns zeros of the shape and device of ``x``; dtype None is the one in which x is encoded."""
+    def zeros(self, x: Array, dtype: int) -> Array:
+        """Returns zeros of the shape and device of ``x``."""
 
     def copy(self, x: Array) -> Array:
         """Returns a copy of ``x`` on the same device."""

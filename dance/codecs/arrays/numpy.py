@@ -104,9 +104,7 @@ class NumpyKind(Kind):
         out = np.empty(shape, numpy_dtype(dtype))
         return _address(out), out.size, CPU, out, dtype
 
-    def zeros(self, x: Array, dtype: int | None = None) -> Array:
-        if dtype is None:
-            *_, dtype = self.read(x, "zeros")
+    def zeros(self, x: Array, dtype: int) -> Array:
         return np.zeros(x.shape, numpy_dtype(dtype))
 
     def copy(self, x: Array) -> Array:

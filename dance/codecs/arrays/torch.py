@@ -137,9 +137,7 @@ class TorchKind(Kind):
         out = self._empty(shape, dtype=self._dtypes[dtype], device=self._to_torch_device(device))
         return out.data_ptr(), out.numel(), device, out, dtype
 
-    def zeros(self, x: Array, dtype: int | None = None) -> Array:
-        if dtype is None:
-            *_, dtype = self.read(x, "zeros")
+    def zeros(self, x: Array, dtype: int) -> Array:
         with self._torch.inference_mode(False):  # torch refuses to update tensors of inference mode later
             return self._torch.zeros(tuple(x.shape), dtype=self._dtypes[dtype], device=x.device)
 
