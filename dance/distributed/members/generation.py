@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from dance.distributed.members.migration import convert_generation
+from dance.base.records import convert
 from dance.distributed.torch_internals import Store
 
 KEY = "generation"
@@ -54,19 +54,8 @@ class Generation:
 
 @lru_cache(maxsize=16)  # every heartbeat reads it
 def parse(text: bytes) -> Generation:
-    values = convert_generation(json.loads(text), vars(Generation()))
-    return Generation(
-        number=int(values["number"]),
-        starts={int(node): int(start) for node, start in values["starts"].items()},
-        joined=tuple(map(int, values["joined"])),
-        left_out={int(node): str(reason) for node, reason in values["left_out"].items()},
-        holders=tuple(map(int, values["holders"])),
-        added=tuple(map(int, values["added"])),
-        start_number=int(values["start_number"]),
-        expected=tuple(map(int, values["expected"])),
-        is_certain=bool(values["is_certain"]),
-        has_moved=bool(values["has_moved"]),
-    )
+    """A field that an earlier release has not written gets its default."""
+    return convert(json.loads(text), Generation, strict=False)  # the keys of JSON are texts
 
 
 def initialize(store: Store) -> bytes:

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 
 def convert_history(values: list[Any]) -> list[Any]:
     """Up to version 0.6 a `History` had four fields, and any run could be resumed."""
     return [*values, True, False] if len(values) == 4 else values
-
-
-def convert_generation(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields that a `Generation` has gained get their ``defaults``."""
-    return {**defaults, **values}

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
-from typing import Any
 
 from dance.gan.common.copies import estimate_share_error
 
@@ -114,18 +113,6 @@ class Findings:
         absent = earlier.leave_out(present_sites)
         return Findings(
             self.class_copies + absent.class_copies, self.lessons + absent.lessons, self.areas + absent.areas
-        )
-
-    @staticmethod
-    def parse(values: Mapping[str, Any]) -> Findings:
-        """Reverses `asdict`."""
-        return Findings(
-            [ClassCopies(**row) for row in values["class_copies"]],
-            [
-                Lesson(**row | {"classes": [ClassScores(**x) for x in row["classes"]]})
-                for row in values["lessons"]
-            ],
-            [Area(**row) for row in values["areas"]],
         )
 
 

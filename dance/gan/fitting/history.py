@@ -6,6 +6,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from dance.base.records import convert
 from dance.data.common.reading import reading
 from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.fitting.findings import Findings
@@ -38,8 +39,7 @@ class History:
             sites = {info.find_site(name) + 1: SiteScores(**row) for name, row in rows.items()}
             sound_sites = {rank: row for rank, row in sites.items() if is_sound(row)}
             history.scores[int(step)] = Scores(int(step), sound_sites)
-        if "findings" in stored:
-            history.findings = Findings.parse(stored["findings"])
+        history.findings = convert(stored.get("findings", {}), Findings)
         return history
 
     def store(self, info: RunInfo) -> dict[str, object]:

@@ -175,5 +175,5 @@ def _read_rows(info: RunInfo, segments: bool, columns: object, legend: Legend) -
     return [
         ClassScores(name, from_samples, from_own, count)
         for name, from_samples, from_own, count in zip(names, columns[0], columns[1], counts, strict=False)
-        if from_samples is not None and from_own is not None and isinstance(count, int)
+        if from_samples is not None and from_own is not None and type(count) is int
     ]

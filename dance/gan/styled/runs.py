@@ -221,11 +221,9 @@ def draw_for_site(
     return generator.blocks(count, seed=seed * len(info.sites) + number, classes=classes)
 
 
-def load_fitted(
-    folder: Path, info: RunInfo, site: str | None = None, *, all_classes: bool = False
-) -> TrainedGenerator:
+def load_fitted(folder: Path, info: RunInfo, site: str | None = None) -> TrainedGenerator:
     net, step = load_network(folder, info)
-    return wrap_generator(net, info, step, site, all_classes=all_classes).eval()
+    return wrap_generator(net, info, step, site).eval()
 
 
 def load_network(folder: Path, info: RunInfo) -> tuple[Generator, int]:

@@ -8,10 +8,9 @@ from torch import nn
 
 
 class ForwardStub:
-    """The stub of the method ``name``. A copy or a pickle of the module gets the plain method."""
+    """Calls ``function``. A copy or a pickle of the module gets the plain method."""
 
-    def __init__(self, module: nn.Module, function: Callable[..., object], name: str = "forward") -> None:
-        self._name = name
+    def __init__(self, module: nn.Module, function: Callable[..., object]) -> None:
         self._module = module
         self._function = function
 
@@ -20,4 +19,4 @@ class ForwardStub:
 
     def __reduce__(self) -> tuple[object, ...]:
         """Makes a copy look up the method on the new module, which has no instance attributes yet."""
-        return getattr, (self._module, self._name)
+        return getattr, (self._module, "forward")

@@ -191,10 +191,6 @@ class Averager:
         """Starts to average in a thread."""
         return round_threads.run_in_thread(self._sync, self.shared_state.vector.device)
 
-    def close(self) -> None:
-        """Restores the BatchNorm layers."""
-        self.norm.remove()
-
     def wait_for_round(self, future: Future[None]) -> None:
         """Blocks until the round of `start_round` has ended, and raises its error if it has failed."""
         with self._record_round():

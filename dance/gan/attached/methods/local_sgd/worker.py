@@ -450,6 +450,6 @@ class Worker(Role):
 
     def close(self, *, failed: bool) -> None:
         self._training.close()
-        self._averager.close()
+        self.norm.remove()
         self._conditions.close()
         self._cluster.close(finished=not failed)
