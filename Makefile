@@ -51,9 +51,10 @@ help:  ## list the commands
 demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a GAN at three sites over a changing link; a picture in runs/demo/
 	$(BIN)/python examples/demo.py
 
-# The demo's build, and the packages of the extra `test`.
+# The demo's build, and the packages of the extra `test`. uv follows the overrides of pyproject.toml, and so gets no desktop OpenCV.
 .venv/installed-for-test: .venv/installed-for-demo
-	$(PIP) $$(sed -n '/^test = \[/,/^]/s/^  "\(.*\)",/\1/p' pyproject.toml)
+	$(PIP) uv
+	$(UV) -c constraints.txt -r pyproject.toml --extra test
 	@touch $@
 TESTABLE := $(or $(wildcard .venv/installed),.venv/installed-for-test)
 

@@ -10,7 +10,6 @@ from outline_files import build, make_seg, read_masks, write_coco, write_rtstruc
 from PIL import Image, ImageOps
 from pycocotools import mask as coco_mask
 from pydicom import uid
-from rt_utils import RTStructBuilder
 from scan_files import index_folder, read_images, write_picture
 from scipy.spatial.transform import Rotation
 
@@ -74,10 +73,12 @@ def assert_masks_are_the_levels(index):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("seed", range(12))
 def test_the_contours_of_rt_utils(seed):
+    # pip gives it the OpenCV that needs a display's libraries.
+    rt_utils = pytest.importorskip("rt_utils", exc_type=ImportError)
     rng = np.random.default_rng(seed)
     areas, levels = draw_areas(rng, 3)
     _, rows = write_random_series(rng, levels)
-    file = RTStructBuilder.create_new("site")
+    file = rt_utils.RTStructBuilder.create_new("site")
     for name, area in zip(NAMES, areas[rows].transpose(3, 1, 2, 0), strict=True):
         file.add_roi(area, name=name, approximate_contours=bool(seed % 2))
     for region in file.ds.ROIContourSequence if seed % 3 == 0 else ():

@@ -416,6 +416,73 @@ def test_the_contrasts_of_a_patient_stay_on_one_side(path, contrasts):
     assert trained.isdisjoint(held_out)
 
 
+@pytest.mark.parametrize(
+    "paths",
+    [
+        ("t1/P{:03}.png", "t2/P{:03}.png"),
+        ("patient{}_t1.png", "patient{}_t2.png", "logo.png"),
+        ("P{:03}_t1_post.nii", "P{:03}_t2.nii"),
+        ("sub-{:02}_T1w.nii", "sub-{:02}_acq-fast_T2w.nii"),
+        ("case_{:03}_0000.nii", "case_{:03}_0001.nii"),
+        ("A{:03}_t1.nii", "A{:03}_t2.nii", "template.nii"),
+    ],
+)
+def test_pictures_longer_names_and_stray_files_keep_a_patient_on_one_side(paths):
+    patients = {Path("site", path.format(n)).absolute(): n for path in paths for n in range(30)}
+    for file in patients:
+        pixels = make_texture(0, shape=(16, 16))
+        write_picture(file, pixels) if file.suffix == ".png" else write_nifti(file, pixels[..., None])
+    split = hold_out(index_folder("site"))
+    trained, held_out = (
+        {patients[Path(page.path)] for page, _ in images if any(map(str.isdigit, Path(page.path).name))}
+        for images in (split.train, split.held_out)
+    )
+    assert held_out
+    assert trained.isdisjoint(held_out)
+
+
+def test_an_organ_is_not_named_like_its_patient():
+    for number in (1, 2):
+        write_pictures(f"images/P{number}_ct.png")
+        for organ, side in (("liver", 10), ("tumour", 5)):
+            write_picture(f"site/masks/P{number}_{organ}.png", mark(side)[0])
+    names = [x.name for x in index_folder("site", layout=ALL).list_mask_classes()]
+    assert names == ["liver", "tumour"]
+
+
+def test_all_structures_keep_the_classes_of_a_file_with_a_further_word():
+    for number in (1, 2):
+        write_pictures(f"images/{number}.png")
+        write_picture(f"site/masks/{number}_spine.png", mark(10)[0] + (number - 1) * mark(5)[0])
+    assert [x.value for x in index_folder("site", layout=ALL).list_mask_classes()] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("file", "pattern", "is_unplaced"),
+    [
+        ("masks/2.nrrd", None, True),
+        ("masks/2.mha", "masks/*", True),
+        ("masks/2.mha", "masks/*.png", False),
+        ("images/1_tumour.seg.nrrd", None, True),
+        ("images/2.geojson", None, True),
+        ("images/2.json", None, True),
+        ("images/1.json", None, False),  # it has been converted
+        ("masks/1.nrrd", None, False),
+        ("images/2.nrrd", None, False),
+        ("masks/list.txt", None, False),
+    ],
+)
+def test_a_mask_in_an_unread_format_is_unplaced_beside_readable_ones(file, pattern, is_unplaced):
+    write_pictures("images/1.png", "images/2.png")
+    write_picture("site/masks/1.png", mark(10)[0])
+    Path("site", file).write_text(json.dumps({"shapes": [{"shape_type": "polygon"}], "imagePath": "x"}))
+    index = index_folder("site", layout=Layout(mask_files=pattern), masks=True)
+    assert list(index.unplaced) == [str(Path("site", file).absolute())] * is_unplaced
+    assert read_areas(index) == [100, None]
+    if is_unplaced:
+        assert not index_folder("site", layout=Layout(skip_files=file), masks=True).refusal
+
+
 def start(source, **settings):
     return read_folders(FitConfig(folders=(source,), out="run", masks=True, **settings), ["site"], None)
 

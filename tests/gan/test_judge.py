@@ -22,6 +22,7 @@ from torchmetrics.image.kid import poly_mmd
 from dance.cli import main
 from dance.errors import DanceError, NonFiniteError, UnavailableError
 from dance.gan import evaluate, load_generator
+from dance.gan.common.copies import find_copies
 from dance.gan.common.judge import Judge, compare_features
 
 pytestmark = [pytest.mark.usefixtures("dino", "one_thread"), pytest.mark.slow]
@@ -123,6 +124,15 @@ def test_copies_are_found_and_new_images_and_fog_are_none(held_out: int) -> None
 def test_pale_images_are_no_copies_of_the_only_pale_photograph() -> None:
     train = torch.cat([photos(60, 0), 0.2 * photos(1, 4)])
     assert Judge(train, photos(120, 1)).evaluate(0.2 * photos(200, 3)).copies < 0.1  # as for new images
+
+
+@pytest.mark.parametrize("num_repeats", [15, 60])
+def test_near_repeats_hide_no_copies_from_the_scores_of_a_site(num_repeats: int) -> None:
+    train = photos(80, 0)
+    repeats = train[:1].repeat(num_repeats + 5, 1, 1, 1)
+    repeats += 0.02 * torch.randn(repeats.shape, generator=torch.Generator().manual_seed(0))
+    are_copies = find_copies(torch.cat([repeats[:5], photos(10, 1)]), torch.cat([train, repeats[5:]]))
+    assert are_copies.tolist() == [True] * 5 + [False] * 10
 
 
 def test_duplicates_among_real_images_hide_no_copies() -> None:

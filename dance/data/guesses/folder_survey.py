@@ -13,7 +13,8 @@ from dance.data.guesses.folder_layout import leave_out_masks
 from dance.data.guesses.mask_files import MaskFinder
 from dance.data.guesses.outline_files import (
     describe_unread_formats,
-    list_json_files,
+    explain_unread,
+    list_other_files,
     name_organs,
     names_structures,
     pair_structures,
@@ -30,7 +31,7 @@ from dance.data.sites.mask_classes import IGNORE
 from dance.data.sites.mask_survey import MaskFiles
 from dance.data.sites.notes import TABLE, Notes
 from dance.data.sites.site_files import SiteFiles
-from dance.data.sites.structures import Outline
+from dance.data.sites.structures import ALL, Outline
 from dance.data.sites.table_rows import (
     ASIDE,
     SKIP,
@@ -77,7 +78,7 @@ class FolderSurvey:
             raise DanceError(f"{notes.root}: no image can be read; {self._notes.damaged[0]}")
         rows += self._list_rows(files.test, TEST)
         masks = self._check_masks([row.path for row in rows])
-        patients = _join_contrasts(rows, patients, masks, notes)
+        patients, are_new = _join_contrasts(rows, patients, masks, notes)
         rows = [
             replace(row, patient=patients.get(row.path, ""), masks=masks.get(row.path, ())) for row in rows
         ]
@@ -93,7 +94,10 @@ class FolderSurvey:
             )
         _check_folders_have_masks(rows, notes)
         left_out = [*files.left_out, *notes.list_left_out(), *self._notes.list_left_out()]
-        return SiteTable([*rows, *self._explain_others(rows, notes)], left_out, notes.warnings)
+        trained = [row for row in rows if row.is_trained_on and are_new]
+        earlier_patients = {row.path: "" for row in trained} | find_patient_folders(trained)
+        rows += self._explain_others(rows, notes)
+        return SiteTable(rows, left_out, notes.warnings, earlier_patients=earlier_patients)
 
     def _list_rows(self, classes: Mapping[str, str], split: str) -> list[Row]:
         """Returns the rows of the files that can be read."""
@@ -171,10 +175,10 @@ class FolderSurvey:
         paths = sorted([*tree.iterate_images(), *scans])
         self._all_paths = paths
         self._unread_formats = describe_unread_formats(tree)
-        json_files = list(list_json_files(tree))
+        sidecars = list(list_other_files(tree))
         skipped = []
         if self._layout.skip_files is not None:
-            skipped = match_files("--skip-files", self._layout.skip_files, [*json_files, *paths], self._notes)
+            skipped = match_files("--skip-files", self._layout.skip_files, [*sidecars, *paths], self._notes)
             paths = self._leave_out(paths, skipped, "that --skip-files names")
         companions = _find_companions(tree, paths)
         self._finder = MaskFinder(self._notes, self._layout.mask_files, scans)
@@ -199,13 +203,20 @@ class FolderSurvey:
         if not images:
             self._refuse_empty_folder()
         self._candidates = others
-        self._find_annotations(images, masks, {*scans, *json_files}.difference(images, skipped), skipped)
+        self._find_annotations(images, masks, {*scans, *sidecars}.difference(images, skipped), skipped)
 
     def _find_annotations(
         self, images: Sequence[str], all_masks: Sequence[str], others: Collection[str], skipped: Sequence[str]
     ) -> None:
-        """Pairs the annotations, and keeps those that have no image. ``others`` are scans and JSON files."""
-        masks = self._finder.choose(all_masks)
+        """Pairs the annotations, and keeps those that have no image. ``others`` are no pictures."""
+        unread = {
+            path: f"it may be {text}"
+            for path in (others if self._wants_masks else ())
+            if (text := explain_unread(path, has_mask_word=bool(self._finder.find_hint(path))))
+        }
+        self._notes.explanations |= unread
+        chosen = self._finder.choose([*all_masks, *unread])
+        masks = [path for path in chosen if path not in unread]
         self._leave_out((), sorted(set(all_masks).difference(masks)), _UNCHOSEN)
         if not self._wants_masks or self._layout.mask_files is not None:
             others = set(masks).intersection(others)
@@ -213,20 +224,19 @@ class FolderSurvey:
         masks = sorted(set(masks).difference(structure_files))
         self._masks = self._pair_masks(images, masks, structure_files)
         unnamed_masks = [x for x in others if self._notes.explanations.get(x, "").endswith(UNNAMED_MASK)]
-        self._unplaced = {
-            *self._finder.drop_masks_of(skipped, images, masks),
-            *structure_files,
-            *unnamed_masks,
-        }
+        self._unplaced = {*structure_files, *unnamed_masks}
+        self._unplaced.update(self._finder.drop_masks_of(skipped, images, masks))
+        converted = [*skipped, *self._masks, *masks]  # an original may well lie beside its conversion
+        self._unplaced.update(self._finder.drop_masks_of(converted, (), list(unread.keys() & chosen)))
         self._unplaced -= {file.path for files in self._masks.values() for file in files}
-        self._all_paths = sorted({*self._all_paths, *structure_files, *skipped})
+        self._all_paths = sorted({*self._all_paths, *structure_files, *skipped, *unread})
 
     def _pair_masks(
         self, images: Sequence[str], masks: Sequence[str], structure_files: Sequence[str]
     ) -> MaskFiles:
         choice = self._layout.structures
         masks_by_image = self._finder.match(images, masks, has_organs=choice is not None)
-        if choice is not None and self._finder.are_organs(masks_by_image):
+        if choice is not None and self._finder.are_organs(masks_by_image, wants_all=choice == ALL):
             outlines = name_organs(masks_by_image, choice)
         else:
             outlines = {image: (Outline(mask),) for image, mask in self._finder.pair(masks_by_image).items()}
@@ -288,21 +298,21 @@ def _find_companions(tree: Folder, paths: Sequence[str]) -> set[str]:
 
 def _join_contrasts(
     rows: Sequence[Row], patients: Mapping[str, str], files: MaskFiles, notes: Notes
-) -> Mapping[str, str]:
-    """Volumes that share a mask show one patient."""
+) -> tuple[Mapping[str, str], bool]:
+    """Volumes that share a mask show one patient. Also returns whether version 0.13 went by folders."""
     masks = {image: outlines[0].path for image, outlines in files.items()}
     counts = Counter(masks.values())
     contrasts = [path for path, mask in masks.items() if counts[mask] > 1 and is_volume(path)]
     if not contrasts:
-        return patients
+        return patients, not patients
     notes.warnings.append(
         f"{notes.name_files(contrasts)}: several volumes share a mask, so contrasts are mixed; to train on "
         f"one, leave the others out with --skip-files, or in {TABLE}"
     )
-    folders = {os.path.dirname(mask) for mask in counts}
-    if patients or (len(folders) == len(counts) and find_patient_folders(rows)):
-        return patients
-    return {path: notes.shorten(masks[path]) for path in contrasts}
+    have_own_folders = len({os.path.dirname(mask) for mask in counts}) == len(counts)
+    if patients or (have_own_folders and find_patient_folders(rows)):
+        return patients, not patients
+    return {path: notes.shorten(masks[path]) for path in contrasts}, have_own_folders
 
 
 def _check_folders_have_masks(rows: Sequence[Row], notes: Notes) -> None:

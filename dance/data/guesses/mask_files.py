@@ -10,6 +10,7 @@ import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
@@ -20,7 +21,7 @@ from dance.data.common.reading import thin_out
 from dance.data.scans.formats import is_volume
 from dance.data.scans.slices import SERIES_MASK_REMEDY
 from dance.data.sites.layout import NO_MASKS, match_files
-from dance.data.sites.mask_pixels import lies_over, looks_like_mask
+from dance.data.sites.mask_pixels import lies_over, list_codes, looks_like_mask, read_masks
 from dance.data.sites.notes import Notes
 from dance.errors import DanceError
 
@@ -72,7 +73,7 @@ class MaskFinder:
         groups = defaultdict(list)
         others = []
         for path in paths:
-            hint = self._find_hint(path)
+            hint = self.find_hint(path)
             if hint and path in companions:
                 masks.add(path)
             elif hint:
@@ -121,16 +122,25 @@ class MaskFinder:
             self._notes.warnings.append(f"masks are paired only by their numbers or folders, as {example}")
         return masks_by_image
 
-    def are_organs(self, masks_by_image: Mapping[str, Sequence[str]]) -> bool:
+    def are_organs(self, masks_by_image: Mapping[str, Sequence[str]], *, wants_all: bool) -> bool:
         """Returns whether an image has several masks, or all masks have words that their images lack."""
         if any(masks[1:] for masks in masks_by_image.values()):
             return True
+        if wants_all and any(map(self._has_classes, thin_out(list(masks_by_image.items()), _TRIED_FILES))):
+            return False
         return all(
             set(filter(str.isalpha, self._reduce_name(mask, has_channel=False).stem)).difference(
                 _join_words(self._reduce_name(image, has_channel=False))
             )
             for image, [mask] in masks_by_image.items()
         )
+
+    def _has_classes(self, pair: tuple[str, Sequence[str]]) -> bool:
+        image, [mask] = pair
+        with suppress(Exception):  # the survey names the cause
+            planes = read_masks(mask, image, is_scan=image in self._scans)
+            return len({code for _, codes in planes for code in list_codes(codes)} - {0}) > 1
+        return False
 
     def pair(self, masks_by_image: Mapping[str, Sequence[str]]) -> dict[str, str]:
         """Returns the mask of each image that has exactly one."""
@@ -153,7 +163,7 @@ class MaskFinder:
 
     def drop_masks_of(self, skipped: Sequence[str], images: Sequence[str], masks: Sequence[str]) -> list[str]:
         """Returns the masks but those that are named exactly like a skipped file, and like no image."""
-        if not skipped:
+        if not (skipped and masks):
             return list(masks)
         reduce_name = partial(self._reduce_name, has_channel=False)
         names = set(map(reduce_name, skipped)).difference(map(reduce_name, images))
@@ -164,7 +174,7 @@ class MaskFinder:
             return []
         return match_files("--mask-files", self._pattern, paths, self._notes)
 
-    def _find_hint(self, path: str) -> str:
+    def find_hint(self, path: str) -> str:
         """Returns what the files of one kind of mask share: a folder's name or a word. Empty for none."""
         *folders, name = self._notes.shorten(path).split(os.sep)
         words = [word for word in split_words(remove_extension(name)) if _MASK_WORD.fullmatch(word)]
@@ -185,12 +195,8 @@ class MaskFinder:
         verdicts = (
             looks_like_mask(path, is_scan=path in self._scans) for path in thin_out(paths, _TRIED_FILES)
         )
-        num_masks = 0
-        for verdict in islice((verdict for verdict in verdicts if verdict is not None), _JUDGED_FILES):
-            if not verdict:
-                return False
-            num_masks += 1
-        return num_masks > 0
+        first_verdicts = islice((verdict for verdict in verdicts if verdict is not None), _JUDGED_FILES)
+        return next(first_verdicts, False) and all(first_verdicts)
 
     def check_doubtful(self, classes: Mapping[str, str], candidates: Sequence[str]) -> None:
         """Warns of training images that look like masks. Raises DanceError if they fit other candidates."""

@@ -8,6 +8,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
 
 from dance.base.read_text import read_text
@@ -17,18 +18,11 @@ from dance.data.common.folder_tree import Folder
 from dance.data.scans.formats import is_volume
 from dance.data.sites.mask_classes import BACKGROUND
 from dance.data.sites.notes import Notes
-from dance.data.sites.structures import (
-    ALL,
-    Format,
-    ImagesByKey,
-    Outline,
-    find_format,
-    group_images,
-    has_structures,
-)
+from dance.data.sites.structures import ALL, Outline, find_format, group_images, has_structures
 
 _PROBED_NBYTES = 1 << 16  # of each end of a JSON file
 _COCO_KEYS = (b'"categories"', b'"file_name"', b'"category_id"')
+_LABELME_KEYS = (b'"shape_type"', b'"imagePath"')
 _NO_IMAGES = "with outlines of images that are missing, left out or outlined nearby, or that fit several"
 # The formats of masks that are not read, by their endings.
 _OTHER_FORMATS = {
@@ -43,6 +37,8 @@ _OTHER_FORMATS = {
     ".npy": "arrays, which need saving as PNG",
     ".mat": "arrays of MATLAB, which need saving as PNG",
 }
+_OUTLINE_ENDINGS = (".geojson", ".roi")
+_ENDINGS = tuple(_OTHER_FORMATS.keys() - {".txt", ".xml"})  # these two mostly hold notes or boxes
 
 _Outlines = dict[str, tuple[Outline, ...]]
 
@@ -53,7 +49,8 @@ def name_organs(masks_by_image: Mapping[str, Sequence[str]], choice: str) -> _Ou
 
     def name(path: str, image: str) -> str:
         case, stem = (remove_extension(os.path.basename(x)) for x in (image, path))
-        stem = re.sub(rf"^{re.escape(case)}([-_ .]+|$)", "", stem) or os.path.basename(os.path.dirname(path))
+        starts = "|".join(re.escape(case[: x.end()]) for x in [*re.finditer(r"\d+|$", case)][::-1])
+        stem = re.sub(rf"^({starts})([-_ .]+|$)", "", stem) or os.path.basename(os.path.dirname(path))
         words = stem.split("_")
         ends = ["_".join(words[start:]) for start in range(len(words))]
         spellings = {} if choice == ALL else match_spellings(ends, wanted)
@@ -69,21 +66,26 @@ def name_organs(masks_by_image: Mapping[str, Sequence[str]], choice: str) -> _Ou
 
 
 def names_structures(path: str) -> bool:
-    return _looks_like_coco(path) if path.lower().endswith(".json") else has_structures(path)
+    return _has_keys(path, _COCO_KEYS) if path.lower().endswith(".json") else has_structures(path)
+
+
+def explain_unread(path: str, *, has_mask_word: bool) -> str:
+    """Returns the format of an annotation that is not read; nothing for any other file."""
+    ending = os.path.splitext(path)[1].lower()
+    is_annotation = _has_keys(path, _LABELME_KEYS) if ending == ".json" else has_mask_word
+    return _OTHER_FORMATS.get(ending, "") if is_annotation or ending in _OUTLINE_ENDINGS else ""
 
 
 def pair_structures(paths: Sequence[str], images: Sequence[str], notes: Notes) -> _Outlines:
     """Gives SEG, RTSTRUCT and COCO files to their images, and notes those that have none."""
-    images_by_format: dict[Format, ImagesByKey] = {}
+    group_by = cache(partial(group_images, images))
     paths_by_image = defaultdict(list)
     reasons = {}
     for path in paths:
         reader = find_format(path)
         assert reader is not None
-        if reader not in images_by_format:
-            images_by_format[reader] = group_images(images, reader.list_keys)
         try:
-            for image in reader.find_images(path, images_by_format[reader]):
+            for image in reader.find_images(path, group_by(reader.list_keys)):
                 paths_by_image[image].append(path)
         except Exception as error:  # the readers may raise any exception for a damaged file
             reasons[path] = f"with outlines that cannot be read ({error!s:.200})"
@@ -118,18 +120,19 @@ def describe_unread_formats(tree: Folder) -> list[str]:
     return [f"{counts[end]:,} {end} may be {text}" for end, text in _OTHER_FORMATS.items() if counts[end]]
 
 
-def list_json_files(tree: Folder) -> Iterator[str]:
-    if tree.left_out[".json"]:
-        names = sorted(name for name in os.listdir(tree.path) if name.lower().endswith(".json"))
+def list_other_files(tree: Folder) -> Iterator[str]:
+    """Yields the files that are no pictures or scans, and may hold annotations."""
+    if any(tree.left_out[ending] for ending in _ENDINGS):
+        names = sorted(name for name in os.listdir(tree.path) if name.lower().endswith(_ENDINGS))
         yield from (os.path.join(tree.path, name) for name in names if not name.startswith("."))
     for folder in tree.folders.values():
-        yield from list_json_files(folder)
+        yield from list_other_files(folder)
 
 
-def _looks_like_coco(path: str) -> bool:
+def _has_keys(path: str, keys: Sequence[bytes]) -> bool:
     with suppress(OSError), open(path, "rb") as file:
         text = file.read(_PROBED_NBYTES)
         file.seek(max(0, os.path.getsize(path) - _PROBED_NBYTES))
         text += file.read()
-        return sum(key in text for key in _COCO_KEYS) >= 2
+        return sum(key in text for key in keys) >= 2
     return False

@@ -64,7 +64,7 @@ def may_be_patients(folder_names: Collection[str], num_images: int) -> bool:
 
 
 def name_patients_by_folders(rows: Sequence[Row], *, screens: bool) -> list[Row]:
-    """Takes subfolders or the names of volumes for patients. ``screens`` keeps them out of the test split."""
+    """Takes subfolders or the names of files for patients. ``screens`` keeps them out of the test split."""
     cases = _find_cases([row for row in rows if row.split != ASIDE])
     if cases:
         rows = [replace(row, patient=cases.get(row.path, "")) for row in rows]
@@ -84,15 +84,13 @@ def name_patients_by_folders(rows: Sequence[Row], *, screens: bool) -> list[Row]
 
 
 def _find_cases(rows: Sequence[Row]) -> dict[str, str]:
-    """Returns each volume's patient if its contrasts are named like t1/P001 or P001_t1; or nothing."""
-    cases = {}
-    for row in rows:
-        stem = remove_extension(os.path.basename(row.path))
-        cases[row.path] = match[1] if (match := _CONTRAST.fullmatch(stem)) else stem
-        if not (is_volume(row.path) and re.search(r"\d", cases[row.path])):
-            return {}
+    """Returns the patients if most files are named like t1/P001 or P001_t1; or nothing."""
+    cases = {row.path: case for row in rows if (case := _name_case(row.path))}
+    if 2 * len(cases) <= len(rows):
+        return {}
+    are_records = all(_RECORD_NAME.fullmatch(cases.get(row.path, "")) for row in rows if row.is_trained_on)
+    rows = [row for row in rows if row.path in cases]
     trained = [row for row in rows if row.is_trained_on]
-    are_records = all(_RECORD_NAME.fullmatch(cases[row.path]) for row in trained)
     for row in () if are_records else rows:  # splits and classes may number different patients alike
         class_name = row.class_name if cases[row.path].isdecimal() else ""
         cases[row.path] = os.path.join(row.split, class_name, cases[row.path])
@@ -105,6 +103,15 @@ def _find_cases(rows: Sequence[Row]) -> dict[str, str]:
     are_few_words = len(names) <= _MAX_CLASSES and len({re.sub(r"\d+", "", name) for name in names}) > 1
     are_contrasts = span_folders and len(names) < num_cases and (are_records or are_few_words)
     return cases if not folders or (are_contrasts and not all(map(_is_record_name, names))) else {}
+
+
+def _name_case(path: str) -> str:
+    """A picture needs the name of a record, since classes may number their pictures alike."""
+    stem = remove_extension(os.path.basename(path))
+    starts = (stem[: match.start()] for match in re.finditer(r"[-_ ]|$", stem))
+    case = match[1] if (match := _CONTRAST.fullmatch(stem)) else stem
+    is_numbered_volume = is_volume(path) and re.search(r"\d", case)
+    return next(filter(_RECORD_NAME.fullmatch, starts), case if is_numbered_volume else "")
 
 
 def find_patient_folders(rows: Sequence[Row]) -> dict[str, str]:

@@ -43,6 +43,7 @@ class FolderIndex:
         has_background: False if each mask lacks some structure, so that all unmarked pixels are ignored.
         refusal: Why a run must not start with these annotations, and the remedy; empty if it may.
         earlier_mask_classes: The ``mask_classes`` of version 0.12, which its runs keep.
+        earlier_patients: The ``patients`` of training images in version 0.13, which its runs keep.
         held_out: The training images that a table holds out; None leaves the choice to `dance fit`.
         trained_paths: The files on which a resumed run has trained, and which it must not hold out.
         set_aside: The readable images that are in neither split, with the reasons: those that declare
@@ -68,6 +69,7 @@ class FolderIndex:
     has_background: bool = True
     refusal: str = ""
     earlier_mask_classes: Mapping[int, int] = field(default_factory=dict)
+    earlier_patients: Mapping[str, str] = field(default_factory=dict)
     held_out: frozenset[IndexedImage] | None = None
     trained_paths: frozenset[str] = frozenset()
     set_aside: Mapping[IndexedImage, str] = field(default_factory=dict)

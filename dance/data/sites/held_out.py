@@ -10,11 +10,12 @@ import hashlib
 import os
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dance.data.common.reading import thin_out
 from dance.data.scans.formats import is_volume
 from dance.data.sites.folder_index import FolderIndex, IndexedImage
+from dance.data.sites.table_rows import TRAINED_PATIENT
 
 _MIN_IMAGES = 10
 _MAX_IMAGES = 200
@@ -60,6 +61,16 @@ def hold_out(index: FolderIndex) -> Split:
         return Split(index.train, [], "too few to hold any out")
     train = sorted(set(index.train).difference(held_out))
     return Split(train, thin_out(held_out, _MAX_IMAGES), f"{len(held_out):,} held out by {unit}")
+
+
+def restore_earlier_split(index: FolderIndex) -> FolderIndex:
+    """Returns an index of which `hold_out` takes no image that version 0.13 has trained on."""
+    patients = {path: name for path, name in {**index.patients, **index.earlier_patients}.items() if name}
+    aside = {image: reason for image, reason in index.set_aside.items() if reason != TRAINED_PATIENT}
+    test = [*index.test, *(image for image in index.set_aside if image not in aside)]
+    if len(index.test) < _MIN_IMAGES <= len(test):
+        index = replace(index, test=test, set_aside=aside)
+    return replace(index, patients=patients)
 
 
 def _follow_table(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 
 from dance.base.progress import track_progress
 from dance.data.common.class_names import match_spellings
@@ -24,8 +25,6 @@ from dance.data.sites.structures import (
     ALL,
     LACKS_ALL,
     LACKS_SOME,
-    Format,
-    ImagesByKey,
     Outline,
     Placement,
     choose_structures,
@@ -90,15 +89,13 @@ class MaskSurvey:
         for image, files in masks.items():
             for path in filter(self.names_structures, dict.fromkeys(file.path for file in files)):
                 images_by_file[path].append(image)
-        skipped_by_format: dict[Format, ImagesByKey] = {}
+        group_by = cache(partial(group_images, skipped))
         placements = {}
         for path, images in track_progress(images_by_file.items(), len(images_by_file), "placing outlines"):
             reader = find_format(path)
             assert reader is not None
-            if reader not in skipped_by_format:
-                skipped_by_format[reader] = group_images(skipped, reader.list_keys)
             try:
-                placements[path] = reader.place(path, images, skipped_by_format[reader])
+                placements[path] = reader.place(path, images, group_by(reader.list_keys))
             except Exception as error:  # the readers may raise any exception for a damaged file
                 placements[path] = Placement(faults=[("", f"it does not fit its images ({error})")])
         placed: dict[str, tuple[Outline, ...]] = defaultdict(tuple)
@@ -227,7 +224,7 @@ class MaskSurvey:
 
     def _list_own_names(self, path: str) -> Collection[str] | None:
         if path not in self._own_names:
-            self._own_names[path] = list_structures(Outline(path)) if has_structures(path) else None
+            self._own_names[path] = list_structures(path) if has_structures(path) else None
         return self._own_names[path]
 
     def _choose_structures(self, outlines: MaskFiles) -> dict[int, str]:

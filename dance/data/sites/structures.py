@@ -145,13 +145,11 @@ def name_like_file(path: str) -> Outline:
     return Outline(path, clean_class_name(remove_extension(os.path.basename(path))))
 
 
-def list_structures(outline: Outline) -> Collection[str]:
-    if outline.name:
-        return [outline.name]
-    with reading(outline.path, "export it again, or leave it out with --skip-files"):
-        reader = find_format(outline.path)
+def list_structures(path: str) -> Collection[str]:
+    with reading(path, "export it again, or leave it out with --skip-files"):
+        reader = find_format(path)
         assert reader is not None
-        return reader.list_names(outline.path)
+        return reader.list_names(path)
 
 
 def choose_structures(names: Collection[str], choice: str | None, notes: Notes) -> list[str]:

@@ -80,6 +80,7 @@ def index_table(table: SiteTable, files: SiteFiles, *, has_labels: bool, screens
         unplaced=unplaced,
         has_background=masks.has_background,
         refusal=_explain_refusal(unplaced, masks, files.notes),
+        earlier_patients=table.earlier_patients,
         earlier_mask_classes=masks.earlier_classes,
         left_out=(*_count_rows_aside(rows, files.notes.root), *table.left_out, *fault_texts),
         warnings=tuple(dict.fromkeys([*files.notes.warnings, *table.warnings, *doubts])),

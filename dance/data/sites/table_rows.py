@@ -11,7 +11,7 @@ TRAIN, HELD_OUT, TEST, SKIP, UNPLACED = SPLITS = ("train", "held-out", "test", "
 UNUSED = (SKIP, UNPLACED)  # the second is for a file with annotations that lie on no image
 # Readable images that are neither trained on nor scored, but which `dance check` compares.
 ASIDE = "aside"
-_TRAINED_PATIENT = (
+TRAINED_PATIENT = (
     "of patients who are trained on, which would make the scores too good; to score on them, move all of a "
     "patient's images to the test side"
 )
@@ -50,6 +50,7 @@ class SiteTable:
     left_out: Sequence[str] = ()
     warnings: Sequence[str] = ()
     class_names: tuple[str, ...] = ()
+    earlier_patients: Mapping[str, str] = field(default_factory=dict)  # see `FolderIndex`
 
 
 def find_runs(numbers: Sequence[int]) -> tuple[range, ...]:
@@ -65,7 +66,7 @@ def separate_patients(rows: Sequence[Row]) -> list[Row]:
     """A patient who is on both sides stays on that of the training, where earlier runs have had them too."""
     trained = {row.patient or row.path for row in rows if row.is_trained_on}
     return [
-        replace(row, split=ASIDE, note=_TRAINED_PATIENT)
+        replace(row, split=ASIDE, note=TRAINED_PATIENT)
         if row.split in (HELD_OUT, TEST) and (row.patient or row.path) in trained
         else row
         for row in rows

@@ -28,6 +28,8 @@ _FALSE_POSITIVE_RATE = 0.01
 _MANY_IMAGES = 200
 _MARGIN = 1.7  # relative to the quantile, for a single value; it shrinks with the root of their number
 MIN_RELIABLE_IMAGES = 20
+_MIN_REPEATS = 5  # fewer hide little
+_REPEAT_GAP = 0.4
 # Relative to a row's norm. The rounding error of cdist is up to half of this.
 _ROUNDING_TOLERANCE = 2e-3
 
@@ -42,10 +44,21 @@ class Nearest(NamedTuple):
 
 def find_copies(images: Tensor, train_images: Tensor) -> Tensor:
     """Returns whether each image is a copy, by its pixels. Training images stand in for unseen ones."""
+    train_images = _drop_repeats(train_images)
     order = torch.randperm(len(train_images), generator=torch.Generator().manual_seed(0))
     indices = order[:_MANY_IMAGES]
     baseline = isolation_in_pixels(train_images[indices], train_images, indices, turns=True)
     return _mark_copies(isolation_in_pixels(images, train_images, turns=True), baseline, len(train_images))
+
+
+def _drop_repeats(images: Tensor) -> Tensor:
+    """Repeats, which are far nearer to an image than the next one is, would hide its copies' isolation."""
+    pixels = _standardize(images).flatten(1)
+    distances = torch.cdist(pixels, pixels)
+    ranked = distances.sort().values[:, _MIN_REPEATS - 1 : max(len(images) // 2, _MIN_REPEATS + 1)]
+    reach = ranked[:, :-1].where(ranked[:, :-1] < _REPEAT_GAP * ranked[:, 1:], -1).amax(1, keepdim=True)
+    distinct = images[~(distances <= reach).tril(-1).any(1)]
+    return distinct if len(distinct) >= MIN_RELIABLE_IMAGES else images
 
 
 def list_turns(images: Tensor) -> list[Tensor]:

@@ -7,13 +7,13 @@ import json
 import os
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 
 from dance.base.files import write_private_file
 from dance.data.common.reading import reading
 from dance.data.sites.folder_index import FolderIndex, IndexedImage
-from dance.data.sites.held_out import group_by_patient, hold_out
+from dance.data.sites.held_out import group_by_patient, hold_out, restore_earlier_split
 from dance.data.sites.layout import Layout, copy_layout
 from dance.gan.fitting.config import PRIVATE, FitConfig, name_flag
 from dance.gan.styled.runs import RunInfo
@@ -28,7 +28,8 @@ class _Record:
     num_files: int
     digests: list[str]
     settings: dict[str, object]
-    trained: list[str] = field(default_factory=list)  # the digests of all files that the run has trained on
+    trained: list[str]  # the digests of all files that the run has trained on
+    has_earlier_split: bool  # that of version 0.13, which did not record those files
 
 
 def _digest(images: Iterable[IndexedImage]) -> dict[str, str]:
@@ -95,6 +96,7 @@ def write_record(config: FitConfig, info: RunInfo, name: str, index: FolderIndex
         distinct_digests[:_KEPT_DIGESTS],
         _list_settings(config),
         sorted(filter(None, trained.union(earlier.trained if earlier else ()))),
+        earlier is not None and earlier.has_earlier_split,
     )
     write_private_file(_locate(Path(config.out), info.number, number), json.dumps(asdict(record)).encode())
 
@@ -102,8 +104,10 @@ def write_record(config: FitConfig, info: RunInfo, name: str, index: FolderIndex
 def keep_training_side(index: FolderIndex, run: Path, run_number: int, site_number: int) -> FolderIndex:
     """Holds no patient out on whom the run has trained, before images were added, removed or moved."""
     record = _find_record(run, run_number, site_number)
-    if record is None or not record.trained:
+    if record is None:
         return index
+    if record.has_earlier_split:
+        index = restore_earlier_split(index)
     images = [*index.train, *index.test]
     digests = set(record.trained)
     paths = frozenset(path for path, digest in _digest(images).items() if digest in digests)
@@ -141,8 +145,8 @@ def _find_record(run: Path, run_number: int, site_number: int) -> _Record | None
 
 def _read_record(path: Path) -> _Record:
     with reading(path, "remove it"):
-        stored = json.loads(path.read_bytes())
-        return _Record(stored["num_files"], stored["digests"], stored["settings"], stored.get("trained", []))
+        stored = {"trained": [], "has_earlier_split": True} | json.loads(path.read_bytes())
+        return _Record(*(stored[field.name] for field in fields(_Record)))
 
 
 def _list_settings(config: FitConfig) -> dict[str, object]:

@@ -1,7 +1,9 @@
 """`dance fit` on folders as hospitals have them: the page, resuming, and what the drawn files keep."""
 
 import base64
+import hashlib
 import io
+import os
 import re
 import subprocess
 import sys
@@ -122,6 +124,27 @@ def test_a_resume_needs_the_flags_that_have_kept_files_out(here):
     with pytest.raises(ValueError, match=r"--skip-files: .* repeat the flag"):
         resume_site(FitConfig(folders=("a",)), info, "a", index)
     resume_site(FitConfig(folders=("a",), new_images=True), info, "a", index)
+
+
+@pytest.mark.parametrize("has_test_folder", [False, True])
+def test_a_run_of_0_13_keeps_the_images_that_it_has_held_out(here, has_test_folder):
+    """That version held out pictures by file, and scored test images of patients whom it trained on."""
+    for number in range(60):
+        write_picture(f"a/train/P{number // 2:03}_t{number % 2}.png", make_texture(number))
+    for number in range(12 * has_test_folder):
+        write_picture(f"a/test/P{number:03}_t2.png", make_texture(100 + number))
+    names = sorted(os.listdir("a/train"), key=lambda name: hashlib.sha256(name.encode()).digest())
+    earlier_names = set(os.listdir("a/test") if has_test_folder else names[:10])
+    info, index = describe_run([], holds_out=True), index_folder("a")
+    assert {Path(page.path).name for page, _ in hold_out(index).held_out} - earlier_names
+    Path("run/private").mkdir(parents=True)
+    Path(f"run/private/{info.number:08x}-1.json").write_text(
+        '{"num_files": 60, "digests": [], "settings": {}, "folder": ""}'
+    )
+    for _ in range(2):  # a resume renews the record
+        kept = keep_training_side(index, Path("run"), info.number, 0)
+        assert {Path(page.path).name for page, _ in hold_out(kept).held_out} == earlier_names
+        write_record(FitConfig(folders=("a",), out="run"), info, "a", kept)
 
 
 @pytest.mark.parametrize("change", ["add", "remove", "move"])
