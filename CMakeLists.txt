@@ -35,6 +35,7 @@ add_library(
   csrc/cpu/parallel.cpp
   csrc/cpu/piece_sum.cpp
   csrc/cpu/reduce.cpp
+  csrc/cpu/rice/arrays.cpp
   csrc/cpu/select.cpp
   csrc/cpu/sparse.cpp
   csrc/cpu/targets.cpp

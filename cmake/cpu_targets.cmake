@@ -34,7 +34,7 @@ function(dance_add_cpu_targets module)
   set(DANCE_CPU_TARGETS ${targets} PARENT_SCOPE)
   foreach(target IN LISTS targets)
     dance_add_cpu_objects(${module} dance_cpu_${target} ${target} "${flags_${target}}" cpu/kernels.cpp cpu/select_kernels.cpp lowrank/kernels.cpp
-                          images/kernels.cpp messages/kernels.cpp networks/kernels.cpp)
+                          images/kernels.cpp messages/kernels.cpp networks/kernels.cpp cpu/rice/kernels.cpp)
     dance_add_cpu_objects(${module} dance_patches_${target} ${target} "${flags_${target}};${bits_${target}}" patches/kernels.cpp)
   endforeach()
 endfunction()

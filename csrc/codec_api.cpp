@@ -8,6 +8,7 @@
 #include "cpu/backend.h"
 #include "cpu/dense.h"
 #include "cpu/float_mode.h"
+#include "cpu/rice/arrays.h"
 #include "cpu/sparse.h"
 #include "cuda/backend.h"
 
@@ -15,7 +16,7 @@ namespace dance {
 namespace {
 
 [[noreturn]] void refuse(const CodecSpec& codec, const std::string& reason) {
-  throw ArgumentError(name_of(codec.id) + (": " + reason));
+  throw ArgumentError((rice::is_rice(codec) ? rice::kName : name_of(codec.id)) + (": " + reason));
 }
 
 std::string text(uint64_t value) { return std::to_string(value); }
@@ -93,7 +94,35 @@ void check_sparse(const CodecSpec& codec, uint64_t numel) {
   if (codec.count == 0 && max_count != 0 && is_fixed_size(codec.id)) refuse(codec, "count must be at least 1");
 }
 
+// Checks all but the count, which for `error` is known only after the encode.
+void check_rice(const CodecSpec& codec, uint64_t numel) {
+  if (numel > rice::kMaxNumel) refuse(codec, text(numel) + " elements exceed 2^32 - 1");
+  check_unused(codec, "block", codec.block);
+  check_unused(codec, "levels", codec.levels);
+  check_unused(codec, "values", codec.values);
+  check_unused(codec, "scope", codec.scope);
+  if (codec.mode > (rice::kStochastic | rice::kSized)) refuse(codec, "has no mode " + text(codec.mode));
+  const float least = rice::is_sized(codec) ? rice::kLeastBits : rice::kLeastError;
+  const float most = rice::is_sized(codec) ? rice::kMostBits : rice::kMostError;
+  if (codec.argument < float_bits(least) || codec.argument > float_bits(most)) {
+    refuse(codec, "its argument must be " + number_text(least) + " to " + number_text(most) + ", got " +
+                      number_text(bits_float(codec.argument)));
+  }
+}
+
+// The count of `rice` is the words of its payload.
+uint64_t rice_payload_nbytes(const CodecSpec& codec, uint64_t numel) {
+  const uint64_t most = rice::bound_words(codec, numel);
+  const uint64_t least = rice::is_sized(codec) ? most : rice::count_chunks(numel);
+  if (codec.count < least || codec.count > most) {
+    refuse(codec, "count must be " + text(least) + (least == most ? "" : " to " + text(most)) + " for " + text(numel) +
+                      " elements, got " + text(codec.count));
+  }
+  return uint64_t{4} * codec.count;
+}
+
 void check_spec(const CodecSpec& codec, uint64_t numel) {
+  if (rice::is_rice(codec)) return check_rice(codec, numel);
   if (!is_codec(codec.id)) throw ArgumentError("codec id " + text(codec.id) + " is unknown");
   if (is_sparse(codec.id)) {
     check_sparse(codec, numel);
@@ -135,6 +164,7 @@ void check_size(const CodecSpec& codec, const uint8_t* payload, uint64_t size, u
 // The caller has checked the spec and the size.
 void check_content(const CodecSpec& codec, Dtype dtype, const uint8_t* payload, uint64_t numel, bool check_codes) {
   if (numel == 0) return;
+  if (rice::is_rice(codec)) return rice::check(codec, payload, numel, check_codes);
   uint64_t count = numel;
   if (is_sparse(codec.id)) {
     cpu::check_indices(codec, payload, numel);
@@ -175,6 +205,7 @@ std::vector<CodecInfo> codecs() {
   };
   for_each(DenseCodecs{}, [&](auto codec) { add(decltype(codec)::name, decltype(codec)::id); });
   for_each(SparseCodecs{}, [&](auto codec) { add(decltype(codec)::name, decltype(codec)::id); });
+  list.push_back({rice::kId, rice::kName, /*sparse=*/false, /*fixed_size=*/false, /*seeded=*/false});
   return list;
 }
 
@@ -189,12 +220,17 @@ uint64_t sent_indices_nbytes(const CodecSpec& codec, uint64_t numel, uint64_t co
 
 uint64_t payload_nbytes(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
   check_spec(codec, numel);
+  if (rice::is_rice(codec)) return rice_payload_nbytes(codec, numel);
   if (numel == 0) return 0;
   if (!is_sparse(codec.id)) return cpu::dense_layout(codec, dtype, numel).payload_size;
   return sparse_payload_nbytes(codec, dtype, numel, num_values(codec, numel));
 }
 
 uint64_t payload_bound(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
+  if (rice::is_rice(codec) && !rice::is_sized(codec)) {
+    check_rice(codec, numel);
+    return 4 * rice::bound_words(codec, numel);
+  }
   uint64_t max_nbytes = payload_nbytes(codec, dtype, numel);
   if (is_fixed_size(codec.id) || numel == 0) return max_nbytes;
   // dgc sends between k and 2 k values, and threshold any number.

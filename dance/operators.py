@@ -46,8 +46,8 @@ def _parse_codec(text: str) -> Codec:
     parsed_codec = codec(text)
     if not parsed_codec.fixed_size:
         raise ValueError(
-            f"torch.ops.dance: the size of a {parsed_codec.name} packet is not known in advance; use topk, "
-            "or dance.encode outside the compiled part"
+            f"torch.ops.dance: the size of a {parsed_codec.name} packet is not known in advance; use topk "
+            "or rice:bits=4, or dance.encode outside the compiled part"
         )
     return parsed_codec
 

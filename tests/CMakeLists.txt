@@ -13,7 +13,7 @@ include(${root}/cmake/cpu_targets.cmake)
 find_package(Threads REQUIRED)
 
 file(GLOB core CONFIGURE_DEPENDS ${root}/csrc/*.cpp ${root}/csrc/base/*.cpp ${root}/csrc/cpu/*.cpp ${root}/csrc/header/*.cpp
-     ${root}/csrc/patches/*.cpp ${root}/csrc/images/*.cpp)
+     ${root}/csrc/patches/*.cpp ${root}/csrc/images/*.cpp ${root}/csrc/cpu/rice/*.cpp)
 list(FILTER core EXCLUDE REGEX "kernels\\.cpp$|/dispatch\\.cpp$")
 add_library(core STATIC ${core} ${root}/cuda/stub.cpp)
 target_include_directories(core PUBLIC ${root}/csrc ${root})

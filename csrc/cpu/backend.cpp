@@ -5,11 +5,13 @@
 #include "cpu/dense.h"
 #include "cpu/dispatch.h"
 #include "cpu/parallel.h"
+#include "cpu/rice/arrays.h"
 #include "cpu/sparse.h"
 
 namespace dance::cpu {
 
 EncodeResult encode(const EncodeRequest& request) {
+  if (rice::is_rice(request.codec)) return rice::encode(request);
   if (is_sparse(request.codec.id)) return encode_sparse(request);
   return {encode_dense(dense_layout(request.codec, request.dtype, request.numel), request.operation, request.x,
                        request.dtype, request.state, request.state_dtype, request.numel, request.seed, request.payload),
@@ -17,6 +19,7 @@ EncodeResult encode(const EncodeRequest& request) {
 }
 
 void decode(const DecodeRequest& request) {
+  if (rice::is_rice(request.codec)) return rice::decode(request);
   if (is_sparse(request.codec.id)) return decode_sparse(request);
   decode_dense(dense_layout(request.codec, request.dtype, request.numel), request.payload, request.seed, request.out,
                request.out_dtype, request.numel, request.add, request.weight);

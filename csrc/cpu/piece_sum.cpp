@@ -8,6 +8,7 @@
 #include "cpu/buffer.h"
 #include "cpu/cache_line.h"
 #include "cpu/parallel.h"
+#include "cpu/rice/arrays.h"
 
 namespace dance::cpu {
 namespace {
@@ -51,12 +52,15 @@ PieceSum::PieceSum(const ReduceRequest& request, uint32_t target_block)
       terms_.push_back({&packet, std::nullopt, {nullptr, nullptr, num_values(packet.codec, numel_)}});
       num_entries_ += terms_.back().entries.count;
       has_sparse_packets = true;
+    } else if (rice::is_rice(packet.codec)) {
+      terms_.push_back({&packet, std::nullopt, {}});
+      common_block = std::lcm(common_block, uint64_t{rice::kChunk});
     } else {
       const DenseLayout layout = dense_layout(packet.codec, packet.dtype, numel_);
       terms_.push_back({&packet, layout, {}});
       common_block = std::lcm(common_block, uint64_t{layout.block});
-      if (common_block > kLargestPiece) return;
     }
+    if (common_block > kLargestPiece) return;
   }
   if (2 * num_entries_ > numel_) return;
   piece_ = common_block < kPiece ? kPiece / common_block * common_block : common_block;
@@ -100,7 +104,7 @@ void PieceSum::read_sparse_packets() {
   uint32_t* indices = lists.indices.reserve(2 * num_entries_);
   float* values = lists.values.reserve(2 * num_entries_);
   for (Term& term : terms_) {
-    if (term.layout) continue;
+    if (!is_sparse(term.packet->codec.id)) continue;
     term.entries.indices = indices;
     term.entries.values = values;
     read_entries(*term.packet, weight_, term.entries);
@@ -129,6 +133,15 @@ void PieceSum::compute(uint32_t part, uint64_t begin, uint64_t n, float* out, bo
   for (size_t t = 0; t < terms_.size(); ++t) {
     const Term& term = terms_[t];
     const bool add = t > 0;
+    if (rice::is_rice(term.packet->codec)) {
+      DecodeRequest piece = *term.packet;
+      piece.out = out;
+      piece.out_dtype = Dtype::float32;
+      piece.add = add;
+      piece.weight = weight_;
+      rice::decode_chunks(piece, begin / rice::kChunk, rice::count_chunks(begin + n));
+      continue;
+    }
     if (!term.layout) {
       if (!add) clear_piece(out, n);
       add_entries(term.entries, cursors_[part * terms_.size() + t], begin, n, add, out);
@@ -145,7 +158,7 @@ void PieceSum::compute(uint32_t part, uint64_t begin, uint64_t n, float* out, bo
 
 // The entries of each piece are added into zeros, and marked in a bitmap, which then gives them in order.
 std::optional<Entries> PieceSum::merge() const {
-  const auto is_dense = [](const Term& term) { return term.layout.has_value(); };
+  const auto is_dense = [](const Term& term) { return !is_sparse(term.packet->codec.id); };
   if (kMergeSparsity * num_entries_ > numel_ || std::any_of(terms_.begin(), terms_.end(), is_dense)) {
     return std::nullopt;
   }

@@ -38,7 +38,7 @@ class PieceSum {
   struct Term {
     const DecodeRequest* packet;
     std::optional<DenseLayout> layout;  // of a dense packet
-    Entries entries;                    // of a sparse one
+    Entries entries;                    // of a sparse one; a packet of `rice` has neither
   };
 
   void choose_kernel();

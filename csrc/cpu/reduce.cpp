@@ -8,6 +8,7 @@
 #include "cpu/buffer.h"
 #include "cpu/parallel.h"
 #include "cpu/piece_sum.h"
+#include "cpu/rice/arrays.h"
 
 namespace dance::cpu {
 namespace {
@@ -135,10 +136,26 @@ EncodeResult encode_sparse_sum(const ReduceRequest& request) {
   return encode_sparse(target);
 }
 
+// With `bits` the sum is read several times, and so it is kept whole.
+EncodeResult encode_rice_sum(const ReduceRequest& request) {
+  EncodeRequest target = *request.encode_into;
+  target.dtype = Dtype::float32;
+  PieceSum sum(request, rice::kChunk);
+  if (!rice::is_sized(target.codec) && sum.piece() == rice::kChunk) {
+    return rice::encode(target, [&](uint32_t part, uint64_t begin, uint32_t n, float* values) {
+      sum.compute(part, begin, n, values, /*is_array=*/false);
+    });
+  }
+  const WholeSum whole(request, sum);
+  target.x = whole.data();
+  return rice::encode(target);
+}
+
 }  // namespace
 
 EncodeResult reduce(const ReduceRequest& request) {
   if (request.encode_into != nullptr) {
+    if (rice::is_rice(request.encode_into->codec)) return encode_rice_sum(request);
     return is_sparse(request.encode_into->codec.id) ? encode_sparse_sum(request) : encode_dense_sum(request);
   }
   PieceSum sum(request, /*target_block=*/1);

@@ -6,6 +6,7 @@
 
 #include "base/error.h"
 #include "codecs/list.h"
+#include "codecs/rice.h"
 #include "header/crc32c.h"
 #include "patches/format.h"
 
@@ -106,7 +107,7 @@ Header parse_header(const uint8_t* data, std::size_t size) {
                    std::to_string(kHeaderVersion));
   Header header;
   header.codec.id = data[kCodec];
-  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId) {
+  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId && header.codec.id != rice::kId) {
     refuse_unknown("codec " + std::to_string(header.codec.id) + " is unknown to this build");
   }
   if (data[kDtype] >= kNumDtypes) refuse_unknown("dtype " + std::to_string(data[kDtype]) + " is unknown");

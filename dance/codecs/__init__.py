@@ -1,6 +1,6 @@
 """Codecs: frozen, hashable values with a string form such as ``int8:block=256``.
 
-    base, dense, sparse, lossless          the base class, and the codecs
+    base, dense, sparse, rice, lossless    the base class, and the codecs
     packet, header                         one encoded array, and its 64-byte header
     coding, checks                         the public operations, and the checks of their arguments
     encoding, decoding, reducing, mixing   one operation each
@@ -37,6 +37,7 @@ from dance.codecs.base import Codec, Layout, parse
 from dance.codecs.dense import *  # noqa: F403
 from dance.codecs.dense import DENSE
 from dance.codecs.lossless import Lossless
+from dance.codecs.rice import Rice
 from dance.codecs.sparse import *  # noqa: F403
 from dance.codecs.sparse import SPARSE
 from dance.errors import FrameError
@@ -45,6 +46,7 @@ __all__ = [
     "Codec",
     "Layout",
     "Lossless",
+    "Rice",
     "codec",
 ]
 __all__ += dense.__all__
@@ -52,7 +54,7 @@ __all__ += sparse.__all__
 
 Like: TypeAlias = "Codec | str"  # every codec argument takes the value or its text
 
-CODECS: tuple[type[Codec], ...] = (*DENSE, *SPARSE)  # those of csrc/codecs/list.h: all but Lossless
+CODECS: tuple[type[Codec], ...] = (*DENSE, *SPARSE, Rice)  # those of csrc/codec_api.h: all but Lossless
 _ALL: tuple[type[Codec], ...] = (*CODECS, Lossless)
 _BY_NAME: dict[str, type[Codec]] = {codec_class.name: codec_class for codec_class in _ALL}
 _BY_ID: dict[int, type[Codec]] = {codec_class.id: codec_class for codec_class in _ALL}

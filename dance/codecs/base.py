@@ -12,6 +12,8 @@ from difflib import get_close_matches
 from operator import index
 from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
 
+import numpy as np
+
 from dance.codecs import _native
 
 HEADER_NBYTES = 64
@@ -249,6 +251,11 @@ def _parse_value(text: str, option: Field[Any], value: str) -> int | float | str
         expected = "an integer" if option.type == "int" else "a number"
         raise ValueError(f"codec {text!r}: expected {expected} for {option.name}, got {value!r}") from None
     return value
+
+
+def shorten_float32(argument: float) -> float:
+    """Returns the shortest number that rounds to this float32, which is what a user wrote."""
+    return float(str(np.float32(argument)))
 
 
 def check_integer(codec_name: str, option: str, value: object, bounds: tuple[int, int]) -> None:

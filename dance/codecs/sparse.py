@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, ClassVar, TypeVar
 import numpy as np
 
 from dance.codecs import _native
-from dance.codecs.base import Codec, check_choice, check_integer, parse
+from dance.codecs.base import Codec, check_choice, check_integer, parse, shorten_float32
 from dance.codecs.dense import DENSE, Uncompressed
 
 __all__ = ["Dgc", "RandK", "Sparse", "Threshold", "TopK"]  # SPARSE and their base, for `dance.codecs`
@@ -217,7 +217,7 @@ class Threshold(Sparse):
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> Threshold:
-        return cls(value=_shorten_float32(spec.argument), values=_read_values_codec(spec))
+        return cls(value=shorten_float32(spec.argument), values=_read_values_codec(spec))
 
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
         """Returns whether a header's ``spec`` is of this codec, with any number of values."""
@@ -263,7 +263,7 @@ class Dgc(Sparse):
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> Dgc:
-        return cls(ratio=_shorten_float32(spec.argument), values=_read_values_codec(spec))
+        return cls(ratio=shorten_float32(spec.argument), values=_read_values_codec(spec))
 
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
         """Returns whether a header's ``spec`` is of this codec, with k to 2 k values."""
@@ -296,11 +296,6 @@ def _ratio_from_count(count: int, numel: int) -> float:
     while math.ceil(ratio * numel) > count:  # at most a few steps: the rounding of one division
         ratio = math.nextafter(ratio, 0.0)
     return ratio
-
-
-def _shorten_float32(argument: float) -> float:
-    """Returns the shortest number that rounds to this float32, which is what a user wrote."""
-    return float(str(np.float32(argument)))
 
 
 def _read_values_codec(spec: _native.Spec) -> Codec:

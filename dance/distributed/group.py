@@ -171,7 +171,7 @@ class GroupState:
         if unsized:
             raise ValueError(
                 f"{unsized[0]}: its size varies, and a group without gloo moves bytes of known size only; "
-                "take a codec of fixed size such as topk or bf16, or call "
+                "take a codec of fixed size such as rice:bits=4, topk or bf16, or call "
                 "init_process_group('cpu:gloo,cuda:nccl')"
             )
         return Backend(device if on_gpu else _CPU, is_gloo=False)

@@ -120,7 +120,8 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
     contraction = codec.contraction
     if contraction is None:
         raise ValueError(
-            f"{codec}: gossip needs a codec of known contraction; use a smaller block or another codec"
+            f"{codec}: gossip needs a codec of known contraction; use a smaller block or another codec, "
+            "such as rice with an error below 1"
         )
     if topology is not None and topology.num_nodes > 1 and topology.spectral_gap() == 0.0:
         raise ValueError(

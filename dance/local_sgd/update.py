@@ -17,8 +17,9 @@ from typing import Any
 
 import torch
 
-from dance.codecs import Codec, Lossless
+from dance.codecs import Codec
 from dance.codecs.arrays import kind_of
+from dance.codecs.dense import DENSE
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
@@ -90,7 +91,7 @@ class Update:
 
         Fused passes need not fit in the cache, and each segment costs a millisecond of Python and gloo.
         """
-        is_fused = not isinstance(codec, SPARSE) and self.is_float32(spans)
+        is_fused = isinstance(codec, DENSE) and self.is_float32(spans)
         if is_fused and numel < GPU_SPAN_NUMEL and count_elements(spans) >= 2 * numel * _MIN_SEGMENTS:
             numel *= 2
         return split_spans(spans, numel)
@@ -250,7 +251,7 @@ class Segment(EncodeBuffer):
 
     def _can_fuse(self) -> bool:
         """Returns whether the CPU's kernels can subtract and encode, or add and apply, in one pass."""
-        if isinstance(self.codec, (*SPARSE, Lossless)) or self._folds_errors or self._velocities is not None:
+        if not isinstance(self.codec, DENSE) or self._folds_errors or self._velocities is not None:
             return False
         if self._residuals is not None and not self._residuals.is_flat_cpu_float32():
             return False

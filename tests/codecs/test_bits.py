@@ -58,6 +58,8 @@ def threads_of(task: Task) -> tuple[int, int]:
         return 1, 1
     if isinstance(task, reductions.Reduction):
         return 1 + len(task.codecs), 1000
+    if task.codec.startswith("rice:bits"):  # a loop for each trial
+        return 5, 17
     return (3, 1000) if "ratio=" in task.codec or "value=" in task.codec else (4, 4)
 
 

@@ -250,7 +250,7 @@ def test_flags() -> None:
         entry = native[kind.name]
         assert entry["sparse"] == (kind in codecs.SPARSE)
         for c in map(dance.codec, kind.examples):
-            assert c.fixed_size == entry["fixed_size"]
+            assert c.fixed_size == (entry["fixed_size"] or (c.name == "rice" and c.bits is not None))
             assert c.stochastic or not entry["seeded"]
             assert not c.unbiased or c.stochastic or c.name == "none"
             assert c.bounded or c.contraction is None

@@ -33,7 +33,7 @@ def test_bad_values_leave_their_state_and_the_rest_goes_on(
     zeroed = before.copy()
     p = run(x, zeroed, codec, nonfinite="zero")
     bad = np.zeros(150, bool)
-    if isinstance(codec, codecs.Eden):  # one block of 1,024
+    if isinstance(codec, (codecs.Eden, codecs.Rice)):  # one block of 1,024 or 4,096
         bad[:] = True
     elif codec.name not in PLAIN and not isinstance(codec, codecs.SPARSE):
         bad[32:64] = bad[128:] = True

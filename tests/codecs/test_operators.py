@@ -174,7 +174,9 @@ def test_packets_of_varying_size_are_refused(text: str) -> None:
         lambda: OPS.reduce([torch.zeros(8, dtype=torch.uint8)], text, [300]),
         lambda: OPS.reduce_encode([OPS.encode(wave(), "int8")], "int8", [300], text),
     ):
-        with pytest.raises(ValueError, match=r"not known in advance; use topk, or dance\.encode outside"):
+        with pytest.raises(
+            ValueError, match=r"not known in advance; use topk or rice:bits=4, or dance\.encode"
+        ):
             call()
 
 

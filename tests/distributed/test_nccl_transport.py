@@ -76,6 +76,8 @@ def _both_ways(rank: int, world: int) -> None:
         dist.all_reduce(owed)
         assert torch.allclose(x + owed, total, atol=1e-4)
     # What is refused changes nothing.
+    with pytest.raises(ValueError, match=r"its size varies.*such as rice:bits=4"):
+        dd.all_reduce(torch.ones(NUMEL), codec="rice:error=0.01", min_bytes=0)
     feedback = dance.ErrorFeedback("dgc:ratio=0.1")
     options: dict[str, Any] = {"feedback": feedback, "key": "w"}
     for call in (dd.all_reduce, partial(dd.broadcast, src=0)):

@@ -28,6 +28,7 @@ def entries() -> list[dict[str, Any]]:
         ),
         *(_of_payload(*case, "payload") for case in (*_dense_payloads(), *_sparse_payloads())),
         *(_of_payload(*case, "codes") for case in _codes()),
+        *(_of_payload(*case) for case in _rice_payloads()),
     ]
 
 
@@ -151,6 +152,14 @@ def _parameters() -> Iterator[tuple[str, bytes, str]]:
             {"scope": 64},
         ),
         "eden:bits=2": ({"block": 512}, {"mode": 4}, *stray),
+        "rice:error=0.01": (
+            *({"argument": _bits(value)} for value in (0.0, 0.0009, 4.1, -0.5, np.nan)),
+            *({"count": count} for count in (0, 1000)),
+            {"block": 64},
+            {"mode": 4},
+            *stray[:3],
+        ),
+        "rice:bits=3": (*({"argument": _bits(value)} for value in (0.2, 4.0, 11.5)), {"count": 15}),
     }
     for codec, changes in wrong.items():
         packet = _packet(codec)
@@ -342,3 +351,37 @@ def _codes() -> Iterator[tuple[str, Packet, bytes, str]]:
         yield f"{codec} {dtype} not finite {code.hex()}", packet, payload, "NaN or infinite"
     packet = _packet("int16:block=32")
     yield "int16:block=32 code -32768", packet, _put(packet.payload, 4, b"\0\x80"), "code"
+
+
+def _rice_payloads() -> Iterator[tuple[str, Packet, bytes, str, str]]:
+    """One chunk of two blocks: its end is word 0, its step word 1, its centre word 2 and its kinds word 3."""
+    packet = _packet("rice:error=0.1")
+    payload, end = packet.payload, packet.count - 1
+    words = {
+        "an end beyond the payload": (0, end + 1),
+        "an end before the kinds": (0, 2),
+        "an end before the payload's": (0, end - 1),
+        "step 0": (1, 0),
+        "step negative": (1, _bits(-1.0)),
+        "step infinite": (1, _bits(np.inf)),
+        "a centre of 17 bits": (2, 1 << 16),
+    }
+    for name, (index, word) in words.items():
+        yield (
+            f"rice with {name}",
+            packet,
+            _put(payload, 4 * index, struct.pack("<I", word)),
+            "chunk 0",
+            "payload",
+        )
+    codes = {
+        "the kind of a third block": _flip(payload, 96 + 8),
+        "more planes than bytes": _put(payload, 12, b"\xff"),
+        "too few planes": _put(payload, 12, b"\x00"),
+        "a quotient without end": _put(payload, -8, b"\xff" * 8),
+        "a bit after the last quotient": _flip(payload, 8 * len(payload) - 1),
+    }
+    for name, wrong in codes.items():
+        yield f"rice with {name}", packet, wrong, "codes", "codes"
+    packet = _packet("rice:bits=11", numel=3)
+    yield "rice with padding", packet, _put(packet.payload, -1, b"\1"), "padding", "payload"

@@ -77,6 +77,12 @@ def inputs() -> dict[str, np.ndarray]:
     return {name: x.astype(np.float32) for name, x in found.items()}
 
 
+def fading_wave() -> np.ndarray:
+    """Blocks of `rice` of every kind, and a second chunk that lies far from zero."""
+    fading = np.ldexp(np.resize(bad_packets.WAVE, 4096), -(np.arange(4096) // 64 % 16))
+    return np.concatenate([fading, bad_packets.WAVE + 9]).astype(np.float32)
+
+
 def good() -> list[dict[str, Any]]:
     """Every codec on every input; ``input`` and ``decoded`` are little-endian elements of ``dtype``."""
     entries = []
@@ -86,8 +92,12 @@ def good() -> list[dict[str, Any]]:
     chosen += [("ternary:block=32", "float32"), ("ternary:block=50", "bfloat16")]
     chosen += [(f"eden:bits={bits}", "float32") for bits in (1, 2, 3, 4)] + [("eden:bits=2", "float16")]
     chosen += [("int16:block=32", "float32"), ("int16:block=50", "bfloat16")]
+    chosen += [("rice:error=0.001", "float32"), ("rice:error=0.9,rounding=stochastic", "bfloat16")]
+    chosen += [("rice:bits=5.5", "float16"), ("rice:bits=1.25,rounding=stochastic", "float32")]
     for number, (codec, dtype) in enumerate(chosen):
         long = {"long": np.resize(bad_packets.WAVE, 1100)} if codec.startswith("eden") else {}
+        if codec.startswith("rice") and dtype == "bfloat16":
+            long = {"long": fading_wave()}
         for name, x in {**inputs(), **long}.items():
             with np.errstate(over="ignore"):  # infinity becomes one of 16 bits
                 raw = reference.store(x, dtype)

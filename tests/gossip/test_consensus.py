@@ -121,6 +121,22 @@ def test_the_kernels_follow_the_recursion_down_to_1e_12(text: str, step_size: fl
     run.assert_copies_equal()
 
 
+@pytest.mark.parametrize("text", ["rice:error=0.3", "rice:error=0.5,rounding=stochastic", "rice:bits=4"])
+def test_rice_agrees_on_the_mean_with_the_default_step_size(text: str) -> None:
+    x = start()
+    run = Kernels(x, RING, codec=text)
+    for _ in range(150):
+        run.round()
+    assert disagreement(run.x) < 1e-3 * disagreement(x)
+    assert run.drift(x) <= 1e-6
+    run.assert_copies_equal()
+
+
+def test_rice_without_a_contraction_is_refused_with_a_remedy() -> None:
+    with pytest.raises(ValueError, match="rice with an error below 1"):
+        default_step_size("rice:bits=2", RING)
+
+
 @pytest.mark.parametrize("text", COMPRESS)
 def test_at_theorys_step_size_every_codec_obeys_its_bound(text: str) -> None:
     step_size = theory_step_size(text, RING)

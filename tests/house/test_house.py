@@ -84,7 +84,9 @@ def test_includes_point_one_way(path: Path) -> None:
 
 
 def test_what_is_compiled_per_target_includes_no_containers_and_no_other_room() -> None:
-    todo = {ROOT / "csrc" / "cpu" / name for name in ("kernels.cpp", "select_kernels.cpp")}
+    todo = {
+        ROOT / "csrc" / "cpu" / name for name in ("kernels.cpp", "select_kernels.cpp", "rice/kernels.cpp")
+    }
     rooms = ("patches", "lowrank", "images", "messages", "networks")
     todo |= {ROOT / "csrc" / room / "kernels.cpp" for room in rooms}
     seen: set[Path] = set()
@@ -115,7 +117,7 @@ def test_objects_of_cpu_targets_have_no_weak_symbols() -> None:
     if build is None:
         pytest.skip("no build directory with objects: set DANCE_BUILD_DIR or make an editable install")
     objects = sorted(path for path in build.rglob("*kernels.cpp.o") if "dance_cpu_" in str(path))
-    assert len(objects) == 6 * len(_native.info()["cpu_targets"])  # the sources in cmake/cpu_targets.cmake
+    assert len(objects) == 7 * len(_native.info()["cpu_targets"])  # the sources in cmake/cpu_targets.cmake
     for path in objects:
         listing = subprocess.run(["nm", str(path)], capture_output=True, text=True, check=True).stdout
         symbols = [line.split(maxsplit=2)[-2:] for line in listing.splitlines()]

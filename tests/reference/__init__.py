@@ -6,6 +6,7 @@ joins by an entry in `CODECS`: a class that has what `dense.Dense` or `sparse.Sp
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from reference import check
@@ -27,6 +28,7 @@ from reference.operations import (
     reduce,
     reduce_encode,
 )
+from reference.rice import Rice
 from reference.selectors import Dgc, RandK, Threshold, TopK
 from reference.sign import Sign
 from reference.ternary import Ternary
@@ -81,10 +83,11 @@ CODECS: dict[str, type[Any]] = {
         Dgc,
         Eden,
         Int16,
+        Rice,
     )
 }
 IDS: dict[str, int] = {name: kind.id for name, kind in CODECS.items()}
-_OPTIONS = {"bits": int, "block": int, "levels": int, "ratio": float, "value": float}
+_OPTIONS = {"bits": json.loads, "block": int, "error": float, "levels": int, "ratio": float, "value": float}
 
 
 def codec(text: str) -> Any:

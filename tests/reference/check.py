@@ -14,6 +14,7 @@ from reference.floats import DTYPES, FLT_MIN, f32, finite
 from reference.frame import Parameters, crc32c
 from reference.mx import Mx
 from reference.packing import pack, unpack, words_to_bits
+from reference.rice import Rice
 from reference.selectors import Scoped
 from reference.sparse import Sparse
 
@@ -36,6 +37,8 @@ def verdict(data: bytes, codecs: dict[str, type[Any]]) -> str:
         c = kinds[number].of(parameters, kinds)
         if isinstance(c, Sparse):
             expected = _check_count(c, parameters, numel) or c.nbytes(numel, DTYPES[dtype], parameters.count)
+        elif isinstance(c, Rice):
+            expected = c.nbytes(numel, DTYPES[dtype], parameters.count)
         else:
             expected = c.nbytes(numel, DTYPES[dtype])
         same = c.parameters(numel, parameters.count) == parameters
@@ -62,6 +65,8 @@ def _payload(c: Any, payload: bytes, numel: int, dtype: str, count: int) -> str:
         if c.sends_indices and not _indices(c, payload[:at], numel, count):
             return "payload"
         return _payload(c.values, payload[at:], c.total(numel, count), dtype, 0)
+    if isinstance(c, Rice):
+        return c.verdict(payload, numel)
     if isinstance(c, Elementwise):
         return "" if finite(c.decode(payload, numel, dtype)).all() else "codes"
     return _blocked(c, payload, numel)

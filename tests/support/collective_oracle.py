@@ -53,9 +53,9 @@ def chunks(text: str, span: tuple[int, int], rules: Rules) -> list[tuple[int, in
 def is_two_shot(text: str, numel: int, world: int, dtype: str, rules: Rules) -> bool:
     if world <= 2 or text.partition(":")[0] in SPARSE or not numel:
         return False
-    zeros = reference.store(np.zeros(numel, np.float32), dtype)
-    payload = reference.encode(reference.codec(text), zeros, dtype=dtype).payload
-    return HEADER + len(payload) > rules.one_shot_nbytes
+    codec = reference.codec(text)
+    most_nbytes = 4 * codec.most_words(numel) if codec.name == "rice" else codec.nbytes(numel, dtype)
+    return HEADER + most_nbytes > rules.one_shot_nbytes
 
 
 def smaller(text: str, world: int) -> str:

@@ -38,7 +38,7 @@ def sparse_texts() -> Iterator[str]:
     """Selectors with values as they are, then with every dense codec."""
     from dance import codecs
 
-    dense = [example for kind in codecs.CODECS if not sparse(kind) for example in kind.examples]
+    dense = [example for kind in codecs.DENSE for example in kind.examples]
     for kind in codecs.CODECS:
         if not sparse(kind):
             continue
