@@ -5,6 +5,7 @@ flags, parsing, help, completion       a command's flags, which come from its da
 fit, sample, learn, clearing           `dance fit`, and the commands that use its run
 data, sites                            `dance data`; `dance invite` and `dance join`
 measuring, bench, roofline, codecs     `dance info`, `dance bench` with its baseline, and `dance codecs`
+tensor_files, codecs_plot              their flags --data and --plot
 calibrate, calibrate_gan               `dance calibrate`, for codecs and for a GAN's recipes
 gans, run_summary, evaluate, by_hand   `dance train`, its last lines, and the commands around it
 run, patches                           `dance run`; `dance diff` and `dance patch`

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import argparse
-import pickle
 import timeit
-import zipfile
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,19 +15,17 @@ from rich.box import MARKDOWN
 import dance
 from dance.base.write_text import format_rows
 from dance.cli.bench import codec_of, default_codecs
-from dance.codecs import Codec, _native
-from dance.codecs.arrays.bfloat16 import BITS, bits_of, to_float32
+from dance.cli.tensor_files import as_float32, read_floats
+from dance.codecs import Codec, Rice, _native
+from dance.codecs.arrays.bfloat16 import BITS
 from dance.codecs.speed import measure_speed
-from dance.errors import needed_by
-
-Vector = NDArray[np.float32]
 
 _YOURS = "your data"
-_SAVE_TENSORS = "save only tensors, as torch.save(model.state_dict(), path) does"
 _NUMEL = 1 << 20
 _SPEED_NUMEL = 1 << 22  # 16 MiB: beyond most caches
 # Relative error from which training loses accuracy without error feedback, as a rule of thumb.
 _COARSE = 0.05
+_CURVE_ERRORS = (0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.4, 0.6, 0.8, 1.0)  # of `rice` in the plot
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,37 +39,48 @@ class CodecsConfig:
     """Codecs, for example int8 eden:bits=2 topk:ratio=0.001; none given: every codec."""
     speed: bool = True
     """Measure speeds, which takes most of the time."""
+    plot: Path | None = None
+    """Also draw error by bits into this file (.png, .svg or .pdf), with rice as a curve; needs matplotlib."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """A codec: bits per element, ||decoded - x|| / ||x|| by data, whether it needs feedback, and speeds.
+    """A codec: bits per element and ||decoded - x|| / ||x|| by data, whether it needs feedback, and speeds.
 
     Speeds are 1e9 bytes of float32 per second: encode, encode with feedback, decode and add.
     """
 
     codec: str
-    bits: float
+    bits: Mapping[str, float]
     errors: Mapping[str, float]
     needs_feedback: bool
     speeds: tuple[float, ...] = ()
-    your_bits: float | None = None
 
 
-def compare(config: CodecsConfig, say: Callable[[str], None] = lambda _: None) -> list[Row]:
-    """Returns a row for each codec, sorted by decreasing bits per element; `say` is told what was read."""
-    codecs = [codec_of(text, "codecs") for text in config.codec or _every_codec()]
+def make_data(paths: Sequence[Path], say: Callable[[str], None] = lambda _: None) -> dict[str, NDArray[Any]]:
+    """Returns random vectors and that of the files, by the titles of their columns; `say` gets notes."""
     data = {
         "normal": np.random.default_rng(1).standard_normal(_NUMEL, dtype=np.float32),
         # Student's t: 3 is the smallest integer number of degrees of freedom with a finite variance.
         "heavy-tailed": np.random.default_rng(2).standard_t(3, _NUMEL).astype(np.float32),
     }
-    if config.data:
-        x = read_floats(config.data, say)
+    if paths:
+        x = read_floats(paths, say)
         data[_YOURS] = x
         say(f"Your data has {x.size:,} elements, encoded from {'bfloat16' if x.dtype == BITS else x.dtype}.")
+    return data
+
+
+def compare(config: CodecsConfig, data: Mapping[str, NDArray[Any]]) -> list[Row]:
+    """Returns a row for each codec, sorted by decreasing bits per element."""
+    codecs = [codec_of(text, "codecs") for text in config.codec or _every_codec()]
     rows = [_measure_codec(codec, data, speed=config.speed) for codec in codecs]
-    return sorted(rows, key=lambda row: -row.bits)
+    return sorted(rows, key=lambda row: -row.bits["normal"])
+
+
+def trace_rice(data: Mapping[str, NDArray[Any]]) -> list[Row]:
+    """Returns rows of `rice` from fine to coarse."""
+    return [_measure_codec(Rice(error=error), data, speed=False) for error in _CURVE_ERRORS]
 
 
 def _every_codec() -> list[str]:
@@ -89,17 +94,16 @@ def _measure_codec(codec: Codec, data: Mapping[str, NDArray[Any]], *, speed: boo
         bits[name], errors[name] = _measure_bits_and_error(codec, x)
     return Row(
         codec=str(codec),
-        bits=bits["normal"],
+        bits=bits,
         errors=errors,
         needs_feedback=errors["normal"] > _COARSE and not codec.unbiased,
         speeds=_measure_speeds(codec) if speed else (),
-        your_bits=bits.get(_YOURS),
     )
 
 
 def _measure_bits_and_error(codec: Codec, x: NDArray[Any]) -> tuple[float, float]:
     packet = dance.encode(x, codec, nonfinite="zero")
-    original = _as_float32(x)
+    original = as_float32(x)
     decoded = dance.decode(packet, out=np.empty_like(original))
     error_norm = float(np.linalg.norm((decoded - original).astype(np.float64)))
     norm = float(np.linalg.norm(original.astype(np.float64)))
@@ -123,11 +127,11 @@ def table(rows: Sequence[Row]) -> str:
 
 def _format_cells(row: Row) -> dict[str, str]:
     """Returns the texts of a row by the titles of their columns."""
-    cells = {"codec": f"`{row.codec}`", "bits": f"{row.bits:.2f}"}
+    cells = {"codec": f"`{row.codec}`", "bits": f"{row.bits['normal']:.2f}"}
     for name, error in row.errors.items():
         cells[name] = _format_error(error)
-    if row.your_bits is not None:
-        cells["your bits"] = f"{row.your_bits:.2f}"
+    if _YOURS in row.bits:
+        cells["your bits"] = f"{row.bits[_YOURS]:.2f}"
     cells["feedback"] = "yes" if row.needs_feedback else ""
     for title, speed in zip(("encode", "+ feedback", "decode"), row.speeds, strict=False):
         cells[title] = f"{speed:.1f}" if speed else ""
@@ -146,105 +150,3 @@ def _format_error(error: float) -> str:
     if error == 0.0:
         return "0"
     return f"{error:.3f}" if error >= 1e-3 else f"{error:.0e}"
-
-
-# ------------------------------------------------------------------------------------- a user's tensors
-
-
-def read_floats(paths: Sequence[Path], say: Callable[[str], None] = lambda _: None) -> NDArray[Any]:
-    """Returns the floats of all tensors in the files as one vector; ValueError if there are none.
-
-    It is float32, unless all have the same dtype of 16 bits. Scalars, such as Adam's steps, are left out.
-    """
-    vectors = []
-    for path in paths:
-        for array in _load_arrays(path, say):
-            is_float = array.dtype.kind == "f" or array.dtype == BITS
-            if is_float and array.ndim > 0 and array.size > 0:
-                vectors.append(np.ravel(array))
-    if not vectors:
-        names = ", ".join(map(str, paths))
-        raise ValueError(f"codecs: --data: no floating-point numbers in {names}; {_SAVE_TENSORS}")
-    dtypes = {vector.dtype for vector in vectors}
-    if len(dtypes) > 1 or vectors[0].itemsize != 2:
-        vectors = [_as_float32(vector) for vector in vectors]
-    joined = np.concatenate(vectors)
-    if not np.isfinite(_as_float32(joined)).all():
-        raise ValueError("codecs: --data: the tensors hold NaN or infinity; leave those steps out")
-    return joined
-
-
-def _as_float32(x: NDArray[Any]) -> Vector:
-    return np.asarray(to_float32(x) if x.dtype == BITS else x, np.float32)
-
-
-def _load_arrays(path: Path, say: Callable[[str], None]) -> list[NDArray[Any]]:
-    suffix = path.suffix.lower()
-    try:
-        if suffix in (".npy", ".npz"):
-            loaded = np.load(path, allow_pickle=False)
-            return [loaded] if isinstance(loaded, np.ndarray) else [loaded[name] for name in loaded.files]
-        if suffix in (".pt", ".pth", ".bin", ".ckpt", ".tar"):
-            return list(_find_tensors(_load_checkpoint(path, say)))
-        if suffix == ".safetensors":
-            with needed_by("dance codecs"):
-                from safetensors.torch import load
-            return list(_find_tensors(load(path.read_bytes())))
-    except (OSError, ImportError):
-        raise
-    except Exception as error:  # each library raises its own errors for a file in another format
-        reason = str(error).partition("\n")[0]
-        raise ValueError(f"codecs: --data: {path} cannot be read as {suffix}: {reason}") from None
-    raise ValueError(f"codecs: --data: expected .npy, .npz, .pt, .ckpt or .safetensors, got {path}")
-
-
-class _SkippedObject:
-    """Stands in for a class or function that a checkpoint names, and ignores its data."""
-
-    def __init__(self, *args: object) -> None:
-        pass
-
-    def __setstate__(self, state: object) -> None:
-        pass
-
-
-class _PlainDict:
-    """Stands in for subclasses of dict, because torch's safe loader fills only its own few."""
-
-    def __new__(cls, *args: object) -> Any:
-        return OrderedDict()
-
-
-def _load_checkpoint(path: Path, say: Callable[[str], None]) -> object:
-    """Loads a file of `torch.save` with ``weights_only``. Code that it names is neither imported nor run."""
-    with needed_by("dance codecs"):
-        import torch
-
-    stand_ins: list[Any] = [argparse.Namespace]
-    try:
-        if zipfile.is_zipfile(path):  # torch cannot list the names in its old format
-            skipped_names = []
-            for name in sorted(torch.serialization.get_unsafe_globals_in_checkpoint(path)):
-                if name.endswith((".defaultdict", ".AttributeDict")):  # the latter is Lightning's
-                    stand_ins.append((_PlainDict, name))
-                else:
-                    stand_ins.append((_SkippedObject, name))
-                    skipped_names.append(name)
-            if skipped_names:
-                say(f"Left out of {path}: objects of {', '.join(map(repr, skipped_names))}.")
-        with torch.serialization.safe_globals(stand_ins):
-            return torch.load(path, map_location="cpu", weights_only=True)
-    except pickle.UnpicklingError:  # torch's message advises to turn weights_only off
-        raise ValueError(f"it is no checkpoint that loads without running code; {_SAVE_TENSORS}") from None
-
-
-def _find_tensors(loaded: Any) -> Iterable[NDArray[Any]]:
-    """Yields the floating-point tensors in a tensor, a dict or a list of them, at any depth."""
-    if isinstance(loaded, Mapping):
-        loaded = list(loaded.values())
-    if isinstance(loaded, (list, tuple)):
-        for item in loaded:
-            yield from _find_tensors(item)
-    elif hasattr(loaded, "is_floating_point") and loaded.is_floating_point():
-        x = loaded.detach() if loaded.itemsize == 2 else loaded.detach().float()
-        yield bits_of(x) if str(x.dtype) == "torch.bfloat16" else x.numpy()

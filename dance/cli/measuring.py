@@ -18,6 +18,7 @@ from dance.base.progress import Progress
 from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.parsing import parse
+from dance.errors import needed_by
 
 if TYPE_CHECKING:
     from dance.cli.bench import BenchConfig, Measurements
@@ -66,7 +67,7 @@ columns (medians over rounds):
   x bare pass  speed relative to the bare pass; near 1, memory is the limit. Above 1 if a sparse codec skips
                most elements. min..max is its range over rounds
   B/elem.      bytes per element on the wire, header included
-  error        ||decoded - x|| / ||x|| on Gaussian data
+  error        ||decoded - x|| / ||x|| on Gaussian data, or on the tensors of --data
   x read       for an encode on the CPU, speed relative to only reading the input, as x.sum() does
 
 A summary follows the tables, with one line for each codec at the largest size.
@@ -75,13 +76,13 @@ On a GPU the calls cycle through arrays of four times its L2 cache, and the outp
 and its clocks (docs/kernels.md). A step of lowrank on the shapes of a Llama follows, for comparison with the
 estimate in docs/lowrank.md.
 
-Below 64Ki elements, Python's call overhead takes most of the time. `dance codecs --data FILE` measures sizes
-and errors on your own tensors.
+Below 64Ki elements, Python's call overhead takes most of the time.
 
 examples:
   dance bench
   dance bench --codec int8 topk:ratio=0.01 --operation encode encode_feedback --numel 64Ki 16Mi
   dance bench --peers --codec int8    # with torch, fbgemm, piquant, bitsandbytes ... if installed
+  dance bench --data gradients.pt     # on your own tensors
   dance bench --ac-gan dcgan stylegan # the kernels of a step of AC-GAN
   dance bench --images                # only the codecs of a GAN's images
   dance bench --device cuda --numel 64Mi --json > bench.json
@@ -161,14 +162,21 @@ columns:
 
 examples:
   dance codecs
-  dance codecs --data gradients.pt
+  dance codecs --data gradients.pt --plot errors.png
   dance codecs --codec int8 eden:bits=2 topk:ratio=0.001 --data step1.npy step2.npy --no-speed"""
     config = parse(codecs.CodecsConfig, "dance codecs", description, arguments)
     notes = ["", "Bits are per element, and the columns of data are relative errors."]
-    rows = codecs.compare(config, notes.append)
+    data = codecs.make_data(config.data, notes.append)
+    rows = codecs.compare(config, data)
     print(codecs.table(rows), *notes, sep="\n")
     if config.speed:
         print(f"Speeds are in GB/s. A copy of an array here: {codecs.copy_gb_s():.1f} GB/s.")
+    if config.plot is not None:
+        with needed_by("dance codecs --plot"):
+            from dance.cli.codecs_plot import draw_errors
+
+        draw_errors(rows, codecs.trace_rice(data)).savefig(config.plot)
+        print(f"The plot is in {config.plot}.")
     return 0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import re
 from collections import defaultdict
 from pathlib import Path
@@ -16,6 +17,7 @@ from dance.cli import codecs
 from dance.cli.codecs import CodecsConfig
 from dance.cli.help import format_help
 from dance.cli.parsing import parse
+from dance.cli.tensor_files import read_floats
 
 torch = pytest.importorskip("torch")
 safetensors = pytest.importorskip("safetensors.torch")
@@ -52,8 +54,10 @@ def test_errors_on_a_users_tensors(kind: str, tmp_path: Path, capsys: pytest.Cap
 def test_sizes_are_those_of_a_users_tensors_in_their_dtype(dtype, tmp_path):
     x = torch.randn(300, 200, generator=torch.Generator().manual_seed(0)).to(dtype).T
     torch.save({"w": x, "step": torch.tensor(1e6)}, path := tmp_path / "weights.pt")
-    rows = {row.codec: row for row in codecs.compare(CodecsConfig(data=(path,), speed=False))}
-    assert rows["lossless"].your_bits == 8 * dance.encode(x.contiguous(), "lossless").nbytes / x.numel()
+    rows = {row.codec: row for row in codecs.compare(CodecsConfig(speed=False), codecs.make_data([path]))}
+    assert (
+        rows["lossless"].bits["your data"] == 8 * dance.encode(x.contiguous(), "lossless").nbytes / x.numel()
+    )
     assert rows["lossless"].errors["your data"] == 0
 
 
@@ -72,17 +76,17 @@ def test_a_checkpoint_gives_its_tensors_without_running_its_code(is_zip: bool, t
     path = tmp_path / "last.ckpt"
     checkpoint = {"state_dict": {"w": torch.from_numpy(SIGNS)}, "args": argparse.Namespace(lr=0.1)}
     torch.save(checkpoint, path, _use_new_zipfile_serialization=is_zip)
-    np.testing.assert_array_equal(codecs.read_floats([path]), SIGNS.ravel())
+    np.testing.assert_array_equal(read_floats([path]), SIGNS.ravel())
 
     checkpoint["more"] = [Settings(), tmp_path, np.float64(0.5), np.arange(3), defaultdict(list, loss=[1.0])]
     torch.save(checkpoint, path, _use_new_zipfile_serialization=is_zip)
     if is_zip:
         notes: list[str] = []
-        np.testing.assert_array_equal(codecs.read_floats([path], notes.append), SIGNS.ravel())
+        np.testing.assert_array_equal(read_floats([path], notes.append), SIGNS.ravel())
         assert "Settings" in notes[0]
     else:
         with pytest.raises(ValueError, match="without running code; save only tensors"):
-            codecs.read_floats([path])
+            read_floats([path])
 
 
 def test_files_without_floats_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -115,7 +119,7 @@ def test_the_page_has_the_figures_that_depend_on_no_machine() -> None:
     def cells(line: str) -> list[str]:
         return re.sub(r"\s*\|\s*", "|", line)[1:-1].split("|")
 
-    table = codecs.table(codecs.compare(CodecsConfig(speed=False))).splitlines()
+    table = codecs.table(codecs.compare(CodecsConfig(speed=False), codecs.make_data([]))).splitlines()
     shown = [cells(line) for line in page.partition("| codec ")[2].splitlines()]
     documented = {line[0]: line[1:5] for line in shown if len(line) == 5}
     for line in table[2:]:
@@ -127,3 +131,30 @@ def test_the_page_has_the_figures_that_depend_on_no_machine() -> None:
 def test_a_flag_that_is_on_by_default_has_both_forms(flag: str) -> None:
     assert parse(CodecsConfig, "dance codecs", "", [flag]).speed == (flag == "--speed")
     assert flag in format_help(CodecsConfig, "dance codecs", "")
+
+
+def test_the_plot_shows_the_bits_and_errors_of_a_users_tensors(tmp_path):
+    from dance.cli.codecs_plot import draw_errors
+
+    data = codecs.make_data([write(tmp_path, ".npy")])
+    rows = codecs.compare(CodecsConfig(codec=("none", "sign", "topk:ratio=0.25"), speed=False), data)
+    axes = draw_errors(rows, codecs.trace_rice(data)).axes[-1]
+    assert axes.get_title() == "your data"
+    curve, topk = axes.lines  # the others are exact
+    bits = 8 * dance.encode(SIGNS, "topk:ratio=0.25").nbytes / SIGNS.size
+    assert topk.get_xydata().tolist() == [pytest.approx([bits, 0.75**0.5], rel=0.01)]
+    assert curve.get_xdata()[0] > curve.get_xdata()[-1]
+
+
+@pytest.mark.parametrize("scale", [0.0, 1.0])
+def test_the_plot_is_written(scale, tmp_path):
+    np.save(tmp_path / "x.npy", scale * SIGNS)
+    plot = tmp_path / "errors.png"
+    assert cli.main(["codecs", "--data", str(tmp_path / "x.npy"), "--plot", str(plot), *FLAGS]) == 0
+    assert plot.read_bytes().startswith(b"\x89PNG")
+
+
+def test_bench_takes_a_users_tensors_at_any_size(tmp_path, capsys):
+    flags = ["--codec=sign", "--operation=encode", "--numel", "1Ki", "64Ki", "--repetitions=1", "--json"]
+    assert cli.main(["bench", "--data", str(write(tmp_path, ".pt")), *flags]) == 0
+    assert [result["relative_error"] for result in json.loads(capsys.readouterr().out)["results"]] == [0, 0]

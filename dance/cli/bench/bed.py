@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 import dance
 from dance.cli.bench.config import STEP, SUMS, Case
@@ -23,15 +24,27 @@ class Bed:
     """The arrays of one size, allocated and touched once, and the calls of every case on them.
 
     Attributes:
-        x: The input.
+        x: The input: Gaussian values, or ``data``, cut or repeated.
         state: The residual or reference that `encode_feedback` and `encode_difference` update.
-        other: A second random array, from which `state` is restored.
+        other: A second array, from which `state` is restored.
         target: The output of decoding, sums and `mix`.
     """
 
-    def __init__(self, machine: Machine, numel: int, dtype: str = "float32", seed: int = 0) -> None:
-        values = np.random.default_rng(seed).standard_normal(numel, dtype=np.float32)
-        other = np.random.default_rng(seed + 1).standard_normal(numel, dtype=np.float32)
+    def __init__(
+        self,
+        machine: Machine,
+        numel: int,
+        dtype: str = "float32",
+        seed: int = 0,
+        *,
+        data: NDArray[np.float32] | None = None,
+    ) -> None:
+        if data is None:
+            values = np.random.default_rng(seed).standard_normal(numel, dtype=np.float32)
+            other = np.random.default_rng(seed + 1).standard_normal(numel, dtype=np.float32)
+        else:
+            values = np.resize(data, numel)
+            other = values / 2  # so that sums and differences have the distribution of the data too
         self.machine = machine
         self.numel = numel
         self.dtype = dtype

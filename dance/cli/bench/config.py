@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Literal
 
 import dance
@@ -33,6 +34,9 @@ class BenchConfig:
     into an array), and mix (of no codec)."""
     numel: tuple[str, ...] = ("64Ki", "1Mi", "16Mi")
     """Sizes in elements; 64Ki, 1Mi and plain numbers are understood."""
+    data: tuple[Path, ...] = ()
+    """Files with your own tensors, as for `dance codecs`, instead of Gaussian values. Their floats are cut or
+    repeated to each size."""
     threads: int = 1
     """CPU threads."""
     device: Literal["cpu", "cuda"] = "cpu"
@@ -89,10 +93,10 @@ def cases(config: BenchConfig) -> list[Case]:
             raise ValueError(f"bench: --{name}: expected at least 1, got {getattr(config, name)}")
     if config.llama and config.device != "cuda":
         raise ValueError(f"bench: --llama: expected a GPU, got --device {config.device}; pass --device cuda")
-    if config.images and (config.names_cases or config.llama or config.ac_gan or config.peers):
+    if config.images and (config.names_cases or config.llama or config.ac_gan or config.peers or config.data):
         raise ValueError(
             "bench: --images chooses its own cases; leave out --codec, --operation, --numel, --llama, "
-            "--ac-gan and --peers. `python -m benchmarks.images.speed` compares JPEG and zfp"
+            "--data, --ac-gan and --peers. `python -m benchmarks.images.speed` compares JPEG and zfp"
         )
     if not config.ac_gan:
         return _list_codec_cases(config)

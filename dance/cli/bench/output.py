@@ -33,6 +33,7 @@ def report(config: BenchConfig, run: Measurements) -> dict[str, Any]:
         "version": info["version"],
         "device": config.device,
         "dtype": config.dtype,
+        "data": [path.name for path in config.data],
         "cpu_target": info["cpu_target"],
         "threads": config.threads,
         "repetitions": config.repetitions,
@@ -80,7 +81,7 @@ def _print_size(config: BenchConfig, run: Measurements, numel: int) -> None:
     if run.peak_gb_s:
         caption += f", of the memory's peak of {run.peak_gb_s:.0f}"
     table = Table(
-        title=f"{sized(numel)} {config.dtype} elements - {device}",
+        title=f"{sized(numel)} {config.dtype} elements{' of your data' if config.data else ''} - {device}",
         title_justify="left",
         caption=caption,
         caption_justify="left",

@@ -16,7 +16,7 @@ class Measurement:
     """Times of a case, or of another library (a peer) on it, in every round; results are medians over rounds.
 
     bytes_moved: bytes per element that the bare pass reads and writes; bytes_per_element counts the packet's
-    header; relative_error is that of Gaussian data, None for all operations but encode.
+    header; relative_error is that of the input, None for all operations but encode.
     """
 
     case: Case

@@ -15,12 +15,16 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 import dance
 from dance.cli.bench import gpu
 from dance.cli.bench.bed import Bed
 from dance.cli.bench.config import STEP, BenchConfig, Case, cases
 from dance.cli.bench.results import Measurement, Measurements
 from dance.cli.roofline import CpuMachine, CudaMachine, Machine, TimedCall
+from dance.cli.tensor_files import as_float32, read_floats
 from dance.codecs import _native
 from dance.errors import UnavailableError
 
@@ -65,6 +69,7 @@ def measure(
     all_cases = cases(config) if chosen is None else list(chosen)
     machine: Machine = CudaMachine() if config.device == "cuda" else CpuMachine(config.threads)
     peers = load_peers() if config.peers else None
+    data = as_float32(read_floats(config.data, partial(print, file=sys.stderr))) if config.data else None
     run = Measurements(peak_gb_s=machine.peak_gb_s)
     try:
         with _native.num_threads(config.threads):
@@ -72,7 +77,7 @@ def measure(
                 peers.set_num_threads(config.threads)
             for numel in dict.fromkeys(case.numel for case in all_cases):
                 sized_cases = [case for case in all_cases if case.numel == numel]
-                _measure_size(machine, config, sized_cases, peers, run=run, on_case=on_case)
+                _measure_size(machine, config, sized_cases, peers, data=data, run=run, on_case=on_case)
     finally:
         machine.close()
     if not run.results:
@@ -98,6 +103,7 @@ def _measure_size(
     sized_cases: Sequence[Case],
     peers: Any,
     *,
+    data: NDArray[np.float32] | None,
     run: Measurements,
     on_case: Callable[[Case], None] | None,
 ) -> None:
@@ -109,7 +115,7 @@ def _measure_size(
             on_case(case)
         try:
             if bed is None:
-                bed = Bed(machine, case.numel, config.dtype)
+                bed = Bed(machine, case.numel, config.dtype, data=data)
             if isinstance(machine, CudaMachine):
                 run.results.extend(_measure_on_gpu(machine, bed, case, peers, config.repetitions))
             else:
