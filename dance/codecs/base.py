@@ -70,6 +70,11 @@ class Codec:
         return self.contraction is not None
 
     @property
+    def wants_feedback(self) -> bool:
+        """True if training takes error feedback with this codec by default."""
+        return self.bounded
+
+    @property
     def fixed_size(self) -> bool:
         """True if the size of a packet follows from the number of its elements."""
         return True

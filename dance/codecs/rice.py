@@ -82,6 +82,11 @@ class Rice(Codec):
         return self.contraction is not None or (self.fixed_size and not self.stochastic)
 
     @property
+    def wants_feedback(self) -> bool:
+        # Residuals of stochastic rounding are noise, which costs bits and slows training.
+        return self.bounded and not self.stochastic
+
+    @property
     def fixed_size(self) -> bool:
         return self.bits is not None
 

@@ -83,7 +83,8 @@ class CompressionState(HasRankState):
             Vectors without a rule use bf16, unless ``codec`` sends as many bytes.
         start_step: Number of initial steps that are not compressed.
         min_bytes: Smaller buckets are not compressed.
-        feedback: Whether to use error feedback. None: for codecs with bounded residuals.
+        feedback: Whether to use error feedback. None: for codecs with bounded residuals, except stochastic
+            `rice`, which trains better without.
         seed: Seed of the run, for stochastic codecs.
         undo: False saves 4 bytes per parameter, but `forget_step` then drops all residuals. "lowrank"
             always works that way.
@@ -260,8 +261,9 @@ class CompressionState(HasRankState):
 
     def keeps_residual(self, codec: Codec | Policy) -> bool:
         """Returns whether the encoding errors of ``codec``, or of a policy, are kept as residuals."""
-        bounded = codec.bounded if isinstance(codec, Codec) else True
-        return bounded and self._feedback is not False
+        if not isinstance(codec, Codec):
+            return self._feedback is not False
+        return codec.wants_feedback if self._feedback is None else self._feedback and codec.bounded
 
     def bind(self, ddp: DistributedDataParallel) -> None:
         """Binds the state to ``ddp``, whose first step will use the buckets of the state's last step."""

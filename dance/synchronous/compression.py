@@ -119,7 +119,7 @@ class Compression:
     def has_residual(self) -> bool:
         settings = self.settings
         return isinstance(settings, LowRankCodec) or (
-            settings.bounded and not isinstance(settings, Uncompressed)
+            settings.wants_feedback and not isinstance(settings, Uncompressed)
         )
 
     @property

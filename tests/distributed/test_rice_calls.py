@@ -25,6 +25,12 @@ WAYS = {
     "bits without gloo": ("rice:bits=4,rounding=stochastic", False, 0.14),
 }
 DDP_CODECS = ("rice:error=0.5", "rice:bits=2", "rice:bits=2,rounding=stochastic")
+HAS_RESIDUAL = {  # by codec and the option `feedback`
+    ("rice:error=0.5", None): True,
+    ("rice:error=0.5", False): False,
+    ("rice:error=0.5,rounding=stochastic", None): False,
+    ("rice:error=0.5,rounding=stochastic", True): True,
+}
 
 
 def run_collectives(rank: int, calls: Any, **options: Any) -> dict[str, torch.Tensor]:
@@ -63,8 +69,16 @@ def average_steps(rank: int, codec: str) -> tuple[torch.Tensor, torch.Tensor]:
     return total / STEPS, gradient.T / WORLD
 
 
+def keeps_residual(codec: str, feedback: bool | None) -> bool:
+    ddp = DistributedDataParallel(torch.nn.Linear(100, 200, bias=False))
+    state = dance.ddp.attach(ddp, codec, min_bytes=0, feedback=feedback)
+    ddp(torch.randn(4, 100)).square().sum().backward()
+    return state.residuals.has_residual("weight")
+
+
 def work(rank: int, world: int) -> dict[str, Any]:
     found: dict[str, Any] = {codec: average_steps(rank, codec) for codec in DDP_CODECS}
+    found["residuals"] = {options: keeps_residual(*options) for options in HAS_RESIDUAL}
     found["torch"] = run_collectives(rank, dist)
     _, state = get_group_and_state(None)
     for name, (codec, has_gloo, _) in WAYS.items():
@@ -93,3 +107,8 @@ def test_the_errors_of_ddp_cancel_over_steps(codec: str) -> None:
         mean, exact = found[codec]
         assert (mean - exact).norm() < 0.25 * exact.norm()
         assert torch.equal(mean, ranks[0][codec][0])
+
+
+def test_ddp_has_no_feedback_for_stochastic_rounding_unless_asked() -> None:
+    for found in run_once(work, WORLD):
+        assert found["residuals"] == HAS_RESIDUAL
