@@ -48,8 +48,9 @@ add_library(
   csrc/lowrank/layout.cpp
   csrc/lowrank/threads.cpp
   csrc/lowrank/tiling.cpp
+  csrc/messages/call.cpp
   csrc/messages/columns.cpp
-  csrc/messages/pair.cpp
+  csrc/messages/strided.cpp
   csrc/networks/heads.cpp
   csrc/networks/layers.cpp
   csrc/patches/arrays.cpp

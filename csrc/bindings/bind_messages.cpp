@@ -1,21 +1,23 @@
 // Binds the calls that encode or decode whole messages; dance/_core.pyi describes their arguments.
 #include <pybind11/stl.h>
 
+#include <array>
 #include <cstring>
 #include <tuple>
 #include <vector>
 
 #include "bindings/bindings.h"
+#include "messages/call.h"
 #include "messages/columns.h"
-#include "messages/pair.h"
+#include "messages/strided.h"
 
 namespace py = pybind11;
 
 namespace dance {
 namespace {
 
+using messages::CallCoder;
 using messages::Form;
-using messages::PairCoder;
 using Shape = std::tuple<uint64_t, uint64_t, uint64_t, bool>;  // the fields of messages::Columns after its address
 using EncodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, bool, CodecSpec, uint64_t>;
 using DecodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, py::buffer>;
@@ -79,19 +81,58 @@ std::vector<bool> decode_tensors(const std::vector<DecodeTensorJob>& jobs) {
   return successes;
 }
 
-PairCoder make_pair_coder(const CodecSpec& codec, uint8_t dtype, uint64_t numel, uint32_t rank, bool mean) {
-  return {codec, dtype_of(dtype), numel, rank, mean};
+// The fields of messages::Slot, messages::Copy and messages::Input.
+using SlotRow =
+    std::tuple<uint32_t, uint32_t, uint64_t, uint32_t, CodecSpec, bool, uint64_t, uint32_t, uint64_t, int64_t>;
+using CopyRow = std::array<uint64_t, 3>;
+using InputRow = std::tuple<uintptr_t, uintptr_t, uint8_t>;
+using AddressList = std::vector<uintptr_t>;
+
+std::vector<uint8_t*> to_pointers(const AddressList& addresses) {
+  std::vector<uint8_t*> pointers;
+  pointers.reserve(addresses.size());
+  for (const uintptr_t address : addresses) pointers.push_back(reinterpret_cast<uint8_t*>(address));
+  return pointers;
 }
 
-int64_t encode_message(PairCoder& coder, uintptr_t x, uint64_t seed, uint32_t round, uintptr_t message) {
-  py::gil_scoped_release release;
-  return coder.encode(reinterpret_cast<const void*>(x), seed, round, reinterpret_cast<uint8_t*>(message));
+CallCoder make_call_coder(uint8_t dtype, uint32_t rank, const std::vector<SlotRow>& rows, const CopyRow& copy,
+                          std::vector<float> weights, uint32_t nonfinite_flag) {
+  std::vector<messages::Slot> slots;
+  slots.reserve(rows.size());
+  for (const SlotRow& row : rows)
+    slots.push_back(std::apply([](auto... field) { return messages::Slot{field...}; }, row));
+  return {dtype_of(dtype), rank, std::move(slots), {copy[0], copy[1], copy[2]}, std::move(weights), nonfinite_flag};
 }
 
-bool add_messages(const PairCoder& coder, uintptr_t message, uintptr_t peer_message, uintptr_t out) {
-  py::gil_scoped_release release;
-  return coder.add(reinterpret_cast<const uint8_t*>(message), reinterpret_cast<const uint8_t*>(peer_message),
-                   reinterpret_cast<void*>(out));
+std::tuple<std::vector<uint64_t>, uint32_t, int64_t> encode_call(const CallCoder& coder, uint32_t phase,
+                                                                 const std::vector<InputRow>& rows,
+                                                                 const std::vector<uint64_t>& seeds, uint32_t round,
+                                                                 const AddressList& addresses) {
+  std::vector<messages::Input> inputs;
+  inputs.reserve(rows.size());
+  for (const auto& [values, residual, dtype] : rows) {
+    inputs.push_back({reinterpret_cast<const uint8_t*>(values), reinterpret_cast<uint8_t*>(residual), dtype_of(dtype)});
+  }
+  messages::Encoded encoded = coder.encode(phase, inputs, seeds, round, to_pointers(addresses));
+  return {std::move(encoded.sizes), encoded.nonfinite_vector, encoded.nonfinite_index};
+}
+
+int64_t check_call(const CallCoder& coder, uint32_t phase, uint32_t round, const AddressList& addresses) {
+  return coder.check(phase, round, to_pointers(addresses));
+}
+
+void store_call(const CallCoder& coder, const AddressList& addresses, uintptr_t input, const AddressList& outputs,
+                uint8_t dtype) {
+  coder.store(to_pointers(addresses), reinterpret_cast<const uint8_t*>(input), to_pointers(outputs), dtype_of(dtype));
+}
+
+void copy_strided_array(uintptr_t target, uintptr_t source, const std::vector<std::array<int64_t, 3>>& rows,
+                        uint32_t width) {
+  std::vector<messages::Dimension> dimensions;
+  dimensions.reserve(rows.size());
+  for (const auto& [size, target_stride, source_stride] : rows)
+    dimensions.push_back({size, target_stride, source_stride});
+  messages::copy_strided(reinterpret_cast<void*>(target), reinterpret_cast<const void*>(source), dimensions, width);
 }
 
 }  // namespace
@@ -99,11 +140,13 @@ bool add_messages(const PairCoder& coder, uintptr_t message, uintptr_t peer_mess
 void bind_messages(py::module_& module) {
   module.def("encode_tensors", encode_tensors, py::arg("jobs"));
   module.def("decode_tensors", decode_tensors, py::arg("jobs"));
-  py::class_<PairCoder>(module, "PairCoder")
-      .def(py::init(&make_pair_coder), py::arg("codec"), py::arg("dtype"), py::arg("numel"), py::arg("rank"),
-           py::arg("mean"))
-      .def("encode", encode_message, py::arg("x"), py::arg("seed"), py::arg("round"), py::arg("message"))
-      .def("add", add_messages, py::arg("message"), py::arg("peer_message"), py::arg("out"));
+  const py::call_guard<py::gil_scoped_release> released;
+  module.def("copy_strided", copy_strided_array, released);
+  py::class_<CallCoder>(module, "CallCoder")
+      .def(py::init(&make_call_coder))
+      .def("encode", encode_call, released)
+      .def("check", check_call, released)
+      .def("store", store_call, released);
 }
 
 }  // namespace dance

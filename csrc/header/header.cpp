@@ -53,10 +53,6 @@ Integer get(const uint8_t* data, std::size_t offset) {
 // Refuses a field whose checksum is right, which a later version has therefore probably written.
 [[noreturn]] void refuse_unknown(const std::string& reason) { refuse(reason + "; upgrade dance"); }
 
-// The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no
-// parameter.
-constexpr uint8_t kLosslessId = 17;
-
 // Refuses a lossless header with codec parameters, or with a payload size that its elements cannot have. Every chunk
 // takes at least one byte.
 void check_lossless(const Header& header, const uint8_t* data) {

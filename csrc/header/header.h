@@ -11,6 +11,10 @@ namespace dance {
 constexpr std::size_t kHeaderSize = 64;
 constexpr uint8_t kHeaderVersion = 1;
 
+// The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no
+// parameter.
+constexpr uint8_t kLosslessId = 17;
+
 struct Header {
   CodecSpec codec;
   Dtype dtype = Dtype::float32;

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <vector>
 
+#include "base/dtype.h"
 #include "patches/kernels.h"
 
 namespace dance::patches {
@@ -24,6 +25,16 @@ struct Job {
   uint64_t changed = 0;           // the number of elements that differ
   bool digests = true;            // if false, the CPU skips `result` where there is no base
 };
+
+// The job of a `lossless` packet, which has no base and no digests.
+inline Job make_job(void* array, uint64_t numel, Dtype dtype) {
+  Job job;
+  job.now = array;
+  job.numel = numel;
+  job.layout = {static_cast<uint32_t>(dtype_nbytes(dtype)), dtype == Dtype::float16 ? 5u : 8u};
+  job.digests = false;
+  return job;
+}
 
 // Sets `result` to the digest of `now`.
 void digest(std::vector<Job>& jobs);

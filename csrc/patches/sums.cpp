@@ -13,15 +13,6 @@
 namespace dance::patches {
 namespace {
 
-Job make_job(void* array, uint64_t numel, Dtype dtype) {
-  Job job;
-  job.now = array;
-  job.numel = numel;
-  job.layout = {static_cast<uint32_t>(dtype_nbytes(dtype)), dtype == Dtype::float16 ? 5u : 8u};
-  job.digests = false;
-  return job;
-}
-
 // Returns the next n elements of `rest`, and removes them from it. Lossless ones are decoded into `buffer`.
 const uint8_t* take_slice(Addend& rest, uint64_t n, void* buffer) {
   const uint8_t *begin = rest.payload, *end = rest.payload + rest.nbytes;

@@ -6,6 +6,7 @@
 ARCHITECTURE.md follows that call through these modules:
 
     collectives   `all_reduce` checks its arguments and makes a `Request`
+    repeats       or executes the call from the decisions of an earlier one
     request       the call as data
     execution     chooses the codecs, makes the buffers, and ends with statistics in a `Work`
     route         chooses the transport
@@ -18,7 +19,7 @@ Training methods pass a `Request` to `execution.submit`, or start an `Execution`
 
 The other modules, by subject:
 
-    arguments, codec_choice, repeats       a call's checks and codecs, and their reuse
+    arguments, codec_choice                a call's checks and codecs
     eager                                  keeps torch.compile out of the calls
     pieces, residuals, temporaries         tensors and residuals as vectors, and reused memory
     sliced, headroom, hierarchy            two wrappers of transports, and the sites of a group

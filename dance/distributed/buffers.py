@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dance.distributed.residuals import Residual
 
 EXACT = Uncompressed()
-_DTYPES = {getattr(torch, name): number for number, name in enumerate(DTYPES)}
+DTYPE_NUMBERS = {getattr(torch, name): number for number, name in enumerate(DTYPES)}
 
 
 @dataclass
@@ -54,7 +54,7 @@ class EncodeBuffer:
     gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_gathered`, not added up
 
     def __post_init__(self) -> None:
-        self.dtype = _DTYPES.get(self.values.dtype, -1)  # -1: no codec takes this dtype
+        self.dtype = DTYPE_NUMBERS.get(self.values.dtype, -1)  # -1: no codec takes this dtype
 
     @property
     def is_streamed(self) -> bool:

@@ -97,19 +97,20 @@ def _separate_tensors(bundle: Bundle) -> list[Bundle]:
     return [make_bundle(tensor, bundle.codec, key) for tensor, key in tensors_and_keys if tensor.numel()]
 
 
-def asks_policy(request: Request, state: GroupState) -> bool:
-    """Returns whether the only input of ``request`` names a policy, and is worth compressing."""
-    [bundle] = request.inputs
-    return is_policy(bundle.codec) and not _explain_uncompressed(request, [], [bundle], state)
+def list_policies(request: Request, state: GroupState) -> list[CodecLike]:
+    """Returns the policies that `choose_codecs` may ask about ``request``."""
+    codecs = [_resolve_codec(bundle, request, state) for bundle in request.inputs]
+    is_uncompressed = _explain_uncompressed(request, [], request.inputs, state)
+    return [] if is_uncompressed else [codec for codec in codecs if hasattr(codec, "choose")]
 
 
-def plan_repeated_choice(request: Request, state: GroupState) -> RepeatedChoice | None:
-    """Returns what chooses for repetitions of a request that `asks_policy`, if its policy allows that."""
+def plan_repeated_choice(policy: object, request: Request, state: GroupState) -> RepeatedChoice | None:
+    """Returns what asks ``policy`` for repetitions of ``request``, if both allow that."""
     from dance.distributed import policies  # here, so that calls without a policy do not load them
 
-    codec = request.inputs[0].codec
-    policy = policies.get_auto(state, feedback=False) if isinstance(codec, str) else codec
-    return policies.plan_repeated_choice(policy, request, state)
+    is_simple = len(request.inputs) == 1 and request.feedback is None and not request.async_op
+    is_fixed = request.inputs[0].codec is policy or not hasattr(request.inputs[0].codec, "choose")  # no rules
+    return policies.plan_repeated_choice(policy, request, state) if is_simple and is_fixed else None
 
 
 def _resolve_codec(bundle: Bundle, request: Request, state: GroupState) -> CodecLike:

@@ -1,4 +1,4 @@
-"""The public reductions. Each checks its shapes, and passes a `Request` to `submit`."""
+"""The public reductions. Each repeats a known `Call`, or checks its shapes and submits it."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ import torch.distributed as dist
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_op, check_tensors
 from dance.distributed.eager import run_eagerly
-from dance.distributed.execution import submit
 from dance.distributed.group import get_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.repeats import remember, repeat
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, make_bundle
+from dance.distributed.repeats import Call
+from dance.distributed.request import MIN_BYTES, CodecLike, make_bundle
 from dance.distributed.work import Work
 
 ReduceOp = dist.ReduceOp
@@ -67,29 +66,12 @@ def all_reduce(
         >>> import dance.distributed as dd
         >>> dd.all_reduce(grad, dist.ReduceOp.AVG, codec="int8")
     """
-    # This is a fast path: `remember` keeps the decisions of a call, and `repeat` runs a later call with equal
-    # arguments from them. `repeat` returns False, and sends nothing, if it cannot do so.
-    may_repeat = not async_op and feedback is None
-    arguments = op, codec, key, min_bytes, seed, nonfinite, hierarchical
-    if may_repeat and repeat(tensor, group, arguments):
-        return None
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    if call.is_known([tensor], [key], "all_reduce", op, codec):
+        return call.repeat()
     check_tensors("all_reduce", tensor)
     check_op("all_reduce", op)
-    request = Request(
-        collective="all_reduce",
-        inputs=[make_bundle(tensor, codec, key)],
-        op=op,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
-    )
-    work = submit(request, group)
-    if may_repeat:
-        remember(request, group, arguments)
-    return work
+    return call.submit("all_reduce", [make_bundle(tensor, codec, key)], op=op)
 
 
 @run_eagerly
@@ -122,6 +104,10 @@ def all_reduce_coalesced(
         >>> dd.all_reduce_coalesced([weight.grad, bias.grad], codec=["int8", "bf16"])
     """
     codecs: list[CodecLike] = list(codec) if isinstance(codec, (list, tuple)) else [codec] * len(tensors)
+    names = [None] * len(tensors) if keys is None else keys
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    if call.is_known(tensors, names, "all_reduce_coalesced", op, *codecs):
+        return call.repeat()
     if not tensors or len(codecs) != len(tensors):
         raise ValueError(
             f"all_reduce_coalesced: expected a codec for each tensor, got {len(tensors)} and {len(codecs)}"
@@ -129,25 +115,12 @@ def all_reduce_coalesced(
     if feedback is not None and (keys is None or len(set(keys)) != len(tensors)):
         raise ValueError("all_reduce_coalesced: feedback needs keys, a different one for each tensor")
     check_tensors("all_reduce_coalesced", *tensors)
-    names = [None] * len(tensors) if keys is None else keys
     bundles = [
         make_bundle(tensor, tensor_codec, name)
         for tensor, tensor_codec, name in zip(tensors, codecs, names, strict=True)
     ]
     check_op("all_reduce", op)
-    request = Request(
-        collective="all_reduce",
-        inputs=bundles,
-        is_coalesced=True,
-        op=op,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
-    )
-    return submit(request, group)
+    return call.submit("all_reduce", bundles, is_coalesced=True, op=op)
 
 
 @run_eagerly
@@ -175,6 +148,9 @@ def reduce_scatter_tensor(
     Example:
         >>> dd.reduce_scatter_tensor(shard, grad, codec="int8")
     """
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    if call.is_known([input, output], [key], "reduce_scatter", op, codec):
+        return call.repeat()
     check_tensors("reduce_scatter_tensor", output, input)
     check_op("reduce_scatter_tensor", op)
     world = get_state(process_group(group)).world
@@ -183,16 +159,4 @@ def reduce_scatter_tensor(
             f"reduce_scatter_tensor: expected {world} times {output.numel()} elements to reduce, "
             f"got {input.numel()}"
         )
-    request = Request(
-        collective="reduce_scatter",
-        inputs=[make_bundle(input, codec, key)],
-        outputs=[output],
-        op=op,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
-    )
-    return submit(request, group)
+    return call.submit("reduce_scatter", [make_bundle(input, codec, key)], outputs=[output], op=op)

@@ -5,9 +5,9 @@ A ring takes one round trip per hop, so such ranks send point to point instead.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from copy import copy
-from functools import partial
 from typing import Any
 
 import torch
@@ -16,22 +16,16 @@ import torch.distributed as dist
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.bypass import bypass
 from dance.distributed.call_stats import CallStats
-from dance.distributed.gloo.exact import (
-    GLOO_DTYPES,
-    Combine,
-    ExactReduction,
-    HalfMean,
-    find_combine,
-    view_as_bytes,
-)
-from dance.distributed.group import get_state
-from dance.distributed.pieces import divide_in_any_mode, find_headroom
+from dance.distributed.gloo.exact import GLOO_DTYPES, ExactReduction, HalfMean, find_combine, view_as_bytes
+from dance.distributed.group import GroupState, get_state
+from dance.distributed.pieces import FlatBuffer, divide_in_any_mode, find_headroom
 from dance.distributed.request import Request
 from dance.distributed.settings_check import has_nccl
 from dance.distributed.streams import Stopwatch
-from dance.distributed.torch_internals import get_timeout, start_with_timeout
+from dance.distributed.timeouts import add_likely_causes
+from dance.distributed.torch_internals import get_timeout, prepare_collective
 from dance.distributed.transport import Transport
-from dance.distributed.work import Pending, Work
+from dance.distributed.work import Pending, Waitable, Work
 from dance.plan import Span, broadcast_sends, direct_nbytes
 
 # By the names that the installed version of torch prefers: it warns about the older ones.
@@ -58,123 +52,139 @@ class Direct(Transport):
         return transport
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Pending:
-        with bypass():
-            pending: Pending = self._start(request, buffers[0].values, out)
-        sent, received = self._count_bytes(request, buffers[0].values)  # while the messages are in flight
-        self.stats.bytes_sent += sent
-        self.stats.raw_bytes += sent
-        self.stats.bytes_received += received
+        x = buffers[0].values
+        call = DirectCall(request, self._group, x, out)
+        pending: Pending = call.start(self._group, x, out)
+        call.count_bytes(self.stats)
+        self.divisor = call.divisor
         return pending
 
-    def _start(self, request: Request, x: torch.Tensor, out: torch.Tensor) -> Any:
-        """Starts the collective and returns its handle; it avoids gloo's ring between distant ranks."""
-        group = self._group
-        op = dist.ReduceOp.SUM if request.mean else request.op  # gloo has no AVG
-        if request.mean and group.size() > 1:
-            if x.dtype == torch.float16 and self._is_over_gloo(x):
-                return self._start_in_messages(HalfMean, torch.add, request, x, out)
-            x = self._make_headroom(x, in_place=request.collective == "all_reduce")
-        if 0 < max(x.nbytes, out.nbytes) <= _RING_NBYTES and self._is_distant(x):
-            if request.collective == "all_gather":
-                return gather_at_once(out, x, group, request.timeout_s)
-            # `combine` applies `op` to two tensors. If there is none, gloo executes the call below.
-            combine = None if op is None else find_combine(op, x.dtype)
-            if combine is not None:
-                return self._start_in_messages(ExactReduction, combine, request, x, out)
-        if request.timeout_s:
-            return self._start_with_timeout(request, op, x, out)
-        match request.collective:
-            case "all_reduce":
-                return dist.all_reduce(x, op, group=group, async_op=True)
-            case "reduce_scatter":
-                return torch_reduce_scatter(out, x, op, group=group, async_op=True)
-            case "all_gather":
-                return torch_all_gather(_make_sendable(out), _make_sendable(x), group=group, async_op=True)
-            case "broadcast":
-                return dist.broadcast(_make_sendable(x), group=group, group_src=request.source, async_op=True)
-        return dist.all_to_all_single(*self._make_pair_arguments(request, x, out), group=group, async_op=True)
 
-    def _make_pair_arguments(
-        self, request: Request, x: torch.Tensor, out: torch.Tensor
-    ) -> tuple[torch.Tensor, torch.Tensor, list[int], list[int]]:
-        """Returns the output, the input and their split sizes for an all-to-all that executes ``request``."""
-        sent = _make_sendable(x)
+class DirectCall:
+    """How ``request`` is executed uncompressed, on vectors like ``x`` and ``out``.
+
+    It holds neither these nor the group. The caller must divide the result by ``divisor``.
+    """
+
+    def __init__(
+        self, request: Request, group: dist.ProcessGroup, x: torch.Tensor, out: torch.Tensor
+    ) -> None:
+        self._request = request
+        world = group.size()
+        state = get_state(group)
+        is_over_gloo = state.has_gloo and (x.is_cpu or not has_nccl(group))
+        self._sent_nbytes, self._received_nbytes = _count_bytes(request, group, x)
+        op = dist.ReduceOp.SUM if request.mean else request.op  # older versions of gloo have no AVG
+        avoids_ring = is_over_gloo and 0 < max(x.nbytes, out.nbytes) <= _RING_NBYTES and state.wire.is_distant
+        self._gathers_at_once = avoids_ring and request.collective == "all_gather"
+        # `_combine` applies `op` to two tensors, in place of gloo's ring.
+        self._combine = find_combine(op, x.dtype) if avoids_ring and op is not None else None
+        self._reduction = ExactReduction
+        self._headroom = 1  # the addends of a mean are divided by it, so that their sum cannot overflow
+        self.divisor = 1.0
+        if request.mean and world > 1 and x.dtype == torch.float16 and is_over_gloo:
+            self._combine = torch.add
+            self._reduction = HalfMean
+        elif request.mean:
+            self._headroom = find_headroom(world)
+            self.divisor = world / self._headroom
+
+        fields = {"reduceOp": op} if op is not None else {}
+        if request.source is not None:
+            fields["rootRank"] = request.source
+        collective = "all_to_all" if request.collective == "neighbor_exchange" else request.collective
+        self._method_name, self._options = prepare_collective(collective, request.timeout_s, **fields)
+        self._sends_bytes = op is None and x.dtype not in GLOO_DTYPES  # which all of gloo and NCCL take
+        self._split_sizes = []
+        if collective == "all_to_all":
+            units = x.itemsize if self._sends_bytes else 1
+            for spans in (request.recv_spans, request.send_spans):
+                self._split_sizes.append([numel * units for numel in _split_sizes(spans, world)])
+
+    def start(self, group: dist.ProcessGroup, x: torch.Tensor, out: torch.Tensor) -> Any:
+        """Starts the collective, and returns its `Pending`."""
+        request = self._request
+        is_in_place = request.collective in ("all_reduce", "broadcast")
+        if self._headroom > 1 and is_in_place:
+            divide_in_any_mode(x, self._headroom)
+        elif self._headroom > 1:
+            x = torch.div(x, self._headroom, out=torch.empty_like(x))
+        if self._combine is not None:
+            work = Work(CallStats(collective=request.collective, world=group.size(), numel=len(x)), [out])
+            timeout = get_timeout(group, request.timeout_s)
+            reduction = self._reduction(get_state(group).wire, x, out, self._combine, work, timeout)
+            reduction.start(wait=not (request.async_op and x.is_cpu))
+            return work
+        if self._sends_bytes:
+            x, out = view_as_bytes(x), view_as_bytes(out)
+        elif x.is_complex() and request.compressible:
+            x, out = torch.view_as_real(x).view(-1), torch.view_as_real(out).view(-1)
         if request.collective == "neighbor_exchange":
-            sent = sent.repeat(len(request.send_spans))
-        units_per_element = x.itemsize // sent.itemsize
-        world = self._group.size()
-        recv_sizes = [numel * units_per_element for numel in _split_sizes(request.recv_spans, world)]
-        send_sizes = [numel * units_per_element for numel in _split_sizes(request.send_spans, world)]
-        return _make_sendable(out), sent, recv_sizes, send_sizes
+            x = x.repeat(len(request.send_spans))
+        arguments = [[x]] if is_in_place else [out, x, *self._split_sizes]
+        try:
+            with bypass():
+                if self._gathers_at_once:
+                    return gather_at_once(out, x, group, request.timeout_s)
+                return getattr(group, self._method_name)(*arguments, self._options)
+        except RuntimeError as error:
+            add_likely_causes(error)
+            raise
 
-    def _make_headroom(self, x: torch.Tensor, *, in_place: bool) -> torch.Tensor:
-        """Returns an addend of a mean whose sum cannot overflow, and sets the `divisor` that remains."""
-        world = self._group.size()
-        headroom = find_headroom(world)
-        self.divisor = world / headroom
-        if not in_place:
-            return torch.div(x, headroom, out=torch.empty_like(x))
-        divide_in_any_mode(x, headroom)
-        return x
+    def count_bytes(self, stats: CallStats) -> None:
+        stats.bytes_sent += self._sent_nbytes
+        stats.raw_bytes += self._sent_nbytes
+        stats.bytes_received += self._received_nbytes
 
-    def _start_in_messages(
-        self,
-        kind: type[ExactReduction],
-        combine: Combine,
-        request: Request,
-        x: torch.Tensor,
-        out: torch.Tensor,
-    ) -> Work:
-        work = Work(self.stats, [out])
-        timeout_s = request.timeout_s or get_timeout(self._group).total_seconds()
-        reduction = kind(get_state(self._group).wire, x, out, combine, work, timeout_s)
-        reduction.start(wait=not (request.async_op and x.is_cpu))
-        return work
 
-    def _start_with_timeout(
-        self, request: Request, op: object, x: torch.Tensor, out: torch.Tensor
-    ) -> dist.Work:
-        """Starts the collective with the request's timeout; the keywords are fields of torch's options."""
-        assert request.timeout_s is not None
-        start = partial(start_with_timeout, self._group, request.collective, request.timeout_s)
-        match request.collective:
-            case "all_reduce":
-                return start([x], reduceOp=op)
-            case "reduce_scatter":
-                return start(out, x, reduceOp=op)
-            case "all_gather":
-                return start(_make_sendable(out), _make_sendable(x))
-            case "broadcast":
-                return start([_make_sendable(x)], rootRank=request.source)
-        return start(*self._make_pair_arguments(request, x, out))
+def store_direct_result(
+    divisor: float, out: torch.Tensor, results: Sequence[FlatBuffer], pending: Waitable
+) -> None:
+    """Waits for ``pending``, divides ``out``, and copies the ``results`` back."""
+    pending.wait()  # with NCCL the stream waits, not the host
+    if divisor != 1:
+        divide_in_any_mode(out, divisor)
+    for result in results:
+        result.copy_back()
 
-    def _is_over_gloo(self, x: torch.Tensor) -> bool:
-        return get_state(self._group).has_gloo and (x.is_cpu or not has_nccl(self._group))
 
-    def _is_distant(self, x: torch.Tensor) -> bool:
-        """Returns whether gloo would carry ``x`` between distant ranks."""
-        return self._is_over_gloo(x) and get_state(self._group).wire.is_distant
+def end_direct_call(
+    state: GroupState, stats: CallStats, start_s: float, *arguments: Any
+) -> BaseException | None:
+    """Does `store_direct_result` for a call on the host, and times that call; returns its error."""
+    try:
+        store_direct_result(*arguments)
+    except BaseException as error:
+        add_likely_causes(error)
+        if state.has_gloo:
+            state.wire.watchdog.record_failed_collective()
+        return error.with_traceback(None)  # its frames may lead back to the caller's, which hold the group
+    finally:
+        # If this call overlapped the previous one, the timer divides their time by their bytes.
+        stats.seconds = state.direct_timer.duration_s(start_s, time.monotonic(), stats.raw_bytes)
+    return None
 
-    def _count_bytes(self, request: Request, x: torch.Tensor) -> tuple[int, int]:
-        """Returns the bytes that this rank sends and receives, which torch does not report."""
-        name = request.collective
-        rank = self._group.rank()
-        world = self._group.size()
-        if request.source is not None:  # a broadcast, which ranks pass on along a tree
-            rank_from_source = (rank - request.source) % world
-            sent_nbytes = broadcast_sends(rank_from_source, world) * x.nbytes
-            received_nbytes = 0 if rank == request.source else x.nbytes
-            return sent_nbytes, received_nbytes
-        if name in ("all_to_all", "neighbor_exchange"):
-            send_sizes = _split_sizes(request.send_spans, world)
-            recv_sizes = _split_sizes(request.recv_spans, world)
-            sent_numel = sum(send_sizes) - send_sizes[rank]
-            received_numel = sum(recv_sizes) - recv_sizes[rank]
-            return sent_numel * x.itemsize, received_numel * x.itemsize
-        if name == "reduce_scatter" and (x.is_cpu or not has_nccl(self._group)):
-            name = "all_reduce"  # gloo reduces the whole tensor at all ranks, and then takes a shard
-        num_bytes = direct_nbytes(name, x.nbytes, world)
-        return num_bytes, num_bytes
+
+def _count_bytes(request: Request, group: dist.ProcessGroup, x: torch.Tensor) -> tuple[int, int]:
+    """Returns the bytes that this rank sends and receives, which torch does not report."""
+    name = request.collective
+    rank = group.rank()
+    world = group.size()
+    if request.source is not None:  # a broadcast, which ranks pass on along a tree
+        rank_from_source = (rank - request.source) % world
+        sent_nbytes = broadcast_sends(rank_from_source, world) * x.nbytes
+        received_nbytes = 0 if rank == request.source else x.nbytes
+        return sent_nbytes, received_nbytes
+    if name in ("all_to_all", "neighbor_exchange"):
+        send_sizes = _split_sizes(request.send_spans, world)
+        recv_sizes = _split_sizes(request.recv_spans, world)
+        sent_numel = sum(send_sizes) - send_sizes[rank]
+        received_numel = sum(recv_sizes) - recv_sizes[rank]
+        return sent_numel * x.itemsize, received_numel * x.itemsize
+    if name == "reduce_scatter" and (x.is_cpu or not has_nccl(group)):
+        name = "all_reduce"  # gloo reduces the whole tensor at all ranks, and then takes a shard
+    num_bytes = direct_nbytes(name, x.nbytes, world)
+    return num_bytes, num_bytes
 
 
 def gather_at_once(
@@ -182,9 +192,9 @@ def gather_at_once(
 ) -> Any:
     """Starts an all-gather of the vector ``x`` that takes one round trip, where gloo's ring takes N - 1."""
     copies = view_as_bytes(x).repeat(group.size())
-    if timeout_s:  # the empty lists of split sizes ask for equal parts
-        return start_with_timeout(group, "all_to_all", timeout_s, view_as_bytes(out), copies, [], [])
-    return dist.all_to_all_single(view_as_bytes(out), copies, group=group, async_op=True)
+    method_name, options = prepare_collective("all_to_all", timeout_s)
+    # The empty lists of split sizes ask for equal parts.
+    return getattr(group, method_name)(view_as_bytes(out), copies, [], [], options)
 
 
 def _split_sizes(spans: Mapping[int, Span], world: int) -> list[int]:
@@ -192,8 +202,3 @@ def _split_sizes(spans: Mapping[int, Span], world: int) -> list[int]:
     for rank, (start, stop) in spans.items():
         sizes[rank] = stop - start
     return sizes
-
-
-def _make_sendable(x: torch.Tensor) -> torch.Tensor:
-    """Returns a vector as bytes, unless all collectives of gloo and NCCL take its dtype."""
-    return x if x.dtype in GLOO_DTYPES else view_as_bytes(x)

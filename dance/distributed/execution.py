@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
 
@@ -22,13 +21,14 @@ from dance.distributed.buffers import EXACT, EncodeBuffer, ScatteredBuffer
 from dance.distributed.bypass import bypass
 from dance.distributed.call_stats import CallStats, describe
 from dance.distributed.codec_choice import choose_codecs
+from dance.distributed.direct import end_direct_call, store_direct_result
 from dance.distributed.group import GroupState, get_group_and_state
 from dance.distributed.headroom import Headroom, needs_headroom
 from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, get_hierarchy, process_group
 from dance.distributed.lifetime import is_interruptible
-from dance.distributed.pieces import FlatBuffer
+from dance.distributed.pieces import FlatBuffer, may_overlap
 from dance.distributed.profiling import begin_event, is_profiling
-from dance.distributed.request import CallId, Request, join_bundles
+from dance.distributed.request import Bundle, CallId, Request, join_bundles
 from dance.distributed.residuals import CallFeedback, RoundingErrors
 from dance.distributed.route import Route
 from dance.distributed.sliced import Sliced, should_slice
@@ -36,13 +36,13 @@ from dance.distributed.staging import is_staged
 from dance.distributed.streams import Download, Enqueued, record_event, wait_for_event
 from dance.distributed.timeouts import add_likely_causes
 from dance.distributed.transport import Transport
-from dance.distributed.unawaited import keep_group, release_group
-from dance.distributed.work import Pending, Waitable, Work, capture_exception
+from dance.distributed.unawaited import keep_group
+from dance.distributed.work import Pending, Work, call_when_done, capture_exception
 
 # The part of a call that uses its transport. An enqueued one may return `Transport.collect_error_flags`.
 Body: TypeAlias = "Callable[[Transport], torch.Tensor | None]"
 
-_MAX_COPY_NUMEL = 1 << 21  # larger calls read and write their tensors in place, not in a concatenated copy
+MAX_COPY_NUMEL = 1 << 21  # larger calls read and write their tensors in place, not in a concatenated copy
 _SMALL_COPY_NUMEL = 1 << 16  # likewise for a call that saves memory
 
 
@@ -106,7 +106,6 @@ class Execution:
         self.bundles, reason, self._choices = choose_codecs(request, state, num_shares)
         self._has_synced_policies = False
         self._outlives_group = False  # whether the call must complete even if the program destroys the group
-        self._divisor = 1.0  # of the result of a direct call
         self.is_typical = True
         is_uncompressed = bool(reason) or all(bundle.uncompressed for bundle in self.bundles)
         self.is_direct = request.allows_direct and is_uncompressed
@@ -114,6 +113,8 @@ class Execution:
         self.device = self.route.device
         self.stats = self._make_stats(reason)
         self.stats.raw_bytes = self.stats.raw_bytes * num_sent_shares // num_shares
+        if request.num_targets is not None and not self.is_direct:  # the input goes to that many chosen ranks
+            self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first_tensor.itemsize
         self.work = Work(self.stats, request.results())
         self.work.codecs = [(bundle.keys, bundle.codec) for bundle in self.bundles]
         self._profiler_event: torch.futures.Future[None] | None = None
@@ -168,13 +169,9 @@ class Execution:
         request = self.request
         keys = [key for bundle in self.bundles for key in bundle.keys]
         call = self.state.next_call(request, keys)  # the call's identity, which ranks compare
-        if request.num_targets is not None:  # the input goes to that many chosen ranks
-            self.stats.raw_bytes = (
-                request.num_targets * self.stats.numel * request.first_tensor.element_size()
-            )
         transport = self._make_transport(group, call)
         if should_slice(request, self.bundles, transport):  # a large call runs as several smaller ones
-            transport = Sliced(transport, is_read_only=self._is_lossless_source())
+            transport = Sliced(transport, is_read_only=self.is_lossless_source())
         if needs_headroom(request, self.bundles):
             transport = Headroom(transport)
         is_enqueued = transport.is_enqueued
@@ -201,7 +198,7 @@ class Execution:
         if is_enqueued and request.nonfinite == "raise":
             self.work.check = self.stats.check_finite  # `Work.wait` calls it
         if not is_enqueued and request.feedback is not None:
-            self.state.residuals_in_use[self] = request.feedback, keys
+            self.state.residuals_in_use[self.work] = request.feedback, keys
         if is_enqueued:
             for flat_input in inputs + errors:
                 flat_input.wait_for_copy()
@@ -217,7 +214,7 @@ class Execution:
             flat_input = FlatBuffer(copies, self.device)
             return [flat_input], [FlatBuffer(request.results(), self.device, read=False)]
         saves_memory = request.window_nbytes is not None and request.first_tensor.is_cpu
-        max_copy_numel = _SMALL_COPY_NUMEL if saves_memory else _MAX_COPY_NUMEL
+        max_copy_numel = _SMALL_COPY_NUMEL if saves_memory else MAX_COPY_NUMEL
         if transport.works_in_spans and request.largest_numel() > max_copy_numel:
             # Momentum is applied to the whole vector before the first encode, so it needs a flat input.
             has_momentum = request.feedback is not None and request.feedback.momentum
@@ -226,11 +223,11 @@ class Execution:
         inputs = [FlatBuffer(bundle.tensors, self.device) for bundle in self.bundles]
         if request.outputs is not None:
             return inputs, [FlatBuffer(request.outputs, self.device, read=False)]
-        if self._is_lossless_source():
+        if self.is_lossless_source():
             return inputs, []
         return inputs, inputs
 
-    def _is_lossless_source(self) -> bool:
+    def is_lossless_source(self) -> bool:
         """Returns whether this rank broadcasts its exact input, which must then not be written to."""
         levels = self._levels
         rank = self.state.rank if levels is None else levels.rank
@@ -238,25 +235,8 @@ class Execution:
         return is_lossless and self.request.source == rank
 
     def _make_buffers(self, inputs: Sequence[FlatBuffer], steps: Sequence[int]) -> list[EncodeBuffer]:
-        """Returns a buffer for each bundle. Without flat ``inputs``, buffers use the tensors in place.
-
-        ``steps`` counts the earlier encodes of each bundle, so that stochastic codecs draw new noise.
-        """
-        buffers = []
-        for index, bundle in enumerate(self.bundles):
-            if inputs:
-                buffer = EncodeBuffer(bundle.codec, inputs[index].values)
-            else:
-                buffer = ScatteredBuffer(bundle.codec, bundle.tensors)
-            if self._feedback is not None:
-                buffer.residual = self._feedback.residual(bundle)
-            buffer.is_summed = self.request.op is not None
-            buffer.key = bundle.keys[0] or ""  # these four determine the noise of stochastic codecs
-            buffer.seed = self.request.seed or 0
-            buffer.step = steps[index]
-            buffer.rank = self.state.rank
-            buffers.append(buffer)
-        return buffers
+        vectors = [flat_input.values for flat_input in inputs]
+        return make_buffers(self.request, self.bundles, vectors, self._feedback, steps, self.state.rank)
 
     def _run_direct(self, group: dist.ProcessGroup) -> None:
         """Executes torch's own collective, with the residuals added to its input."""
@@ -276,43 +256,24 @@ class Execution:
         def start() -> Pending:
             pending = transport.run(request, [EncodeBuffer(EXACT, flat_input.values)], result.values)
             assert pending is not None
-            self._divisor = transport.divisor
             return pending
 
+        def store(pending: Pending) -> None:
+            store_direct_result(transport.divisor, result.values, [result], pending)
+
         if transport.is_enqueued:
-            self._enqueue(transport, lambda _: self._store_direct_result(start(), result), held=request)
+            self._enqueue(transport, lambda _: store(start()), held=request)
             return
 
         start_s = time.monotonic()
-        try:
-            pending = start()
-            if self._caller_waits():
-                pending.wait()
-        except BaseException as error:
-            add_likely_causes(error)
-            raise
-        if not self._caller_waits():
-            with suppress(RuntimeError):  # gloo's reduce_scatter has no future
-                pending.get_future().add_done_callback(partial(self._end_direct, result, start_s))
-                return
-        self._end_direct(result, start_s, pending)
-
-    def _store_direct_result(self, pending: Waitable, result: FlatBuffer) -> None:
-        pending.wait()  # with NCCL the stream waits, not the host
-        result.divide(self._divisor)
-        result.copy_back()
-
-    def _end_direct(self, result: FlatBuffer, start_s: float, pending: Waitable) -> None:
-        """Waits for torch's collective, stores its result, and ends the call."""
-        error = capture_exception(partial(self._store_direct_result, pending, result))
-        if error is not None:
-            add_likely_causes(error)
-            error.__traceback__ = None  # its frames may lead back to the caller's, which hold the group
-            if self.state.has_gloo:
-                self.state.wire.watchdog.record_failed_collective()
-        timer = self.state.direct_timer
-        self.stats.seconds = timer.duration_s(start_s, time.monotonic(), self.stats.raw_bytes)
-        self._end(error)
+        pending = start()
+        end = partial(
+            end_direct_call, self.state, self.stats, start_s, transport.divisor, result.values, [result]
+        )
+        if self._caller_waits():
+            self._end(end(pending))
+        else:
+            call_when_done(pending, lambda done: self._end(end(done)))
 
     def _caller_waits(self) -> bool:
         """Returns whether a call on the host ends before it returns."""
@@ -383,14 +344,11 @@ class Execution:
 
     def _end(self, error: BaseException | None, enqueued: Enqueued | None = None) -> None:
         """Adds the call to the totals, reports its cost to the policies and completes its `Work`."""
-        self.state.residuals_in_use.pop(self, None)
-        self.state.totals.add(self.stats, failed=error is not None)
         if error is None and self._choices and self.is_typical:
             error = capture_exception(self._report_cost)
         if self._profiler_event is not None:
             self._profiler_event.set_result(None)
-        release_group(self.work)
-        self.work.finish(error, enqueued)
+        self.state.end_call(self.work, error, enqueued)
 
     def _report_cost(self) -> None:
         for choice in self._choices:
@@ -401,12 +359,33 @@ def _may_overwrite_input(request: Request) -> bool:
     """Returns whether a collective between pairs could store a result where it has yet to read."""
     if not request.recv_spans or is_staged(request.first_tensor.device):  # the latter works on copies
         return False
-    inputs = [_find_addresses(tensor) for tensor in request.input_tensors() if tensor.numel()]
-    outputs = [_find_addresses(tensor) for tensor in request.results() if tensor.numel()]
-    return any(read.start in written or written.start in read for read in inputs for written in outputs)
+    return any(may_overlap(x, out) for x in request.input_tensors() for out in request.results())
 
 
-def _find_addresses(tensor: torch.Tensor) -> range:
-    """Returns the addresses from the first byte of ``tensor`` to its last."""
-    last_offset = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    return range(tensor.data_ptr(), tensor.data_ptr() + (last_offset + 1) * tensor.element_size())
+def make_buffers(
+    request: Request,
+    bundles: Sequence[Bundle],
+    vectors: Sequence[torch.Tensor],
+    feedback: CallFeedback | None,
+    steps: Sequence[int],
+    rank: int,
+) -> list[EncodeBuffer]:
+    """Returns a buffer for each bundle. Without their ``vectors``, buffers use the tensors in place.
+
+    ``steps`` counts the earlier encodes of each bundle, so that stochastic codecs draw new noise.
+    """
+    buffers = []
+    for index, bundle in enumerate(bundles):
+        if vectors:
+            buffer = EncodeBuffer(bundle.codec, vectors[index])
+        else:
+            buffer = ScatteredBuffer(bundle.codec, bundle.tensors)
+        if feedback is not None:
+            buffer.residual = feedback.residual(bundle)
+        buffer.is_summed = request.op is not None
+        buffer.key = bundle.keys[0] or ""  # these four determine the noise of stochastic codecs
+        buffer.seed = request.seed or 0
+        buffer.step = steps[index]
+        buffer.rank = rank
+        buffers.append(buffer)
+    return buffers

@@ -1,7 +1,4 @@
-"""The public collectives of all ranks that add nothing up: the gathers and broadcast (see `collectives`).
-
-Each describes its call as a `Request`, which `submit` executes.
-"""
+"""The public collectives of all ranks that add nothing up: the gathers and broadcast (see `collectives`)."""
 
 from __future__ import annotations
 
@@ -13,10 +10,10 @@ import torch.distributed as dist
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
 from dance.distributed.eager import run_eagerly
-from dance.distributed.execution import submit
 from dance.distributed.group import get_group_and_state, get_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, make_bundle
+from dance.distributed.repeats import Call
+from dance.distributed.request import MIN_BYTES, CodecLike, make_bundle
 from dance.distributed.work import Work
 
 
@@ -47,26 +44,19 @@ def all_gather_into_tensor(
         >>> dd.all_gather_into_tensor(weights, shard, codec="int8")
     """
     name = "all_gather_into_tensor"
-    output = _pick_alias(name, output=output, output_tensor=output_tensor)
-    input = _pick_alias(name, input=input, input_tensor=input_tensor)
+    if output is None or input is None or output_tensor is not None or input_tensor is not None:
+        output = _pick_alias(name, output=output, output_tensor=output_tensor)
+        input = _pick_alias(name, input=input, input_tensor=input_tensor)
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    if call.is_known([input, output], [key], name, codec):
+        return call.repeat()
     check_tensors(name, output, input)
     world = get_state(process_group(group)).world
     if output.numel() != world * input.numel():
         raise ValueError(
             f"{name}: expected an output of {world} times {input.numel()} elements, got {output.numel()}"
         )
-    request = Request(
-        collective="all_gather",
-        inputs=[make_bundle(input, codec, key)],
-        outputs=[output],
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
-    )
-    return submit(request, group)
+    return call.submit("all_gather", [make_bundle(input, codec, key)], outputs=[output])
 
 
 def _pick_alias(caller: str, **names: torch.Tensor | None) -> torch.Tensor:
@@ -104,6 +94,9 @@ def all_gather(
     Example:
         >>> dd.all_gather([torch.empty_like(x) for _ in range(world)], x, codec="int8")
     """
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    if call.is_known([tensor, *tensor_list], [key], "all_gather", codec):
+        return call.repeat()
     check_tensors("all_gather", tensor, *tensor_list)
     world = get_state(process_group(group)).world
     sizes = [output.numel() for output in tensor_list]
@@ -112,18 +105,7 @@ def all_gather(
             f"all_gather: expected {world} tensors of {tensor.numel()} elements for the results, "
             f"got {len(sizes)} of {sizes}"
         )
-    request = Request(
-        collective="all_gather",
-        inputs=[make_bundle(tensor, codec, key)],
-        outputs=tensor_list,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
-    )
-    return submit(request, group)
+    return call.submit("all_gather", [make_bundle(tensor, codec, key)], outputs=tensor_list)
 
 
 @run_eagerly
@@ -152,6 +134,9 @@ def broadcast(
     Example:
         >>> dd.broadcast(weights, src=0, codec="bf16")
     """
+    call = Call(group, async_op, feedback, min_bytes, seed, nonfinite, hierarchical)
+    if call.is_known([tensor], [key], "broadcast", src, group_src, codec):
+        return call.repeat()
     check_tensors("broadcast", tensor)
     torch_group, state = get_group_and_state(process_group(group))
     if (src is None) == (group_src is None):
@@ -160,19 +145,8 @@ def broadcast(
         source = _find_source("group_src", group_src, list(range(state.world)))
     else:
         source = _find_source("src", src, dist.get_process_group_ranks(torch_group))
-    request = Request(
-        collective="broadcast",
-        inputs=[make_bundle(tensor, codec, key)],
-        source=source,
-        num_targets=None if state.rank == source else 0,  # only the source's input is sent to anyone
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
-    )
-    return submit(request, group)
+    num_targets = None if state.rank == source else 0  # only the source's input is sent to anyone
+    return call.submit("broadcast", [make_bundle(tensor, codec, key)], source=source, num_targets=num_targets)
 
 
 def _find_source(argument: str, rank: int | None, ranks: list[int]) -> int:

@@ -34,10 +34,11 @@ from dance.distributed.settings_check import (
     has_nccl,
 )
 from dance.distributed.sockets import keep_alive
-from dance.distributed.streams import SideStream
+from dance.distributed.streams import Enqueued, SideStream
 from dance.distributed.threads import Worker
 from dance.distributed.totals import Totals
-from dance.plan import CHUNK_NUMEL
+from dance.distributed.unawaited import release_group
+from dance.distributed.work import Work
 
 _CPU = torch.device("cpu")
 NO_GLOO = (
@@ -92,8 +93,8 @@ class GroupState:
         self.direct_timer = DirectCallTimer()
         self.calls = 0  # compressed ones; equal at all ranks
         # For each call in flight, the feedback and the keys whose residuals it may still change.
-        self.residuals_in_use: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
-        self.repeats: dict[Hashable, Any] = {}  # cached decisions of all-reduces, for the module `repeats`
+        self.residuals_in_use: dict[Work, tuple[ErrorFeedback, Sequence[str | None]]] = {}
+        self.repeats: dict[Hashable, Any] = {}  # the decisions of earlier calls, for the module `repeats`
         self.auto: dict[bool, Any] = {}  # the policy of codec="auto", without and with feedback
         # For each policy, the `Agreement` through which the ranks share its measurements.
         self.agreements: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
@@ -188,13 +189,14 @@ class GroupState:
     def next_call(self, request: Request, keys: Sequence[str | None]) -> CallId:
         """Counts a compressed call, and returns its identity; ``keys`` name the residuals of its inputs."""
         self.calls += 1
-        if request.collective == "neighbor_exchange":  # neighbours may use other keys
-            keys = ()
-        # Ranks compare the total size only if it must be equal, which it need not be with `send_spans`.
-        numel = request.input_numel() if keys and not request.send_spans else 0
-        if numel <= CHUNK_NUMEL:  # the header of the first packet already tells such a size
-            numel = 0
-        return CallId(self.calls, request.collective, request.mean, request.source, numel, keys)
+        return request.identify(keys, self.calls)
+
+    def end_call(self, work: Work, error: BaseException | None, enqueued: Enqueued | None = None) -> None:
+        """Adds a call to the totals, and completes its ``work``."""
+        self.residuals_in_use.pop(work, None)
+        self.totals.add(work.stats(), failed=error is not None)
+        release_group(work)
+        work.finish(error, enqueued)
 
     def wait_for_residuals(self, feedback: ErrorFeedback, keys: Sequence[str | None]) -> None:
         """Waits for the calls in the group's thread if any of them still encodes one of ``keys``."""

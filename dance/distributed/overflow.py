@@ -34,7 +34,7 @@ def write_sum(write: Callable[[torch.Tensor], object], out: torch.Tensor) -> Non
     """Has ``write`` store a sum in ``out``, with infinity where it does not fit into float16."""
     if out.dtype != torch.float16 or out.is_cpu:
         write(out)
-        if out.dtype != torch.float16 or not _reaches_largest(out):
+        if out.dtype != torch.float16 or not reaches_largest(out):
             return
     total = torch.empty(out.shape, dtype=torch.float32, device=out.device)
     write(total)
@@ -50,7 +50,7 @@ def report_overflow(packet: Packet, read: Callable[[], torch.Tensor], residual: 
     """
     flags = kernel_flags(packet)
     is_dense = not isinstance(packet.codec, Sparse) and packet.codec.fixed_size
-    if packet.numel == 0 or (flags is None and is_dense and not _reaches_largest(_view_codes(packet))):
+    if packet.numel == 0 or (flags is None and is_dense and not reaches_largest(_view_codes(packet))):
         return -1
     with torch.inference_mode():
         sizes = read().reshape(-1).float().abs()
@@ -69,7 +69,8 @@ def _view_codes(packet: Packet) -> torch.Tensor:
     return codes
 
 
-def _reaches_largest(values: torch.Tensor) -> bool:
+def reaches_largest(values: torch.Tensor) -> bool:
+    """Returns whether any value is NaN, or as large as the largest float16."""
     if values.numel() == 0:
         return False
     least, greatest = torch.aminmax(values.detach())

@@ -9,10 +9,10 @@ import torch
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
 from dance.distributed.eager import run_eagerly
-from dance.distributed.execution import submit
-from dance.distributed.group import get_group_and_state
+from dance.distributed.group import get_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import MIN_BYTES, NONE, CodecLike, Request, is_policy, make_bundle
+from dance.distributed.repeats import Call
+from dance.distributed.request import MIN_BYTES, NONE, CodecLike, is_policy, make_bundle
 from dance.distributed.work import Work
 
 
@@ -45,11 +45,9 @@ def all_to_all_single(
     Example:
         >>> dd.all_to_all_single(received, tokens, codec="fp8")
     """
-    check_tensors("all_to_all_single", output, input)
-    group, state = get_group_and_state(process_group(group))
-    # Equal parts are an empty list, as in torch.
-    input_sizes = [] if input_split_sizes is None else list(input_split_sizes)
-    output_sizes = [] if output_split_sizes is None else list(output_split_sizes)
+    # Equal parts have no sizes, as in torch.
+    input_sizes = () if input_split_sizes is None else tuple(input_split_sizes)
+    output_sizes = () if output_split_sizes is None else tuple(output_split_sizes)
     if input_sizes or output_sizes:
         min_bytes = 0
         if is_policy(codec):
@@ -59,19 +57,18 @@ def all_to_all_single(
             )
         if codec is None:
             codec = NONE
-    request = Request(
-        collective="all_to_all",
-        inputs=[make_bundle(input, codec, key=None)],
+    call = Call(group, async_op, None, min_bytes, seed, nonfinite, hierarchical=False)
+    if call.is_known([input, output], [None], "all_to_all", input_sizes, output_sizes, codec):
+        return call.repeat()
+    check_tensors("all_to_all_single", output, input)
+    world = get_state(process_group(group)).world
+    return call.submit(
+        "all_to_all",
+        [make_bundle(input, codec, key=None)],
         outputs=[output],
-        send_spans=dict(enumerate(_split_into_spans("input", input, input_sizes, state.world))),
-        recv_spans=dict(enumerate(_split_into_spans("output", output, output_sizes, state.world))),
-        async_op=async_op,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=False,
+        send_spans=dict(enumerate(_split_into_spans("input", input, list(input_sizes), world))),
+        recv_spans=dict(enumerate(_split_into_spans("output", output, list(output_sizes), world))),
     )
-    return submit(request, group)
 
 
 def _split_into_spans(name: str, tensor: torch.Tensor, sizes: list[int], world: int) -> list[tuple[int, int]]:
@@ -128,9 +125,12 @@ def neighbor_exchange(
     Example:
         >>> dd.neighbor_exchange([received], x, [(rank + 1) % world], sources=[(rank - 1) % world])
     """
-    check_tensors("neighbor_exchange", tensor, *tensor_list)
-    group, state = get_group_and_state(process_group(group))
     senders = list(neighbors) if sources is None else list(sources)
+    call = Call(group, async_op, feedback, min_bytes=0, seed=seed, nonfinite=nonfinite, hierarchical=False)
+    if call.is_known([tensor, *tensor_list], [key], "neighbor_exchange", tuple(neighbors), *senders, codec):
+        return call.repeat()
+    check_tensors("neighbor_exchange", tensor, *tensor_list)
+    state = get_state(process_group(group))
     for rank in (*neighbors, *senders):
         if not 0 <= rank < state.world or rank == state.rank:
             raise ValueError(
@@ -149,17 +149,11 @@ def neighbor_exchange(
     output_by_sender = dict(zip(senders, tensor_list, strict=True))
     senders.sort()  # as an all-to-all delivers them
     outputs = [output_by_sender[sender] for sender in senders]
-    request = Request(
-        collective="neighbor_exchange",
-        inputs=[make_bundle(tensor, codec, key)],
+    return call.submit(
+        "neighbor_exchange",
+        [make_bundle(tensor, codec, key)],
         outputs=outputs or [tensor.new_empty(0)],  # a rank without sources gets an empty output
         send_spans=dict.fromkeys(neighbors, (0, numel)),
         recv_spans={rank: (k * numel, (k + 1) * numel) for k, rank in enumerate(senders)},
         num_targets=len(neighbors),
-        async_op=async_op,
-        feedback=feedback,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=False,
     )
-    return submit(request, group)

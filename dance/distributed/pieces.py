@@ -5,13 +5,18 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import accumulate
 
 import torch
 
+from dance.codecs import _native
+from dance.distributed.request import FLOATS
 from dance.distributed.streams import record_event
 from dance.plan import CHUNK_NUMEL, Span
+
+_NO_CONTEXT = nullcontext()
+_MIN_PERMUTED_NUMEL = 1 << 11  # smaller tensors are left to torch
 
 GPU_SPAN_NUMEL = 1 << 24
 """Elements that a GPU works on at a time. There a kernel launch costs more than a cache miss."""
@@ -42,9 +47,9 @@ class FlatBuffer:
         total = sum(tensor.numel() for tensor in self._tensors)
         self._staged = first.is_cuda and device.type == "cpu"
         self.values = torch.empty(total, dtype=first.dtype, device=device, pin_memory=self._staged)
+        self._parts = unflatten_like(self.values, self._tensors)
         if read:
-            for part, tensor in zip(self._parts(), self._tensors, strict=True):
-                part.copy_(tensor, non_blocking=tensor.is_cuda)
+            copy_each(self._parts, self._tensors, non_blocking=first.is_cuda)
         if self._staged:  # results are written after the work that the caller has enqueued
             self._event = record_event(first.device)
 
@@ -52,10 +57,6 @@ class FlatBuffer:
         """Waits until ``values`` holds the elements of the tensors."""
         if self._event is not None:
             self._event.synchronize()
-
-    def divide(self, divisor: float) -> None:
-        """Divides ``values`` in place, on any thread."""
-        divide_in_any_mode(self.values, divisor)
 
     def copy_back(self) -> torch.cuda.Event | None:
         """Writes ``values`` to the tensors; returns the event of a copy from the host to a GPU."""
@@ -78,14 +79,25 @@ class FlatBuffer:
         return event
 
     def _write(self) -> None:
-        # Inference mode belongs to the caller's thread; outside of it torch refuses to write to its tensors.
-        with torch.inference_mode(any(tensor.is_inference() for tensor in self._tensors)):
-            for part, tensor in zip(self._parts(), self._tensors, strict=True):
-                tensor.copy_(part, non_blocking=tensor.is_cuda)
+        with allow_writes(self._tensors):
+            copy_each(self._tensors, self._parts, non_blocking=self._tensors[0].is_cuda)
 
-    def _parts(self) -> list[torch.Tensor]:
-        parts = torch.split(self.values, [tensor.numel() for tensor in self._tensors])
-        return [part.view(tensor.shape) for part, tensor in zip(parts, self._tensors, strict=True)]
+
+def allow_writes(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[object]:
+    """Returns a context in which any thread may write to ``tensors``, also if made in inference mode."""
+    return torch.inference_mode() if any(map(torch.Tensor.is_inference, tensors)) else _NO_CONTEXT
+
+
+def may_overlap(first: torch.Tensor, second: torch.Tensor) -> bool:
+    """Returns whether the ranges of addresses of two tensors meet."""
+    return first.data_ptr() < _find_end(second) and second.data_ptr() < _find_end(first)
+
+
+def _find_end(tensor: torch.Tensor) -> int:
+    if tensor.is_contiguous():
+        return tensor.data_ptr() + tensor.nbytes
+    last_offset = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.data_ptr() + (last_offset + 1) * tensor.element_size()
 
 
 def find_headroom(num_addends: int) -> int:
@@ -99,7 +111,7 @@ def find_headroom(num_addends: int) -> int:
 def divide_in_any_mode(values: torch.Tensor, divisor: float) -> None:
     """Does `divide_exactly`, also to an inference tensor; the divisor 1 costs nothing."""
     if divisor != 1:
-        with torch.inference_mode(values.is_inference()):
+        with allow_writes([values]):
             divide_exactly(values, divisor)
 
 
@@ -118,8 +130,7 @@ def divided(tensors: Sequence[torch.Tensor | None], headroom: int) -> Iterator[N
 
 def divide_exactly(values: torch.Tensor, divisor: float) -> None:
     """Divides in place, with the same bits on any device. CUDA would multiply by a number's reciprocal."""
-    is_power_of_two = math.log2(divisor).is_integer()  # then the reciprocal is exact
-    if values.is_cuda and not is_power_of_two:
+    if values.is_cuda and not math.log2(divisor).is_integer():  # the reciprocal of a power of two is exact
         values.div_(torch.full((), divisor, dtype=torch.float32, device=values.device))
     else:
         values.div_(divisor)
@@ -207,22 +218,43 @@ class Pieces:
             return  # the common case, recognized without making views
         views = self.views(span)
         if views[0].data_ptr() != values.data_ptr():
-            with torch.inference_mode(views[0].is_inference()):
+            with allow_writes(views):
                 copy_each(views, unflatten_like(values, views))
 
 
-def copy_each(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+def copy_each(
+    targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], *, non_blocking: bool = False
+) -> None:
     """Copies each source to its target, with one call for each pair of dtypes.
 
     Before torch 2.11, ``torch._foreach_copy_`` on CUDA may write all targets in the dtype of the first.
     """
     groups: dict[tuple[torch.dtype, torch.dtype], tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
     for target, source in zip(targets, sources, strict=True):
+        if target.numel() >= _MIN_PERMUTED_NUMEL and _copy_permuted(target, source):
+            continue
         group_targets, group_sources = groups.setdefault((target.dtype, source.dtype), ([], []))
         group_targets.append(target)
         group_sources.append(source)
     for group_targets, group_sources in groups.values():
-        torch._foreach_copy_(group_targets, group_sources)
+        torch._foreach_copy_(group_targets, group_sources, non_blocking)
+
+
+def _copy_permuted(target: torch.Tensor, source: torch.Tensor) -> bool:
+    """Has the core transpose floats, which takes torch several times as long; returns whether it did."""
+    if target.is_contiguous() == source.is_contiguous() or target.dtype not in FLOATS:
+        return False
+    for x in (target, source):
+        is_alike = x.dtype == target.dtype and x.shape == target.shape
+        if not (is_alike and type(x) is torch.Tensor and x.is_cpu and all(x.stride())) or x.is_neg():
+            return False
+        if x.untyped_storage().data_ptr() == 0:  # it was freed
+            return False
+    if target.stride(-1) == source.stride(-1) or may_overlap(target, source):
+        return False
+    dimensions = list(zip(target.shape, target.stride(), source.stride(), strict=True))
+    _native.copy_strided(target.data_ptr(), source.data_ptr(), dimensions, target.itemsize)
+    return True
 
 
 def slice_elements(tensor: torch.Tensor, start: int, stop: int) -> list[torch.Tensor]:

@@ -176,7 +176,7 @@ class Choice:
 
 
 class RepeatedChoice:
-    """Asks ``policy`` for each repetition of ``request``, in the fast path of `repeats`.
+    """Asks ``policy`` for each repetition of ``request``, for the module `repeats`.
 
     The policy sees the same calls as through `ask`, so the ranks need not take the same path.
     """

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from dance.codecs import Codec, Lossless, Uncompressed
 from dance.codecs.base import DTYPES
 from dance.codecs.feedback import KEY_REQUIRED, ErrorFeedback
-from dance.plan import Span
+from dance.plan import CHUNK_NUMEL, Span
 
 # A string, a codec or a policy (`dance.policy`); "auto" is one Auto policy per group. None: the codec of the
 # feedback, with its warm-up; without feedback int8 for a sum, and otherwise an exact one.
@@ -138,6 +138,16 @@ class Request:
         """Returns the elements of all inputs or of all outputs, whichever are more."""
         output_numel = sum(map(torch.Tensor.numel, self.outputs or ()))
         return max(self.input_numel(), output_numel)
+
+    def identify(self, keys: Sequence[str | None], number: int = 0) -> CallId:
+        """Returns the identity of this call; ``keys`` name the residuals of its inputs."""
+        if self.collective == "neighbor_exchange":  # neighbours may use other keys
+            keys = ()
+        # Ranks compare the total size only if it must be equal, which it need not be with `send_spans`.
+        numel = self.input_numel() if keys and not self.send_spans else 0
+        if numel <= CHUNK_NUMEL:  # the header of the first packet already tells such a size
+            numel = 0
+        return CallId(number, self.collective, self.mean, self.source, numel, keys)
 
     def may_have_levels(self) -> bool:
         """Returns whether the call runs in two levels if its group has sites.

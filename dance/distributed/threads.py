@@ -9,12 +9,15 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 
 from dance.codecs import _native
 from dance.distributed.lifetime import POLL_S, is_gone, is_interruptible
+
+_T = TypeVar("_T")
 
 
 class Worker:
@@ -48,12 +51,12 @@ class Worker:
                 self._thread.start()
         self._tasks.put(task)
 
-    def run(self, task: Callable[[], None]) -> None:
-        """Executes ``task`` after all earlier ones and waits for it; on this thread if there are none.
+    def run(self, task: Callable[[], _T]) -> _T:
+        """Executes ``task`` after all earlier ones and returns its result; on this thread if there are none.
 
         Raises RuntimeError on the worker's own thread (in a callback of a task), which would wait for itself.
         """
-        if self._thread is not None and threading.current_thread() is self._thread:
+        if self._thread is not None and threading.get_ident() == self._thread.ident:
             raise RuntimeError(
                 f"{self._name}: a call that waits, made in the group's own thread (a future's callback?), "
                 "would wait for itself; wait for the Work in the thread that started it and call there"
@@ -62,20 +65,12 @@ class Worker:
             is_idle = self._pending == 0 and self._busy.acquire(blocking=False)
         if is_idle:
             try:
-                task()
+                return task()
             finally:
                 self._busy.release()
-            return
-        done = threading.Event()
-
-        def run_and_signal() -> None:
-            try:
-                task()
-            finally:
-                done.set()
-
-        self.submit(run_and_signal)
-        done.wait()
+        results: SimpleQueue[_T] = SimpleQueue()
+        self.submit(lambda: results.put(task()))
+        return results.get()
 
     def drain(self) -> None:
         """Waits until all submitted tasks are done."""

@@ -44,8 +44,9 @@ def add_likely_causes(error: BaseException | None) -> None:
     if error is None or not hasattr(error, "add_note"):
         return
     causes = guess_causes(error)
-    if causes:
-        error.add_note(f"dance.distributed: {causes}")
+    note = f"dance.distributed: {causes}"
+    if causes and note not in getattr(error, "__notes__", ()):
+        error.add_note(note)
 
 
 def should_drain(payload_nbytes: int, numel: int) -> bool:

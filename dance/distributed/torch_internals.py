@@ -32,6 +32,7 @@ from dance.base.patching import FOR_PROCESS
 from dance.base.tcp.connection import Address, normalize_address
 
 _NEVER_SENT_TAG = (1 << 31) - 100
+_DEVICES = torch.device("cpu"), torch.device("cuda")
 _BATCH_VARIABLE = "GLOO_ENABLE_STORE_V2_API"
 _METHODS_AND_OPTIONS = {
     "all_reduce": ("allreduce", "AllreduceOptions"),
@@ -78,11 +79,13 @@ def reset_group_count() -> None:
     c10d._world.group_count = 0
 
 
-def get_timeout(group: dist.ProcessGroup) -> timedelta:
-    """Returns the timeout of the group's operations on the CPU, or else of those on a GPU."""
-    for device_type in ("cpu", "cuda"):
+def get_timeout(group: dist.ProcessGroup, own_s: float | None = None) -> timedelta:
+    """Returns a call's ``own_s``, or else the timeout of the group's operations on the CPU or on a GPU."""
+    if own_s:
+        return timedelta(seconds=max(0.001, own_s))  # gloo reads less as no timeout
+    for device in _DEVICES:
         with suppress(RuntimeError, AttributeError):  # no such backend, or one without options
-            timeout: timedelta = group._get_backend(torch.device(device_type)).options._timeout
+            timeout: timedelta = group._get_backend(device).options._timeout
             return timeout or dist.default_pg_timeout
     return dist.default_pg_timeout
 
@@ -93,20 +96,18 @@ def set_timeout(group: dist.ProcessGroup, timeout: timedelta) -> None:
     backend._set_default_timeout(timeout)
 
 
-def start_with_timeout(
-    group: dist.ProcessGroup, collective: str, timeout_s: float, *arguments: object, **fields: object
-) -> dist.Work:
-    """Starts a collective with its own timeout, which torch's public functions do not take.
+def prepare_collective(collective: str, timeout_s: float | None, **fields: object) -> tuple[str, object]:
+    """Returns the name of a group's method that starts a collective, and its last argument, the options.
 
-    ``arguments`` are those of the group's method, and ``fields`` those of its options, such as ``reduceOp``.
+    ``fields`` are those of the options, such as ``reduceOp``. torch's public functions take no timeout.
     """
     method_name, options_name = _METHODS_AND_OPTIONS[collective]
     options = getattr(torch._C._distributed_c10d, options_name)()
-    options.timeout = timedelta(seconds=timeout_s)
+    if timeout_s:
+        options.timeout = timedelta(seconds=timeout_s)
     for name, value in fields.items():
         setattr(options, name, value)
-    work: dist.Work = getattr(group, method_name)(*arguments, options)
-    return work
+    return method_name, options
 
 
 def new_group(

@@ -40,7 +40,8 @@ class Work:
         self._tensors = list(tensors)
         self._is_done = False  # and the callbacks of the future have run
         self._finishing_thread: int | None = None  # which runs those callbacks
-        self._done: threading.Event | None = None  # made by the first caller who has to wait
+        self._running = threading.Lock()  # held until then; an Event takes many times as long
+        self._running.acquire()
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
@@ -69,13 +70,10 @@ class Work:
         return self._is_done or self._finishing_thread == threading.get_ident()
 
     def _wait_until_done(self, timeout_s: float | None) -> bool:
-        with self._lock:
-            if self._is_done:
-                return True
-            if self._done is None:
-                self._done = threading.Event()
-            done = self._done
-        return done.wait(timeout_s)
+        if not self._running.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s)):
+            return False
+        self._running.release()  # for other threads that wait
+        return True
 
     def _find_error(self) -> BaseException | None:
         """Returns the error of a collective that is done or enqueued, if it has one."""
@@ -149,10 +147,8 @@ class Work:
             if future is not None:
                 self._complete_future(future)
         finally:
-            with self._lock:
-                self._is_done = True
-                if self._done is not None:
-                    self._done.set()
+            self._is_done = True
+            self._running.release()
 
     def _complete_future(self, future: torch.futures.Future[list[torch.Tensor]]) -> None:
         if self._find_error() is not None:
@@ -163,6 +159,16 @@ class Work:
             return
         self._make_stream_wait()  # the future records an event of that stream
         future.set_result(self._tensors)
+
+
+def call_when_done(pending: Pending, callback: Callable[[Waitable], None]) -> None:
+    """Passes ``callback`` something to wait for: when that is done, or at once if it has no future."""
+    try:
+        future = pending.get_future()
+    except RuntimeError:  # gloo's reduce_scatter
+        callback(pending)
+    else:
+        future.add_done_callback(callback)
 
 
 def copy_error(error: BaseException) -> BaseException:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from itertools import product
+from functools import partial
+from inspect import signature
+from itertools import permutations, product
 from typing import Any
 from unittest.mock import patch
 
@@ -19,6 +21,7 @@ from dance.distributed.execution import submit
 from dance.distributed.gloo.call import WireCall
 from dance.distributed.gloo.messages import Outgoing
 from dance.distributed.group import get_group_and_state
+from dance.distributed.pieces import copy_each
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto, Policy
 
@@ -31,7 +34,7 @@ def _group() -> Any:
 
 
 def _results(rank: int, world: int) -> None:
-    """Asynchronous calls never take the fast path, and a policy's calls are never sent whole."""
+    """The calls of such a policy are never remembered, and never sent whole."""
     for codec in ("int8", "int4:rounding=stochastic", "topk:ratio=0.1", "none"):
         short, long = _group(), _group()
         other = codec if codec == "none" else _Always(codec)
@@ -45,8 +48,122 @@ def _results(rank: int, world: int) -> None:
             assert dd.stats(short)[name] == dd.stats(long)[name], (codec, name)
         if codec == "topk:ratio=0.1":  # one-shot: a message from each peer in each call
             timed = [len(get_group_and_state(each)[1].wire.deliveries) for each in (short, long)]
-            assert timed == [3 * (world - 1), 20 * (world - 1)], timed  # calls 1, 2 and 18, or all
+            assert timed == [3 * (world - 1), 20 * (world - 1)], timed  # calls 1, 2 and 17, or all
             assert 0.0 < dd.stats(short)["wire_s"] <= dd.stats(short)["seconds"]
+
+
+def _forget(group: Any = None) -> None:
+    """Makes the next call take the whole path."""
+    get_group_and_state(group)[1].repeats.clear()
+
+
+def _make_calls(
+    rank: int, world: int, x: torch.Tensor
+) -> dict[str, tuple[Callable[..., Any], list[torch.Tensor]]]:
+    """Returns each collective of a copy of ``x``, and the tensors that it writes."""
+    own, wide, part, mixed = x.clone(), torch.cat([x] * world), x[: len(x) // world].clone(), x.clone()
+    several = [x[:1].clone(), x[1:3].clone(), x[:0].clone(), x[3, :9].clone()]
+    listed = [x.clone() for _ in range(world)]
+    sizes = [[(sender + 2 * target) % 3 for target in range(world)] for sender in range(world)]
+    taken = [row[rank] for row in sizes]
+    uneven = x[: sum(taken)].clone()
+    ring = {"neighbors": [(rank + 1) % world], "sources": [(rank - 1) % world]}
+    return {
+        "sum": (partial(dd.all_reduce, own, min_bytes=0), [own]),
+        "mean": (partial(dd.all_reduce, own, dist.ReduceOp.AVG, min_bytes=0), [own]),
+        "coalesced": (partial(dd.all_reduce_coalesced, several, min_bytes=500), several),
+        "reduce_scatter": (
+            partial(dd.reduce_scatter_tensor, part, x, dist.ReduceOp.AVG, min_bytes=0),
+            [part],
+        ),
+        "all_gather": (partial(dd.all_gather_into_tensor, wide, x, min_bytes=0), [wide]),
+        "gather in place": (
+            partial(dd.all_gather_into_tensor, wide, wide.chunk(world)[rank], min_bytes=0),
+            [wide],
+        ),
+        "gather to a list": (partial(dd.all_gather, listed, x, min_bytes=0), listed),
+        "broadcast": (partial(dd.broadcast, own, world - 1, min_bytes=0), [own]),
+        "all_to_all": (partial(dd.all_to_all_single, mixed, x, min_bytes=0), [mixed]),
+        "all_to_all in place": (partial(dd.all_to_all_single, mixed[:], mixed, min_bytes=0), [mixed]),
+        "uneven": (
+            partial(dd.all_to_all_single, uneven, x[: sum(sizes[rank])], taken, sizes[rank]),
+            [uneven],
+        ),
+        "neighbors": (partial(dd.neighbor_exchange, [mixed], x, **ring), [mixed]),
+    }
+
+
+def _both_paths(
+    rank: int, world: int, codec: str, dtype: torch.dtype, is_strided: bool, has_feedback: bool
+) -> None:
+    """One group never repeats a call. In the other all ranks do, until the last one forgets its calls."""
+    whole, short = groups = _group(), _group()
+    feedbacks = [dance.ErrorFeedback(codec) if has_feedback else None for _ in groups]
+    for step in range(6):
+        x = torch.randn(12, 1000, generator=torch.Generator().manual_seed(world * step + rank)).to(dtype)
+        x *= 12000 if step == 4 else 1  # sums overflow float16
+        x[3, 7] = torch.inf if (step, rank) == (3, world - 1) else 1.0
+        x = x.T.contiguous().T if is_strided else x
+        outcomes = []
+        for group, feedback in zip(groups, feedbacks, strict=True):
+            outcome = {}
+            for name, (call, results) in _make_calls(rank, world, x).items():
+                options = {"group": group, "codec": codec, "nonfinite": "zero", "seed": 5}
+                if feedback is not None and "key" in signature(call).parameters:
+                    options |= {"feedback": feedback, "key": name}
+                forgets = group is whole or (step, rank) == (5, world - 1)
+                if forgets:
+                    _forget(group)
+                with patch("dance.distributed.repeats.submit", wraps=submit) as whole_path:
+                    call(**options)
+                assert whole_path.called == forgets or step < 2, name
+                outcome[name] = [result.clone() for result in results]
+            outcomes.append(outcome)
+        torch.testing.assert_close(*outcomes, rtol=0, atol=0, equal_nan=True)
+    for name in (
+        "calls",
+        "nonfinite",
+        "bytes_sent",
+        "bytes_received",
+        "raw_bytes",
+        "by_codec",
+        "by_collective",
+    ):
+        assert dd.stats(short)[name] == dd.stats(whole)[name], (codec, name)
+
+
+def _all_cases(rank: int, world: int) -> None:
+    for case in (
+        ("int8", torch.float32, False, True),
+        ("int8:rounding=stochastic", torch.bfloat16, False, False),
+        ("int4", torch.float32, True, False),
+        ("fp8", torch.float16, False, False),
+        ("fp16", torch.float32, False, False),
+        ("dgc:ratio=0.1", torch.float32, False, True),
+        ("rice:error=0.05", torch.float32, False, True),
+        ("lossless", torch.bfloat16, False, False),
+        ("none", torch.float32, True, False),
+    ):
+        _both_paths(rank, world, *case)
+
+
+@pytest.mark.parametrize("world", [2, 3])
+def test_every_collective_gives_the_same_bits_when_it_is_repeated(world: int) -> None:
+    run_ranks(_all_cases, world, world)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("shape", [(2, 4099), (97, 131), (3, 1, 50, 41), (6, 7, 8, 9)])
+def test_permuted_tensors_are_copied_like_torch_does(shape: tuple[int, ...], dtype: torch.dtype) -> None:
+    for order in permutations(range(len(shape))):
+        memory = torch.randn(*shape, 2).to(dtype)
+        source, between = memory[..., 0].permute(order), memory[..., 1].clone()
+        flat = torch.empty(source.shape, dtype=dtype)
+        copy_each([flat], [source])
+        assert torch.equal(flat, source)
+        copy_each([source], [flat + 1])
+        assert torch.equal(source, flat + 1)
+        assert torch.equal(memory[..., 1], between)
 
 
 class _Always(Policy):
@@ -110,6 +227,7 @@ def _bad_packets(rank: int, world: int) -> None:
 
         if rank == 1:
             Outgoing.finalize = flipped  # type: ignore[method-assign]
+            _forget(group)  # or the core would write the header
             try:
                 dd.all_reduce(torch.ones(NUMEL), group=group, **options)
             except PeerError as error:  # a peer that has refused the packet before sending its own says so
@@ -121,6 +239,24 @@ def _bad_packets(rank: int, world: int) -> None:
     dd.all_reduce(torch.ones(NUMEL), group=group, **options)
     assert dd.stats(group)["failed"] == (1 + len(told) if rank == 1 else 3)
     assert all("had to refuse" in each for each in told)
+
+
+def _bad_sums(rank: int, world: int) -> None:
+    """The second phase of a repeated call is checked like the first."""
+    group, split = _group(), Outgoing.split
+    for _ in range(3):
+        dd.all_reduce(torch.ones(NUMEL), group=group)
+
+    def corrupt(message: Outgoing, data: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        data[5000] ^= 1
+        return split(message, data)
+
+    if world > 2:
+        with patch.object(Outgoing, "split", corrupt), pytest.raises(FrameError, match="checksum"):
+            dd.all_reduce(torch.ones(NUMEL), group=group)
+    with patch.object(WireCall, "run", side_effect=AssertionError("left the core's path")):
+        dd.all_reduce(x := torch.ones(NUMEL), group=group)
+    assert torch.allclose(x, torch.full_like(x, world))
 
 
 def _other_tensors(rank: int, world: int) -> None:
@@ -150,7 +286,9 @@ def _mixed_paths(rank: int, world: int) -> None:
             expected = dance.reduce([dance.encode(x, codec, nonfinite="zero") for x in inputs], mean=mean)
             num_nonfinite = dd.stats()["nonfinite"]
             announces = rank == 1 and step == 4
-            with patch("dance.distributed.gloo.sender._ANNOUNCE_EVERY", 1 if announces else 16):
+            if rank == 1 and step % 3:
+                _forget()
+            with patch("dance.distributed.gloo.sender._ANNOUNCE_EVERY", 1 if announces else 17):
                 work = dd.all_reduce(inputs[rank], op, async_op=rank == 1, codec=codec, nonfinite="zero")
                 if work is not None:
                     work.wait()
@@ -167,9 +305,9 @@ def _mixed_paths(rank: int, world: int) -> None:
         dd.all_reduce(torch.ones(NUMEL), group=group)
     for position in (20, 5000):  # in the header, in the payload
 
-        def corrupt(message: Outgoing, position: int = position) -> torch.Tensor:
+        def corrupt(message: Outgoing, num_bytes: int, position: int = position) -> torch.Tensor:
             message.buffer[position] ^= 1
-            return mark_whole(message)
+            return mark_whole(message, num_bytes)
 
         x = torch.ones(NUMEL)
         with patch.object(Outgoing, "mark_whole", corrupt), pytest.raises(FrameError, match="checksum"):
@@ -189,14 +327,14 @@ def _auto_on_both_paths(rank: int, world: int) -> list[list[tuple[int, str]]]:
     policies = [Auto(), Auto(["none"]), Auto(["int8"])]
     for policy in policies:
         group = _group()
-        with patch("dance.distributed.collectives.submit", wraps=submit) as long_path:
+        with patch("dance.distributed.repeats.submit", wraps=submit) as long_path:
             for step in range(100):
                 inputs = torch.randn(world, NUMEL << step % 2, generator=torch.Generator().manual_seed(step))
                 x = inputs[rank].clone()
                 if work := dd.all_reduce(x, group=group, codec=policy, async_op=rank == 1 and step % 3 == 0):
                     work.wait()
                 assert (x - inputs.sum(0)).norm() < 0.02 * x.norm()
-        assert rank == 1 or long_path.call_count == 2
+        assert rank == 1 or long_path.call_count == 4
         assert policy.round == dd.stats(group)["calls"] == 100
         assert policy.link_estimate() is not None
     for _ in range(40):  # an exchange of measurements is due after one of these
@@ -212,7 +350,7 @@ def test_auto_repeats_its_calls_and_decides_alike_on_both_paths(world: int) -> N
 
 
 def _work(rank: int, world: int) -> None:
-    for case in (_results, _mismatches, _bad_packets, _other_tensors):
+    for case in (_results, _mismatches, _bad_packets, _bad_sums, _other_tensors):
         case(rank, world)
 
 

@@ -23,6 +23,7 @@ from test_distributed import RULES, _small_rules
 import dance.distributed as dd
 from dance.codecs import Uncompressed, coding
 from dance.distributed.gloo.messages import Arena, Outgoing, PacketSpec, get_layout
+from dance.distributed.group import get_state
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto, Fixed
 
@@ -68,6 +69,11 @@ FAULTS: dict[str, tuple[Callable[..., torch.Tensor], type[Exception], str]] = {
 }
 
 
+def _seal_with(seal: Callable[..., torch.Tensor]) -> None:
+    Outgoing.finalize = seal  # type: ignore[method-assign]
+    get_state(None).repeats.clear()  # in a repeated call the core would write the header
+
+
 def _works(world: int) -> None:
     x = torch.full((NUMEL,), 1.0)
     dd.all_reduce(x, codec="bf16")
@@ -78,7 +84,7 @@ def _faulty(rank: int, world: int, policy: bool) -> None:
     codec = Auto(["int8"]) if policy else "int8"
     for name, (seal, error, text) in FAULTS.items():
         if rank == 1:
-            Outgoing.finalize = seal  # type: ignore[method-assign]
+            _seal_with(seal)
         x = torch.randn(NUMEL)  # new values, or the previous packet would complete a truncated one
         if rank != 1:
             with pytest.raises((FrameError, PeerError)) as caught:
@@ -89,8 +95,8 @@ def _faulty(rank: int, world: int, policy: bool) -> None:
         elif world > 2:  # who sent it hears of it: the others depended on it
             with pytest.raises(PeerError, match="refuse"):
                 dd.all_reduce(x, codec=codec, min_bytes=0)
-        else:  # in a repeated synchronous call the core would write the header
-            dd.all_reduce(x, codec=codec, min_bytes=0, async_op=True).wait()
+        else:
+            dd.all_reduce(x, codec=codec, min_bytes=0)
         Outgoing.finalize = _SEAL  # type: ignore[method-assign]
         _works(world)
     before = dd.stats()["failed"]
@@ -129,7 +135,7 @@ def _every_collective(rank: int) -> None:
         for name in ("garbage", "an altered payload", "a truncated payload", "another call"):
             x.normal_(), wide.normal_()
             if rank == 1:
-                Outgoing.finalize = FAULTS[name][0]  # type: ignore[method-assign]
+                _seal_with(FAULTS[name][0])
                 call()
                 Outgoing.finalize = _SEAL  # type: ignore[method-assign]
             else:

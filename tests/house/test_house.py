@@ -31,7 +31,7 @@ ROOMS = {
     "cuda": {"base", "codecs", "codec_api", "patches", "lowrank", "images"},
     "codec_api": {"base", "codecs", "cpu", "cuda"},
     "header": {"base", "codecs", "codec_api", "patches"},
-    "messages": {"base", "cpu", "header", "codec_api"},
+    "messages": {"base", "cpu", "header", "codec_api", "patches"},
     "bindings": {
         "base",
         "cpu",

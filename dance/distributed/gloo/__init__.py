@@ -3,8 +3,8 @@
 transport    `Gloo` turns a request into one of the two algorithms
 all_reduce   the algorithm of the reductions: which rank receives and sums which part
 schedule     the messages of that algorithm, cached for repeated calls
-pair         a repeated all-reduce of one packet between two ranks, in two calls of the core
 gather       the algorithm of the collectives that add nothing up
+whole        a repeated call of one message for each peer, which the core codes
 stager       moves the packets of CUDA tensors between the GPU and the messages
 call         the protocol of one call, which has a `sender`, a `receiver` and a `checker`
 identity     the tags and header bits by which ranks recognise a call

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 import torch
 
-from dance.codecs import Fp16, coding
+from dance.codecs import Codec, Fp16, coding
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.gloo.call import WireCall
@@ -35,6 +35,24 @@ from dance.distributed.request import Request
 _INPUT_PHASE = 0
 _SUM_PHASE = 1
 _WHOLE_SUM = 1  # in the seed of a packet of fp16, which needs none: this sum is not divided by a headroom
+
+
+def find_schedule(
+    request: Request, buffers: Sequence[EncodeBuffer], world: int
+) -> tuple[Sequence[Codec], Sequence[Sequence[Row]]]:
+    """Returns the `schedule` of a reduction of ``buffers``."""
+    vectors = [
+        Vector(buffer.codec, buffer.values.numel(), buffer.dtype, buffer.gathers, buffer.is_one_chunk)
+        for buffer in buffers
+    ]
+    return schedule(
+        tuple(vectors),
+        world,
+        scatters=request.outputs is not None,
+        two_hops=request.two_hops,
+        star=request.star,
+        window_nbytes=request.window_nbytes,
+    )
 
 
 class AllReduce:
@@ -55,24 +73,18 @@ class AllReduce:
         self._send_order = call.wire.send_order
         self._divisor = call.wire.world if request.mean else 1
         self._stager = make_stager(buffers)
-        vectors = [
-            Vector(buffer.codec, buffer.values.numel(), buffer.dtype, buffer.gathers, buffer.is_one_chunk)
-            for buffer in buffers
-        ]
-        codecs, self._windows = schedule(
-            tuple(vectors),
-            call.wire.world,
-            scatters=output is not None,
-            two_hops=request.two_hops,
-            star=request.star,
-            window_nbytes=request.window_nbytes,
-        )
+        codecs, self._windows = find_schedule(request, buffers, call.wire.world)
         for buffer, codec in zip(buffers, codecs, strict=True):
             buffer.codec = codec  # two-shot divides the bytes of a sparse codec between its phases
 
     def run(self) -> None:
         """Runs all windows, waits for their last messages, and raises the errors of the call."""
         self._call.run(self._run_windows, self._buffers)
+
+    def resume(self) -> None:
+        """Executes the rest of a two-shot call of one row, within `WireCall.run` of a resumed call."""
+        self._start_window(self._windows[0])
+        self._sum_row(0)
 
     def _run_windows(self) -> None:
         self._start_window(self._windows[0])

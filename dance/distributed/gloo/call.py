@@ -11,8 +11,8 @@ Time on the wire is measured from an announcement on, or from this rank's own an
 time that a sender spends computing first is not counted.
 
 Announcing costs a round trip. So a small message that repeats an earlier one, and is the only one of its
-phase, is sent whole (`OpeningBuffer`). It cannot be timed, so every 16th is still announced, and all are in a
-call that a policy measures, or that has windows, as those of training methods that tune themselves do.
+phase, is sent whole (`OpeningBuffer`). It cannot be timed, so those of every 17th call are still announced.
+So are all in a call that a policy measures, or that has windows, as those of methods that tune themselves do.
 
 Reductions and all-gathers are eager instead, if the group is distant, or if they are large and nothing learns
 from their time: all receives are posted at the start, and a payload follows its header at once. Its tag
@@ -30,6 +30,7 @@ from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.call_stats import CallStats
 from dance.distributed.gloo.checker import Checker
 from dance.distributed.gloo.identity import NONFINITE, REFUSED, CallIdentity
+from dance.distributed.gloo.messages import Inbox
 from dance.distributed.gloo.receiver import Incoming, Receiver
 from dance.distributed.gloo.sender import Sender
 from dance.distributed.gloo.wire import Wire
@@ -43,6 +44,7 @@ class WireCall:
     """One call at one rank, from its first message to its statistics.
 
     A collective registers what it expects with the ``receiver``, calls `start`, and then uses the ``sender``.
+    If the call ``is_resumed``, its first phase was sent, and each source's `OpeningBuffer` is filled.
     """
 
     def __init__(
@@ -54,11 +56,13 @@ class WireCall:
         *,
         must_measure: bool = True,
         may_be_eager: bool = False,
+        is_resumed: bool = False,
     ) -> None:
         if wire.broken is not None:
             raise LostPeerError(wire.broken)
         self.wire = wire
         self._stats = stats
+        self._is_resumed = is_resumed
         self._raises_nonfinite = nonfinite == "raise"
         # A payload that waits is timed more precisely. Near ranks need not agree on that.
         eager = may_be_eager and (wire.is_distant or not must_measure)
@@ -104,18 +108,17 @@ class WireCall:
         are used. They carry the 64 bits of ``number``, which peers find in `Receiver.numbers`.
         """
         self._is_in_flight = True
-        self.receiver.post_headers(expects_empty=targets is not None)
-        if targets is not None:
+        self.receiver.post_headers(expects_empty=targets is not None, has_openings=self._is_resumed)
+        if targets is not None and not self._is_resumed:
             idle_peers = [peer for peer in self.wire.peers if peer not in targets]
             if idle_peers:
                 self.sender.send_empty_header(idle_peers, number)
         self.receiver.start(accept)
 
-    def resume(self, accept: Callable[[Incoming], None]) -> None:
-        """Like `start`, but what each source sends first is already in its `OpeningBuffer`."""
-        self._is_in_flight = True
-        self.receiver.assign_openings()
-        self.receiver.start(accept)
+    def check(self, inbox: Inbox, source: int) -> bool:
+        """Returns whether a message that has arrived without the ``receiver`` passes its checks."""
+        self._stats.bytes_received += inbox.filled_nbytes()
+        return None not in self._checker.check_packets(inbox, source, first_header=None)
 
     def next_window(self) -> None:
         """Waits for all messages so far; the following ones start with new phases and reuse their memory."""

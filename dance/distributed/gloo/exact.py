@@ -11,8 +11,8 @@ Phase 0 sends the parts and phase 1 the results. Each call has a tag for either,
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -61,13 +61,13 @@ def _split_as_ring(values: torch.Tensor, world: int) -> list[torch.Tensor]:
 class ExactReduction:
     """Reduces the vector ``x`` of all ranks into ``out``, and then completes ``work``.
 
-    A shorter ``out`` receives this rank's part, as in a reduce-scatter. Each message may take ``timeout_s``.
+    A shorter ``out`` receives this rank's part, as in a reduce-scatter. Each message may take ``timeout``.
     """
 
     def __init__(
-        self, wire: Wire, x: torch.Tensor, out: torch.Tensor, combine: Combine, work: Work, timeout_s: float
+        self, wire: Wire, x: torch.Tensor, out: torch.Tensor, combine: Combine, work: Work, timeout: timedelta
     ) -> None:
-        self._timeout_s = timeout_s
+        self._timeout = timeout
         self._wire = wire
         self._out = out.detach()
         self._combine = combine
@@ -150,7 +150,7 @@ class ExactReduction:
     def _wait(self, *, phase: int) -> None:
         collective = self._work.stats().collective
         for transfer, peer in self._transfers[phase]:
-            self._wire.wait(transfer, time.monotonic() + self._timeout_s, collective, "exchange with", peer)
+            self._wire.wait_for_message(transfer, collective, "exchange with", peer, self._timeout)
 
 
 class HalfMean(ExactReduction):

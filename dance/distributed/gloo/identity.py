@@ -26,7 +26,7 @@ _COLLECTIVE_SHIFT = 10
 _MEAN_SHIFT = 13
 _DIGEST_SHIFT = 14
 # A prime, because tags repeat after a power of two of calls: two calls with equal tags differ in number.
-_NUMBER_PERIOD = 1021
+NUMBER_PERIOD = 1021
 
 _FIRST_TAG = (1 << 30) + (1 << 21)  # clear of ProcessGroupExchange and of the small tags of other users
 _TAGS_PER_PHASE = 2 * MAX_MESSAGES
@@ -44,21 +44,21 @@ class CallIdentity:
         self.number = call.number
         self.bits = encode_call_id(call)
         self.is_eager = is_eager
-        self._first_header_tag = _FIRST_TAG + call.number % _TAG_PERIOD * _TAGS_PER_CALL
-        self._first_payload_tag = self._first_header_tag
+        self._first_payload_tag = find_header_tag(call.number, phase=0)
         if has_own_tags:
             digest = zlib.crc32(repr((call.number, self.bits)).encode())
             slot = digest * CHANNELS + call.number % CHANNELS  # differs among the calls in flight
             self._first_payload_tag = _FIRST_EAGER_TAG + slot % _EAGER_TAG_PERIOD * _TAGS_PER_CALL
 
-    def header_tag(self, phase: int) -> int:
-        """Returns the tag of the header that announces the first message of ``phase``."""
-        return self._first_header_tag + phase * _TAGS_PER_PHASE
-
     def payload_tag(self, phase: int, index: int, *, is_announced: bool) -> int:
         """Returns the tag of message ``index``, or of the rest of an announced message."""
         offset = 1 if is_announced else 2 * index
         return self._first_payload_tag + phase * _TAGS_PER_PHASE + offset
+
+
+def find_header_tag(number: int, phase: int) -> int:
+    """Returns the tag of the header that announces the first message of ``phase`` in call ``number``."""
+    return _FIRST_TAG + number % _TAG_PERIOD * _TAGS_PER_CALL + phase * _TAGS_PER_PHASE
 
 
 def encode_call_id(call: CallId) -> int:
@@ -67,7 +67,7 @@ def encode_call_id(call: CallId) -> int:
     description = "\0".join([str(call.source), str(call.numel), *keys])
     digest = zlib.crc32(description.encode()) & 0xFFFF
     return (
-        call.number % _NUMBER_PERIOD
+        call.number % NUMBER_PERIOD
         | COLLECTIVES.index(call.collective) << _COLLECTIVE_SHIFT
         | call.mean << _MEAN_SHIFT
         | digest << _DIGEST_SHIFT

@@ -18,8 +18,8 @@ from dance.errors import FrameError
 
 # The messages that a rank sends in one window of a call take at most this, and so do those that it receives.
 WINDOW_NBYTES = 34 << 20
-# A message of up to this size may be sent whole, without an announcement; it holds a chunk of int8.
-WHOLE_NBYTES = 640 << 10
+# A message of up to this size may be sent whole, without an announcement; it holds any dense chunk.
+WHOLE_NBYTES = (2 << 20) + 4096
 MARK_NBYTES = 8
 _WHOLE_MARK = b"\xffall"  # precedes such a message, with its size; a header begins with other bytes
 _LEAD_NBYTES = 64  # before each message: room for that mark, which keeps payloads aligned
@@ -106,12 +106,13 @@ EMPTY_LAYOUT = get_layout(PacketSpec(Uncompressed(), 0))
 class Message:
     """The bytes ``buffer`` of a message, at the end of ``memory``, and the ``packets`` that lie in it.
 
-    ``rest`` is the buffer without its first header.
+    The buffer consists of ``first_header`` and ``rest``.
     """
 
     def __init__(self, layout: Layout, memory: torch.Tensor) -> None:
         self.layout = layout
         self.buffer = memory[_LEAD_NBYTES:]
+        self.first_header = self.buffer[:HEADER_NBYTES]
         self.rest = self.buffer[HEADER_NBYTES:]
         self.bytes = self.buffer.numpy().data
         self.address = self.buffer.data_ptr()
@@ -126,8 +127,7 @@ class Outgoing(Message):
 
     def __init__(self, layout: Layout, memory: torch.Tensor) -> None:
         super().__init__(layout, memory)
-        self.times_sent = 0
-        self._first_header = self.buffer[:HEADER_NBYTES]
+        self.was_sent = False
         self._marked = memory[_LEAD_NBYTES - MARK_NBYTES :]
         self._mark = self._marked[:MARK_NBYTES].numpy().data
 
@@ -140,19 +140,21 @@ class Outgoing(Message):
             packet.sender = rank
             packet.round = call_bits
             self.bytes[offset : offset + HEADER_NBYTES] = packet.header()
-        if self.layout.is_fixed:
-            return self.buffer
-        return self.buffer[: self.layout.offsets[-1] + self.packets[-1].nbytes]
+        return self.trim(self.layout.offsets[-1] + self.packets[-1].nbytes)
 
-    def mark_whole(self) -> torch.Tensor:
-        """Returns the finalized message behind the mark by which an `OpeningBuffer` recognises it."""
-        self._mark[:] = _WHOLE_MARK + self.layout.nbytes.to_bytes(4, "little")
-        return self._marked
+    def trim(self, num_bytes: int) -> torch.Tensor:
+        """Returns the part of the buffer that its packets fill."""
+        return self.buffer if num_bytes == self.layout.nbytes else self.buffer[:num_bytes]
+
+    def mark_whole(self, num_bytes: int) -> torch.Tensor:
+        """Returns the finalized ``num_bytes`` behind the mark by which an `OpeningBuffer` recognises them."""
+        self._mark[:] = _WHOLE_MARK + num_bytes.to_bytes(4, "little")
+        return self._marked if num_bytes == self.layout.nbytes else self._marked[: MARK_NBYTES + num_bytes]
 
     def split(self, data: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns the first header and the rest of the ``data`` that `finalize` returned."""
         if data is self.buffer:
-            return self._first_header, self.rest
+            return self.first_header, self.rest
         return data[:HEADER_NBYTES], data[HEADER_NBYTES:]
 
 
@@ -197,6 +199,7 @@ class OpeningBuffer:
     def __init__(self) -> None:
         self._memory = _allocate_bytes(_LEAD_NBYTES + WHOLE_NBYTES)
         self.buffer = self._memory[_LEAD_NBYTES - MARK_NBYTES :]
+        self.address = self.buffer.data_ptr()
         self._bytes = self.buffer.numpy().data
         self._inboxes: dict[Layout, Inbox] = {}
 

@@ -22,7 +22,7 @@ from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.call_stats import CallStats
 from dance.distributed.gloo.checker import Checker
-from dance.distributed.gloo.identity import CallIdentity, describe_difference
+from dance.distributed.gloo.identity import CallIdentity, describe_difference, find_header_tag
 from dance.distributed.gloo.messages import EMPTY_LAYOUT, HeaderFields, Inbox, Layout, OpeningBuffer
 from dance.distributed.gloo.sender import Sender, is_link_slow
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, Wire
@@ -101,13 +101,11 @@ class Receiver:
         begins_phase = not messages or messages[-1].phase != phase
         messages.append(Incoming(source, phase, index, self._wire.recv_arena.take(layout), begins_phase))
 
-    def assign_openings(self) -> None:
-        """Has the first message of each source read from that source's `OpeningBuffer`."""
-        for source, messages in self._expected.items():
-            messages[0].opening = self._wire.openings[source]
+    def post_headers(self, *, expects_empty: bool, has_openings: bool) -> None:
+        """Posts the receives of all announcements; with ``expects_empty`` every peer sends one in phase 0.
 
-    def post_headers(self, *, expects_empty: bool) -> None:
-        """Posts the receives of all announcements; with ``expects_empty`` every peer sends one in phase 0."""
+        ``has_openings``: what each source sends first is already in its `OpeningBuffer`.
+        """
         wire = self._wire
         if expects_empty:
             for peer in wire.peers:
@@ -115,12 +113,12 @@ class Receiver:
                 if not messages or messages[0].phase > 0:
                     inbox = wire.recv_arena.take(EMPTY_LAYOUT)
                     messages.insert(0, Incoming(peer, 0, 0, inbox, is_announced=True, is_empty=True))
-        self.assign_openings()
         for source, messages in self._expected.items():
-            for message in messages:
+            messages[0].opening = wire.openings[source]
+            for message in messages[1:] if has_openings else messages:
                 if message.is_announced:
                     buffer = message.inbox.header if message.opening is None else message.opening.buffer
-                    tag = self._identity.header_tag(message.phase)
+                    tag = find_header_tag(self._identity.number, message.phase)
                     message.header_work = wire.post("recv", buffer, source, tag)
             if self._identity.is_eager:
                 self._post_payloads(messages)
@@ -314,8 +312,11 @@ class Receiver:
         layout = message.inbox.layout
         raw, whole_nbytes = message.opening.read()  # the size is None if only a header has arrived
         header = checker.check_header(raw, layout.specs[0], source)
-        if whole_nbytes not in (None, layout.nbytes):
-            problem = f"expected {layout.nbytes} bytes, got {whole_nbytes}; pass equal sizes"
+        num_bytes = (
+            layout.nbytes if layout.is_fixed or not header else HEADER_NBYTES + header["payload_nbytes"]
+        )
+        if whole_nbytes not in (None, num_bytes):
+            problem = f"expected {num_bytes} bytes, got {whole_nbytes}; pass equal sizes"
             checker.refuse(source, PeerError, problem)
             checker.mismatched_peers.add(source)
         if header is None and not layout.is_fixed:
@@ -325,24 +326,22 @@ class Receiver:
             return False
 
         message.header = header
-        message.nbytes = layout.nbytes - HEADER_NBYTES
+        message.nbytes = num_bytes - HEADER_NBYTES
         if whole_nbytes is not None:
             # A whole message cannot be timed, so it counts with the duration that was last measured.
             now_s = time.monotonic()
             self._wire_intervals_s.append((max(now_s - message.inbox.wire_s, self._begun_s), now_s))
             message.inbox = message.opening.as_inbox(layout)
             return True
-        rest = message.inbox.rest
-        if header is None:
-            message.inbox.bytes[:HEADER_NBYTES] = raw  # `check_packets` reads it there, and refuses it again
-        elif message.is_empty:
+        message.inbox.bytes[:HEADER_NBYTES] = raw  # if it is refused, `check_packets` does so again
+        if header is not None and message.is_empty:
             checker.read_flags(header)
             self.numbers[source] = header["seed"]
-        elif not layout.is_fixed:
-            message.nbytes = header["payload_nbytes"]
-            rest = rest[: message.nbytes]
         if message.nbytes and not self._identity.is_eager:
-            message.payload_work = self._post_payload(message, rest)
+            rest = message.inbox.rest
+            message.payload_work = self._post_payload(
+                message, rest if layout.is_fixed else rest[: message.nbytes]
+            )
         return True
 
     def _post_payloads(self, messages: Sequence[Incoming]) -> None:

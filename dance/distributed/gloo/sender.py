@@ -18,12 +18,12 @@ from dance.codecs.base import HEADER_NBYTES
 from dance.distributed.call_stats import CallStats
 from dance.distributed.connections import estimate_path
 from dance.distributed.gloo.checker import Checker
-from dance.distributed.gloo.identity import CallIdentity
+from dance.distributed.gloo.identity import CallIdentity, find_header_tag
 from dance.distributed.gloo.messages import EMPTY_LAYOUT, MARK_NBYTES, WHOLE_NBYTES, Outgoing
 from dance.distributed.gloo.wire import SEND_FRAMING_NBYTES, Wire
 from dance.errors import PeerError
 
-_ANNOUNCE_EVERY = 16  # repetitions of a small message, so that the link is still measured
+_ANNOUNCE_EVERY = 17  # calls, so that the link is still measured; a prime, so that each call gets its turn
 _SLOW_DELIVERY_S = 0.002  # beside this, the round trip of an announcement between near machines costs little
 
 
@@ -46,7 +46,7 @@ class Sender:
         self._identity = identity
         self._checker = checker
         self._stats = stats
-        self._always_announces = always_announces or is_link_slow(wire)
+        self._always_announces = always_announces or must_announce(wire, identity.number)
         self._lock = threading.Lock()
         self._errors: list[PeerError] = []
         self.announced_at_s: dict[int, float] = {}
@@ -68,14 +68,14 @@ class Sender:
         """
         data = self._finalize(message)
         num_bytes = data.numel()
-        fills_buffer = data is message.buffer  # packets of varying size take only a part
-        can_go_whole = is_only and num_bytes <= WHOLE_NBYTES and fills_buffer
-        must_announce = self._always_announces or is_announcement_due(message)
-        message.times_sent += 1
+        is_complete = data is message.buffer or not message.layout.is_fixed
+        can_go_whole = is_only and is_complete and message.layout.nbytes <= WHOLE_NBYTES
+        goes_whole = can_go_whole and message.was_sent and not self._always_announces
+        message.was_sent = True
         for target in targets:
-            if can_go_whole and not must_announce:
+            if goes_whole:
                 # A mark in front tells the receiver that this is more than a header.
-                self._post(message.mark_whole(), target, self._identity.header_tag(0))
+                self._post(message.mark_whole(num_bytes), target, find_header_tag(self._identity.number, 0))
                 self._stats.framing_bytes += MARK_NBYTES
             elif (phase, target) in self._announced:
                 self._post_or_hold(data, target, self._identity.payload_tag(phase, index, is_announced=False))
@@ -91,7 +91,7 @@ class Sender:
         header = self._finalize(message)
         for target in targets:
             self._announced.add((0, target))
-            self._post(header, target, self._identity.header_tag(0))
+            self._post(header, target, find_header_tag(self._identity.number, 0))
             self._stats.bytes_sent += HEADER_NBYTES
 
     def hold_back(self, target: int) -> None:
@@ -146,7 +146,7 @@ class Sender:
         self._announced.add((phase, target))
         if phase == 0:
             self.announced_at_s[target] = time.monotonic()
-        self._post(header, target, self._identity.header_tag(phase))
+        self._post(header, target, find_header_tag(self._identity.number, phase))
         # In these cases the target posts a receive for the rest even if that is empty.
         is_receive_posted = phase > 0 or self._identity.is_eager
         if is_receive_posted or rest.numel():
@@ -175,9 +175,9 @@ class Sender:
             self._errors.append(error)
 
 
-def is_announcement_due(message: Outgoing) -> bool:
-    """Returns whether the next send of a small message is one of those that measure the link."""
-    return message.times_sent % _ANNOUNCE_EVERY == 0
+def must_announce(wire: Wire, number: int) -> bool:
+    """Returns whether call ``number`` must measure the link, even with a repeated small message."""
+    return number % _ANNOUNCE_EVERY == 0 or is_link_slow(wire)
 
 
 def is_link_slow(wire: Wire) -> bool:

@@ -57,34 +57,21 @@ class Gloo(Transport):
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
         self._wire.update_timeout(request.timeout_s)
-        may_be_eager = self._may_be_eager(request, buffers)
-        call_id = _with_sizes(self._call, request, buffers) if may_be_eager else self._call
+        allows_eager = may_be_eager(self._wire, request, buffers)
+        call_id = _with_sizes(self._call, request, buffers) if allows_eager else self._call
         call = WireCall(
             self._wire,
             call_id,
             self.stats,
             request.nonfinite,
             must_measure=self._must_measure,
-            may_be_eager=may_be_eager,
+            may_be_eager=allows_eager,
         )
         output = make_output(request, buffers[0], out)  # None if the results replace the input
         if request.op is None:  # data is only moved, not reduced
             Gather(call, request, buffers[0], output or buffers[0]).run()
         else:
             AllReduce(call, request, buffers, output).run()
-
-    def _may_be_eager(self, request: Request, buffers: Sequence[EncodeBuffer]) -> bool:
-        """Returns whether payloads may follow their headers at once. All ranks decide alike."""
-        numel = sum(buffer.values.numel() for buffer in buffers)
-        if request.collective == "all_gather":
-            numel *= self._wire.world
-        elif request.op is None:
-            return False
-        if self._wire.is_distant:
-            return True
-        # Small calls are faster in whole messages. An empty payload would need both ends to be eager.
-        is_large = numel > CHUNK_NUMEL and not request.window_nbytes
-        return is_large and all(buffer.codec.fixed_size for buffer in buffers)
 
     def gather_number(self, number: int) -> list[int]:
         """Exchanges ``number`` in headers without payloads, and records which rank came last."""
@@ -95,6 +82,20 @@ class Gloo(Transport):
         self.stats.late_s += sum(waits_s.values())
         self.stats.late_rank = max(waits_s, key=waits_s.__getitem__, default=None)
         return [call.receiver.numbers.get(rank, number) for rank in range(self._wire.world)]
+
+
+def may_be_eager(wire: Wire, request: Request, buffers: Sequence[EncodeBuffer]) -> bool:
+    """Returns whether payloads may follow their headers at once. All ranks decide alike."""
+    if request.op is None and request.collective != "all_gather":
+        return False
+    if wire.is_distant:
+        return True
+    numel = sum(buffer.values.numel() for buffer in buffers)
+    if request.collective == "reduce_scatter" or (request.collective == "all_reduce" and wire.world > 2):
+        numel //= wire.world  # a peer gets a shard
+    # A single chunk is faster in a whole message. An empty payload would need both ends to be eager.
+    is_large = numel > CHUNK_NUMEL and not request.window_nbytes
+    return is_large and all(buffer.codec.fixed_size for buffer in buffers)
 
 
 def _with_sizes(call: CallId, request: Request, buffers: Sequence[EncodeBuffer]) -> CallId:

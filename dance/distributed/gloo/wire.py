@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Sequence
@@ -42,7 +41,7 @@ class Wire:
         # Each rank begins with another peer, so that the first messages do not queue at one receiver.
         self.send_order = self.peers[self.rank :] + self.peers[: self.rank]
         self._group = weakref.ref(group)
-        self.timeout_s = get_timeout(group).total_seconds()
+        self._timeout = get_timeout(group)
         self.broken: str | None = None  # why the group cannot be used any more
         self.deliveries: deque[tuple[int, int, float]] = deque(maxlen=_MAX_DELIVERIES)
         self.last_delivery_s = 0.0
@@ -76,7 +75,7 @@ class Wire:
 
     def update_timeout(self, timeout_s: float | None) -> None:
         """Sets the timeout of the next call; None is that of the group, which a program may have changed."""
-        self.timeout_s = timeout_s or get_timeout(self._live_group()).total_seconds()
+        self._timeout = get_timeout(self._live_group(), timeout_s)
 
     def channel(self, call_number: int) -> tuple[Wire, Worker]:
         """Returns memory and a thread for a call that runs beside others, over the same connections."""
@@ -105,18 +104,17 @@ class Wire:
         except RuntimeError as error:
             raise self._disconnect(f"rank {peer}", error) from error
 
-    def wait(self, work: dist.Work, deadline_s: float, collective: str, operation: str, peer: int) -> None:
-        """Waits for ``work``; PeerError after a timeout or a lost peer, which make the group unusable."""
-        waiter = self._spreader or self.watchdog
+    def wait_for_message(
+        self, work: dist.Work, collective: str, operation: str, peer: int, timeout: timedelta | None = None
+    ) -> None:
+        """Waits for ``work``; PeerError after a timeout or a lost peer, which make the group unusable.
+
+        By default the call's whole timeout applies: as in gloo, that bounds each message and not the call.
+        """
         try:
-            # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
-            waiter.wait(work, peer, timedelta(0, max(0.001, deadline_s - time.monotonic())))
+            (self._spreader or self.watchdog).wait(work, peer, timeout or self._timeout)
         except RuntimeError as error:
             raise self._disconnect(f"{collective}: {operation} rank {peer}", error) from error
-
-    def wait_for_message(self, work: dist.Work, collective: str, operation: str, peer: int) -> None:
-        """Waits with the group's whole timeout: as in gloo, that bounds each message and not the call."""
-        self.wait(work, time.monotonic() + self.timeout_s, collective, operation, peer)
 
     def fail_as_ended(self, collective: str) -> PeerError:
         """Returns the error of a call whose group was destroyed while threads waited in gloo."""
