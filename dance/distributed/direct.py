@@ -1,6 +1,7 @@
 """The direct transport: torch's own collectives, uncompressed. Distant ranks avoid gloo's rings.
 
-A ring takes one round trip per hop, so such ranks send point to point instead.
+A ring takes one round trip per hop, so such ranks send point to point instead. Two near ranks swap a small
+tensor in an all-to-all and add it up themselves, which takes one hop and gives the ring's bits.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from copy import copy
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,7 +19,7 @@ from dance.distributed.bypass import bypass
 from dance.distributed.call_stats import CallStats
 from dance.distributed.gloo.exact import GLOO_DTYPES, ExactReduction, HalfMean, find_combine, view_as_bytes
 from dance.distributed.group import GroupState, get_state
-from dance.distributed.pieces import FlatBuffer, divide_in_any_mode, find_headroom
+from dance.distributed.pieces import FlatBuffer, allow_writes, divide_in_any_mode, find_headroom
 from dance.distributed.request import Request
 from dance.distributed.settings_check import has_nccl
 from dance.distributed.streams import Stopwatch
@@ -33,6 +34,7 @@ torch_reduce_scatter: Any = getattr(dist, "reduce_scatter_single", dist.reduce_s
 torch_all_gather: Any = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
 
 _RING_NBYTES = 1 << 25  # larger tensors always take the ring, which needs no copy of them
+_SWAP_NBYTES = 1 << 19  # above this the ring gains by adding while it sends
 
 
 class Direct(Transport):
@@ -89,17 +91,22 @@ class DirectCall:
             self._headroom = find_headroom(world)
             self.divisor = world / self._headroom
 
-        fields = {"reduceOp": op} if op is not None else {}
+        collective = request.collective
+        is_small_sum = collective == "all_reduce" and request.compressible and 0 < x.nbytes <= _SWAP_NBYTES
+        self._swaps = is_small_sum and is_over_gloo and world == 2 and x.dtype in GLOO_DTYPES
+        fields = {} if op is None or self._swaps else {"reduceOp": op}
+        spans: Sequence[Mapping[int, Span]] = ()  # of the output and of the input, in an all-to-all
         if request.source is not None:
             fields["rootRank"] = request.source
-        collective = "all_to_all" if request.collective == "neighbor_exchange" else request.collective
+        elif self._swaps:
+            spans = [{1 - group.rank(): (0, len(x))}] * 2
+        elif collective in ("all_to_all", "neighbor_exchange"):
+            spans = request.recv_spans, request.send_spans
+        collective = "all_to_all" if spans else collective
         self._method_name, self._options = prepare_collective(collective, request.timeout_s, **fields)
         self._sends_bytes = op is None and x.dtype not in GLOO_DTYPES  # which all of gloo and NCCL take
-        self._split_sizes = []
-        if collective == "all_to_all":
-            units = x.itemsize if self._sends_bytes else 1
-            for spans in (request.recv_spans, request.send_spans):
-                self._split_sizes.append([numel * units for numel in _split_sizes(spans, world)])
+        units = x.itemsize if self._sends_bytes else 1
+        self._split_sizes = [[numel * units for numel in _split_sizes(each, world)] for each in spans]
 
     def start(self, group: dist.ProcessGroup, x: torch.Tensor, out: torch.Tensor) -> Any:
         """Starts the collective, and returns its `Pending`."""
@@ -121,20 +128,39 @@ class DirectCall:
             x, out = torch.view_as_real(x).view(-1), torch.view_as_real(out).view(-1)
         if request.collective == "neighbor_exchange":
             x = x.repeat(len(request.send_spans))
-        arguments = [[x]] if is_in_place else [out, x, *self._split_sizes]
+        if self._swaps:
+            out = torch.empty_like(x)
+        arguments = [[x]] if is_in_place and not self._swaps else [out, x, *self._split_sizes]
         try:
             with bypass():
                 if self._gathers_at_once:
                     return gather_at_once(out, x, group, request.timeout_s)
-                return getattr(group, self._method_name)(*arguments, self._options)
+                work = getattr(group, self._method_name)(*arguments, self._options)
         except RuntimeError as error:
             add_likely_causes(error)
             raise
+        return _Swap(work, x, (out, x) if group.rank() else (x, out)) if self._swaps else work
 
     def count_bytes(self, stats: CallStats) -> None:
         stats.bytes_sent += self._sent_nbytes
         stats.raw_bytes += self._sent_nbytes
         stats.bytes_received += self._received_nbytes
+
+
+class _Swap(NamedTuple):
+    """The `Pending` of a sum into ``out``; ``work`` brings one of the ``addends``, in order of rank."""
+
+    work: dist.Work
+    out: torch.Tensor
+    addends: tuple[torch.Tensor, torch.Tensor]
+
+    def wait(self, pending: Waitable | None = None) -> None:
+        (pending or self.work).wait()
+        with allow_writes([self.out]):
+            torch.add(*self.addends, out=self.out)
+
+    def get_future(self) -> Any:
+        return self.work.get_future().then(self.wait)
 
 
 def store_direct_result(

@@ -6,6 +6,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import lru_cache
 from itertools import accumulate
 
 import torch
@@ -132,8 +133,17 @@ def divide_exactly(values: torch.Tensor, divisor: float) -> None:
     """Divides in place, with the same bits on any device. CUDA would multiply by a number's reciprocal."""
     if values.is_cuda and not math.log2(divisor).is_integer():  # the reciprocal of a power of two is exact
         values.div_(torch.full((), divisor, dtype=torch.float32, device=values.device))
+    elif values.is_cpu and values.dtype == torch.float32:
+        values.div_(_make_scalar(divisor))
     else:
         values.div_(divisor)
+
+
+@lru_cache(maxsize=64)
+def _make_scalar(number: float) -> torch.Tensor:
+    """torch takes longer to convert a number than to divide a small tensor."""
+    with torch.inference_mode(False):
+        return torch.tensor(number, dtype=torch.float32, device="cpu")
 
 
 def as_vector(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:

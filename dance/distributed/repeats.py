@@ -26,7 +26,7 @@ from dance.distributed.execution import MAX_COPY_NUMEL, Execution, find_call_hie
 from dance.distributed.gloo.transport import Gloo
 from dance.distributed.gloo.whole import plan_whole_call
 from dance.distributed.group import GroupState, get_group_and_state
-from dance.distributed.pieces import FlatBuffer, may_overlap
+from dance.distributed.pieces import FlatBuffer
 from dance.distributed.profiling import is_profiling
 from dance.distributed.request import Bundle, Request, join_bundles
 from dance.distributed.residuals import CallFeedback
@@ -168,6 +168,9 @@ class _Repeat:
         self._inputs = [[positions[id(x)] for x in bundle.tensors] for bundle in self._bundles]
         self._results = [positions[id(x)] for x in self._request.results()]
         self._is_read_only = execution.is_lossless_source()
+        # Between pairs, an input within so many bytes of the output may be overwritten before it is read.
+        is_pairwise = bool(self._request.recv_spans)
+        self._reach = is_pairwise * self._request.largest_numel() * self._request.first_tensor.itemsize
         self._codecs = execution.work.codecs
         self.stats = {name: getattr(execution.stats, name) for name in _DECIDED_STATS}
 
@@ -179,16 +182,15 @@ class _Repeat:
         tensors = call.tensors
         results: Sequence[FlatBuffer] = ()
         if self._is_flat:
-            x, out = tensors[0], tensors[-1]
-            vectors = [x if x.ndim == 1 else x.view(-1)]
-            out = vectors[0] if out is x else out if out.ndim == 1 else out.view(-1)
+            vectors = [x if x.ndim == 1 else x.view(-1) for x in tensors]
+            vectors, out = vectors[:1], vectors[-1]
         else:
             results = [FlatBuffer([tensors[index] for index in inputs], _CPU) for inputs in self._inputs]
             vectors = [flat_input.values for flat_input in results]
             if self._request.outputs:
                 results = [FlatBuffer([tensors[index] for index in self._results], _CPU, read=False)]
             out = results[0].values
-        if self._request.recv_spans and may_overlap(vectors[0], out):
+        if self._reach and abs(vectors[0].data_ptr() - out.data_ptr()) < self._reach:
             vectors = [vectors[0].clone()]
         return vectors, out, () if self._is_read_only else results
 

@@ -84,9 +84,11 @@ def get_timeout(group: dist.ProcessGroup, own_s: float | None = None) -> timedel
     if own_s:
         return timedelta(seconds=max(0.001, own_s))  # gloo reads less as no timeout
     for device in _DEVICES:
-        with suppress(RuntimeError, AttributeError):  # no such backend, or one without options
+        try:
             timeout: timedelta = group._get_backend(device).options._timeout
-            return timeout or dist.default_pg_timeout
+        except (RuntimeError, AttributeError):  # no such backend, or one without options
+            continue
+        return timeout or dist.default_pg_timeout
     return dist.default_pg_timeout
 
 

@@ -322,6 +322,21 @@ def test_two_ranks_need_not_take_the_same_path() -> None:
     run_ranks(_mixed_paths, 2, 2)
 
 
+def _small_sums(rank: int) -> None:
+    dtypes = (torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int8, torch.int64)
+    for dtype, is_async, step in product(dtypes, (False, rank == 1), range(3)):
+        x = (100 * torch.randn(1001, generator=torch.Generator().manual_seed(2 * step + rank))).to(dtype)
+        expected = x.clone()
+        dist.all_reduce(expected)
+        if work := dd.all_reduce(x, codec="none", async_op=is_async):
+            work.wait()
+        assert torch.equal(x, expected), dtype
+
+
+def test_two_ranks_that_swap_a_small_tensor_get_the_bits_of_torch() -> None:
+    run_ranks(_small_sums, 2)
+
+
 def _auto_on_both_paths(rank: int, world: int) -> list[list[tuple[int, str]]]:
     """Rank 0 repeats its calls, and rank 1 only two in three."""
     policies = [Auto(), Auto(["none"]), Auto(["int8"])]
