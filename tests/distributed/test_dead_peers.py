@@ -41,7 +41,7 @@ def _all_reduce(rank: int) -> Call:
 
 
 def _repeated_pair_sum(rank: int) -> Call:
-    """The victim dies in about the eighth call, which takes the path of `PairSum`."""
+    """The victim dies in about the eighth call, which takes the path of `WholeCall`."""
     return partial(dd.all_reduce, torch.zeros(PART_NBYTES // 15), codec="fp16")
 
 
