@@ -129,7 +129,8 @@ function(dance_add_cuda module)
     target_sources(${module} PRIVATE ${PROJECT_SOURCE_DIR}/cuda/stub.cpp)
     return()
   endif()
-  foreach(noun backend whole rotate encode decode reduce mix sparse select select_blocks gather elias_fano scan patches lossless lowrank images)
+  foreach(noun backend whole rotate encode decode reduce mix sparse select select_blocks gather elias_fano scan patches lossless lowrank images rice_encode
+                  rice_decode)
     target_sources(${module} PRIVATE ${PROJECT_SOURCE_DIR}/cuda/${noun}.cu)
   endforeach()
   # The runtime is linked in: a wheel then imports where there is no CUDA at all. find_package(CUDAToolkit) would do the same

@@ -1,11 +1,15 @@
 // The entry points of the CUDA backend (backend.h): they pick kernels and compose them.
+#include "codecs/rice.h"
 #include "cuda/backend.h"
 #include "cuda/check.h"
 #include "cuda/dense.h"
+#include "cuda/rice.h"
 #include "cuda/sparse.h"
 
 namespace dance::cuda {
 namespace {
+
+bool is_dense(const CodecSpec& codec) { return !is_sparse(codec.id) && codec.id != rice::kId; }
 
 DenseLayout layout_of(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
   return dense_layout(codec.id, codec.mode, codec.block, codec.levels, dtype, numel);
@@ -13,6 +17,7 @@ DenseLayout layout_of(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
 
 // Encodes `x` of `dtype` in place of request.x. request.dtype remains the type that the packet declares.
 void encode_array(const EncodeRequest& request, const void* x, Dtype dtype, cudaStream_t stream) {
+  if (request.codec.id == rice::kId) return encode_rice(request, x, dtype, stream);
   if (is_sparse(request.codec.id)) return encode_sparse(request, x, dtype, stream);
   EncodeJob job{};
   job.x = x;
@@ -25,18 +30,27 @@ void encode_array(const EncodeRequest& request, const void* x, Dtype dtype, cuda
                /*zero_nonfinite=*/false, request.nonfinite, stream);
 }
 
+// Decodes one packet with the kernels of its codec.
+void decode_packet(const DecodeRequest& request, cudaStream_t stream) {
+  if (request.codec.id == rice::kId) return decode_rice(request, stream);
+  if (is_sparse(request.codec.id)) return decode_sparse(request, stream);
+  const DenseLayout layout = layout_of(request.codec, request.dtype, request.numel);
+  const Packets single_packet{{request.payload}, {request.seed}, layout.codes_nbytes, /*count=*/1, request.weight};
+  decode_dense(layout, single_packet, request.numel, request.out, request.out_dtype, request.add, stream);
+}
+
 // Sums the packets in order into `sum`. Consecutive packets of the same dense codec share one launch.
 void sum_packets(const ReduceRequest& request, float* sum, void* scratch, cudaStream_t stream) {
   for (uint32_t p = 0; p < request.num_packets;) {
     DecodeRequest packet = request.packets[p];
     const bool add = p > 0;
-    if (is_sparse(packet.codec.id)) {
+    if (!is_dense(packet.codec)) {
       packet.out = sum;
       packet.out_dtype = Dtype::float32;
       packet.add = add;
       packet.weight = request.weight;
       packet.scratch = scratch;
-      decode_sparse(packet, stream);
+      decode_packet(packet, stream);
       ++p;
       continue;
     }
@@ -44,7 +58,7 @@ void sum_packets(const ReduceRequest& request, float* sum, void* scratch, cudaSt
     Packets batch{{}, {}, layout.codes_nbytes, /*count=*/0, request.weight};
     for (; p < request.num_packets && batch.count < kMaxPackets; ++p) {
       const DecodeRequest& next = request.packets[p];
-      if (is_sparse(next.codec.id) || !use_same_kernels(layout, layout_of(next.codec, next.dtype, request.numel))) {
+      if (!is_dense(next.codec) || !use_same_kernels(layout, layout_of(next.codec, next.dtype, request.numel))) {
         break;
       }
       batch.seed[batch.count] = next.seed;
@@ -60,11 +74,11 @@ bool try_fuse_packets(const ReduceRequest& request, DenseLayout* layout, Packets
   if (request.num_packets == 0 || request.num_packets > kMaxPackets) return false;
   const bool starts_uncompressed = request.num_packets > 1 && request.packets[0].codec.id == None::id;
   const DecodeRequest& compressed = request.packets[starts_uncompressed ? 1 : 0];
-  if (is_sparse(compressed.codec.id)) return false;
+  if (!is_dense(compressed.codec)) return false;
   *layout = layout_of(compressed.codec, compressed.dtype, request.numel);
   for (uint32_t p = 0; p < request.num_packets; ++p) {
     const DecodeRequest& packet = request.packets[p];
-    if (is_sparse(packet.codec.id)) return false;
+    if (!is_dense(packet.codec)) return false;
     if (!use_same_kernels(*layout, layout_of(packet.codec, packet.dtype, request.numel))) {
       // uncompressed_index is below p only if an earlier packet was uncompressed, too.
       if (packet.codec.id != None::id || packets->uncompressed_index < p) return false;
@@ -82,7 +96,7 @@ bool try_fuse_packets(const ReduceRequest& request, DenseLayout* layout, Packets
 
 // Whether the kernel that sums packets of `layout` can also encode the sum as `request` asks.
 bool can_fuse_encoding(const EncodeRequest& request, const DenseLayout& layout) {
-  if (is_sparse(request.codec.id) || request.operation == Operation::difference) return false;
+  if (!is_dense(request.codec) || request.operation == Operation::difference) return false;
   const DenseLayout requested = layout_of(request.codec, request.dtype, request.numel);
   return use_same_kernels(layout, requested) && layout.levels == requested.levels;
 }
@@ -109,11 +123,7 @@ void encode(const EncodeRequest& request) {
 
 void decode(const DecodeRequest& request) {
   const DeviceGuard guard(request.device.ordinal);
-  const cudaStream_t stream = stream_of(request.device);
-  if (is_sparse(request.codec.id)) return decode_sparse(request, stream);
-  const DenseLayout layout = layout_of(request.codec, request.dtype, request.numel);
-  const Packets single_packet{{request.payload}, {request.seed}, layout.codes_nbytes, /*count=*/1, request.weight};
-  decode_dense(layout, single_packet, request.numel, request.out, request.out_dtype, request.add, stream);
+  decode_packet(request, stream_of(request.device));
 }
 
 void reduce(const ReduceRequest& request) {
@@ -154,6 +164,7 @@ void reduce(const ReduceRequest& request) {
 }
 
 uint64_t scratch_nbytes(const CodecSpec& codec, Dtype, uint64_t numel) {
+  if (codec.id == rice::kId) return rice_scratch_nbytes(numel);
   return is_sparse(codec.id) ? sparse_scratch_nbytes(codec, numel) : 0;
 }
 

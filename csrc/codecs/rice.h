@@ -78,6 +78,11 @@ DANCE_HD int16_t to_multiple(uint16_t code, int32_t centre) {
   return static_cast<int16_t>((code >> 1 ^ -(code & 1)) + centre);
 }
 
+// The caller saturates the result where may_overflow says so.
+DANCE_HD float to_value(uint16_t code, int32_t centre, float step) {
+  return static_cast<float>(to_multiple(code, centre)) * step;
+}
+
 // The second half of a block reuses the noise of the first with its bytes swapped, which halves the work of Philox.
 DANCE_HD uint16_t swap_bytes(uint16_t noise) { return static_cast<uint16_t>(noise << 8 | noise >> 8); }
 
@@ -147,14 +152,21 @@ DANCE_HD uint32_t choose_k(uint32_t sum) {
   return static_cast<uint32_t>(k > 0 ? k : 0);
 }
 DANCE_HD uint32_t choose_kind(uint32_t k, uint32_t num_groups) {
-  if (k > 0 || num_groups >= 12) return kDense + k;
-  return num_groups > 0 ? kSparse : kZeros;
+  const uint32_t num_sent = k > 0 ? kBlock / kGroup : num_groups;
+  return k + (num_sent > 0 ? 1 : 0) + (num_sent >= 12 ? 1 : 0);
 }
 DANCE_HD uint32_t count_planes(uint32_t kind) { return kind > kDense ? kind - kDense : 0; }
 
+// The bits of a block apart from the ones of its quotients: planes, mask, and a zero for each quotient.
+DANCE_HD uint32_t count_fixed_bits(uint32_t kind, uint32_t num_groups) {
+  return kBlock * count_planes(kind) + (kind == kSparse ? 16 : 0) + kGroup * num_groups;
+}
+
 // About how many bits a block gains if the step is halved. The search for a step (rice_search.h) steers by it.
-DANCE_HD uint32_t estimate_slope(uint32_t sum) {
-  const uint32_t slope = sum < 6 ? 6 * sum : 27 + sum / 2;
+DANCE_HD uint32_t estimate_slope(uint32_t sum, bool stochastic) {
+  const uint32_t of_few = 6 * sum;
+  const uint32_t of_many = (stochastic ? 12 : 27) + 5 * sum / 8;
+  const uint32_t slope = of_few < of_many ? of_few : of_many;
   return slope < kBlock ? slope : kBlock;
 }
 

@@ -28,7 +28,7 @@ constexpr uint32_t kSampleStride = 13;
 constexpr uint32_t kMaxSampleTrials = 3;
 constexpr uint32_t kMaxFullTrials = 12;
 // After this many trials of all chunks the slope is distrusted, and the search doubles its moves or bisects.
-constexpr uint32_t kSteeredTrials = 3;
+constexpr uint32_t kSteeredTrials = 4;
 
 class Search {
  public:
@@ -51,20 +51,28 @@ class Search {
   DANCE_HD uint32_t stride() const { return stride_; }
   DANCE_HD uint32_t first() const { return stride_ / 2; }
   DANCE_HD uint64_t count_measured() const { return (num_chunks_ - first() + stride_ - 1) / stride_; }
-  DANCE_HD bool fits(Cost cost) const { return cost.words <= budget_; }
 
-  // Once the search is done: whether any trial has fitted. The last one that did is the finest, and is the result.
+  // Whether any trial has fitted. Once the search is done, the last trial is then the finest that has.
   DANCE_HD bool has_result() const { return fitting_ <= coarsest_; }
-  DANCE_HD float result() const { return relative_step_of(fitting_); }
+
+  // Of a new search: the most trials that it can take, the repetition of its result included.
+  DANCE_HD uint32_t count_most_trials() const { return (stride_ > 1 ? kMaxSampleTrials : 0) + kMaxFullTrials + 1; }
 
   DANCE_HD void record(Cost cost) {
     ++num_trials_;
-    const int32_t move = estimate_move(cost);
+    const int32_t move = correct_move(estimate_move(cost));
     if (stride_ > 1) return record_sample(move);
-    (fits(cost) ? fitting_ : too_fine_) = level_;
-    const bool is_full = fits(cost) && budget_ - cost.words <= tolerance_;
-    is_done_ = is_full || fitting_ - too_fine_ == 1 || num_trials_ == kMaxFullTrials;
-    if (!is_done_) level_ = choose_level(move);
+    const bool fits = cost.words <= budget_;
+    fitting_ = fits ? level_ : fitting_;
+    too_fine_ = fits ? too_fine_ : level_;
+    const bool is_full = fits && budget_ - cost.words <= tolerance_;
+    if (!is_full && fitting_ - too_fine_ > 1 && num_trials_ < kMaxFullTrials) {
+      level_ = choose_level(move);
+    } else if (has_result() && level_ != fitting_) {
+      level_ = fitting_;
+    } else {
+      is_done_ = true;
+    }
   }
 
  private:
@@ -80,9 +88,21 @@ class Search {
     return static_cast<int32_t>(clamp(move, -4 * kLevelsPerOctave, 4 * kLevelsPerOctave));
   }
 
+  // Corrects an estimated move by the secant through the previous trial of the same chunks.
+  DANCE_HD int32_t correct_move(int32_t move) {
+    const int32_t moved = level_ - previous_level_;
+    const int32_t gained = previous_move_ - move;
+    if (num_trials_ > 1 && moved * gained > 0 && moved * moved >= 64) {
+      gain_ = static_cast<int32_t>(clamp(64 * moved / gained, 16, 128));
+    }
+    previous_level_ = level_;
+    previous_move_ = move;
+    return move * gain_ / 64;
+  }
+
   DANCE_HD void record_sample(int32_t move) {
     level_ = static_cast<int32_t>(clamp(level_ + move, 0, coarsest_));
-    if (num_trials_ < kMaxSampleTrials && (move > 64 || move < -64)) return;
+    if (num_trials_ < kMaxSampleTrials && (move > 32 || move < -32)) return;
     stride_ = 1;
     num_trials_ = 0;
   }
@@ -93,7 +113,7 @@ class Search {
     if (has_result() && too_fine_ >= 0) {
       if (!is_steered || next <= too_fine_ || next >= fitting_) next = (too_fine_ + fitting_) / 2;
     } else if (!is_steered) {
-      // The level goes on in its direction, by at least 8, 16, 32, ... So it reaches either end in time.
+      // The level goes on in its direction, by at least 8, 16, 32, ..., and at last to where anything fits.
       const int32_t least = 8 << (num_trials_ - kSteeredTrials);
       next = level_ + (has_result() ? (move < -least ? move : -least) : (move > least ? move : least));
       if (!has_result() && num_trials_ == kMaxFullTrials - 1) next = coarsest_;
@@ -104,6 +124,8 @@ class Search {
   uint64_t num_chunks_, budget_, tolerance_;
   int32_t level_, coarsest_;
   int32_t too_fine_ = -1, fitting_;  // the result lies above the first, and is at most the second
+  int32_t previous_level_ = 0, previous_move_ = 0;
+  int32_t gain_ = 64;  // the factor of estimated moves, in units of 1/64
   uint32_t stride_, num_trials_ = 0;
   bool is_done_ = false;
 };

@@ -17,7 +17,7 @@ tests/portability/bits.sh arm || status=1
 { cmake --build build/native --target counts && cmake --build build/arm --target counts fuzz; } >build/arm.log ||
   { tail -n 50 build/arm.log; exit 1; }
 
-for target in frame decode round_trip targets patch image; do
+for target in frame decode round_trip targets patch image rice; do
   said=$(qemu-aarch64 build/arm/fuzz_$target tests/fuzz/corpus/$target 2>&1) || status=1
   echo "arm, fuzz corpus $target: $said"
 done

@@ -34,7 +34,7 @@ ALIGNMENT = ("-fsanitize=alignment", "-fno-sanitize-recover=all")
 
 def sources() -> list[str]:
     """The kernels, the comparison, and the core without what needs Python."""
-    found = [*ROOT.glob("cuda/*.cu"), *ROOT.glob("csrc/cpu/*.cpp"), *ROOT.glob("csrc/*.cpp")]
+    found = [*ROOT.glob("cuda/*.cu"), *ROOT.glob("csrc/cpu/**/*.cpp"), *ROOT.glob("csrc/*.cpp")]
     for name in ("patches.cu", "lossless.cu", "lowrank.cu"):  # these have comparisons of their own
         found.remove(ROOT / "cuda" / name)
     return ["tests/emulated_cuda/compare.cpp", *sorted(str(path.relative_to(ROOT)) for path in found)]

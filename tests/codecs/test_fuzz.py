@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-TARGETS = ("frame", "decode", "round_trip", "targets", "patch", "image")
+TARGETS = ("frame", "decode", "round_trip", "targets", "patch", "image", "rice")
 
 
 def program(name: str) -> str:

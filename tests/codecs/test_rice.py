@@ -113,13 +113,15 @@ def test_ones_and_zeros_are_exact(codec: str) -> None:
 
 @pytest.mark.parametrize("option", ["error=0.4", "error=3", "bits=1", "bits=2.5"])
 def test_stochastic_rounding_has_no_bias(option: str) -> None:
-    x = draw("layers", 1000) + draw("gaussian", 1000)
+    x = draw("gaussian", 2000) * np.geomspace(0.2, 1, 2000, dtype=np.float32)
     codec = dance.codec(f"rice:{option},rounding=stochastic")
-    errors = np.array([dance.decode(dance.encode(x, codec, seed=seed)) - x for seed in range(3000)], float)
-    # Without bias the squared mean error falls as 1 / seeds; and nothing shrinks towards zero.
-    assert (errors.mean(axis=0) ** 2).sum() < 1.3 * errors.var(axis=0).sum() / len(errors)
-    along_x = errors @ x
-    assert abs(along_x.mean()) < 4 * along_x.std() / np.sqrt(len(errors))
+    errors = np.array([dance.decode(dance.encode(x, codec, seed=seed)) - x for seed in range(2000)], float)
+    # Without bias the squared mean error falls as 1 / seeds.
+    assert (errors.mean(axis=0) ** 2).sum() < 1.25 * errors.var(axis=0).sum() / len(errors)
+    # Nothing shrinks towards zero. With `bits` the step depends on the noise.
+    along_x = errors @ x / (x @ x)
+    allowed = 4 / x.size if codec.fixed_size else 0
+    assert abs(along_x.mean()) < allowed + 4 * along_x.std() / np.sqrt(len(errors))
 
 
 def count_used_bits(packet: dance.Packet) -> float:

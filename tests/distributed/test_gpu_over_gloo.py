@@ -66,6 +66,8 @@ def nonfinite_input(to_device, group, index):
 
 JOBS = {
     **{codec: partial(every_collective, codec=codec) for codec in CODECS},
+    "rice:error": partial(every_collective, codec="rice:error=0.05"),
+    "rice:bits": partial(every_collective, codec="rice:bits=2,rounding=stochastic"),
     "bfloat16": partial(every_collective, codec="int8", dtype=torch.bfloat16),
     "lossless bfloat16": partial(every_collective, codec="lossless", dtype=torch.bfloat16),
     "several chunks": partial(every_collective, codec="int8", numel=2 * CHUNK_NUMEL + 5),

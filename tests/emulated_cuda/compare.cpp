@@ -13,6 +13,7 @@
 #include "base/error.h"
 #include "codec_api.h"
 #include "codecs/list.h"
+#include "cpu/rice/arrays.h"
 #include "cuda/backend.h"
 #include "cuda/scan.h"
 #include "cuda/warp.h"
@@ -66,6 +67,11 @@ struct Case {
   }
 };
 
+// Whether the device reports the count of a packet, which the host cannot know.
+bool reports_count(const CodecSpec& codec) {
+  return !dance::is_fixed_size(codec.id) || (dance::rice::is_rice(codec) && !dance::rice::is_sized(codec));
+}
+
 // One encode on both, and what came of it.
 struct Encoded {
   Guarded payload, state;
@@ -95,7 +101,7 @@ Encoded encode_on(Device device, EncodeRequest request, Guarded state, const std
     open_to_device(&lowest, sizeof lowest);
     open_to_device(&count, sizeof count);
     result.count = dance::encode(request).count;
-    if (request.codec.id == dance::Threshold::id || request.codec.id == dance::Dgc::id) result.count = count;
+    if (reports_count(request.codec)) result.count = count;
     result.bad = lowest == INT64_MAX ? -1 : lowest;
     expect(scratch.intact(), "scratch", where);
   }
@@ -103,7 +109,7 @@ Encoded encode_on(Device device, EncodeRequest request, Guarded state, const std
   return result;
 }
 
-// The spec that receivers of a sparse packet have.
+// The spec that receivers of a packet have.
 CodecSpec received(CodecSpec codec, uint32_t count) {
   codec.count = count;
   return codec;
@@ -156,8 +162,8 @@ void compare(const Case& c, Random& random) {
   request.numel = c.numel;
   request.seed = c.seed;
   Encoded cpu = encode_on(kCpu, request, state, where), gpu = encode_on(kEmulated, request, state, where);
-  if (dance::is_sparse(c.codec.id)) expect(cpu.count == gpu.count, "count", where);
-  const CodecSpec codec = dance::is_sparse(c.codec.id) ? received(c.codec, cpu.count) : c.codec;
+  expect(cpu.count == gpu.count, "count", where);
+  const CodecSpec codec = received(c.codec, cpu.count);
   expect(cpu.payload.same(gpu.payload, dance::payload_nbytes(codec, c.dtype, c.numel)), "payload", where);
   expect(cpu.state.same(gpu.state), "state", where);
   expect(cpu.bad == gpu.bad, "first non-finite index", where);
@@ -275,8 +281,7 @@ Packet draw_packet(const CodecSpec& spec, Dtype dtype, uint64_t numel, Random& r
   request.numel = numel;
   request.seed = random.next();
   Encoded encoded = encode_on(kCpu, request, Guarded(), "a packet to reduce");
-  return {dance::is_sparse(spec.id) ? received(spec, encoded.count) : spec, dtype, request.seed,
-          std::move(encoded.payload)};
+  return {received(spec, encoded.count), dtype, request.seed, std::move(encoded.payload)};
 }
 
 // A reduce on both; `into`: null, or the codec it is encoded again with.
@@ -340,8 +345,7 @@ void compare_reduce(std::vector<Packet>& packets, uint64_t numel, const CodecSpe
     if (side == 0) {
       counts[0] = result.count;
       bad[0] = result.first_nonfinite;
-    } else if (into != nullptr &&
-               dance::payload_bound(*into, dtype, numel) == dance::payload_nbytes(*into, dtype, numel)) {
+    } else if (into != nullptr && !reports_count(*into)) {
       counts[1] = result.count;
     }
     expect(scratch.intact() && out[side].intact() && states[side].intact() && payloads[side].intact(),
@@ -354,7 +358,7 @@ void compare_reduce(std::vector<Packet>& packets, uint64_t numel, const CodecSpe
   if (into == nullptr) return;
   expect(counts[0] == counts[1], "count of reduce", where);
   expect(bad[0] == (bad[1] == INT64_MAX ? -1 : bad[1]), "first non-finite index of reduce", where);
-  const CodecSpec codec = dance::is_sparse(into->id) ? received(*into, counts[0]) : *into;
+  const CodecSpec codec = received(*into, counts[0]);
   expect(payloads[0].same(payloads[1], dance::payload_nbytes(codec, dtype, numel)), "payload of reduce", where);
 }
 
@@ -443,6 +447,57 @@ void compare_rotated(const std::vector<CodecSpec>& dense, double rounds, Random&
   }
 }
 
+// Decodes a payload that was never validated: nothing is written, or read to be written, outside.
+void decode_wild(const CodecSpec& spec, Dtype dtype, Guarded& payload, uint64_t numel, Random& random) {
+  DecodeRequest request;
+  request.codec = spec;
+  request.dtype = dtype;
+  request.payload = payload.data();
+  request.payload_size = dance::payload_nbytes(spec, dtype, numel);
+  request.numel = numel;
+  request.out_dtype = random.of(kDtypes);
+  request.add = random.below(2) == 0;
+  request.device = kEmulated;
+  Guarded out = draw_array(request.out_dtype, numel, Kind::normal, random.below(2) == 0, random);
+  Guarded scratch(dance::cuda_scratch_nbytes(spec, dtype, numel));
+  request.out = out.data();
+  request.scratch = scratch.data();
+  dance::decode(request);
+  expect(out.intact() && scratch.intact(), "wild payload", describe(spec));
+}
+
+CodecSpec rice_spec(uint64_t numel, Random& random) {
+  CodecSpec spec;
+  spec.id = dance::rice::kId;
+  spec.mode = static_cast<uint8_t>(random.below(4));
+  const bool is_sized = dance::rice::is_sized(spec);
+  spec.argument = dance::float_bits(is_sized ? random.pick({0.25f, 1.0f, 2.3f, 4.0f, 11.0f})
+                                             : random.pick({0.001f, 0.02f, 0.3f, 0.9f, 4.0f}));
+  if (is_sized) spec.count = static_cast<uint32_t>(dance::rice::bound_words(spec, numel));
+  return spec;
+}
+
+// Every kind of values, sums, and payloads that nobody has checked. The first cases have enough chunks for a sample.
+void compare_rice(double rounds, Random& random) {
+  for (uint32_t i = 0; i < 400 * rounds; ++i) {
+    const uint64_t numel = i < 4 ? 34 * 4096 + 5 : random.pick({1, 63, 65, 600, 4096, 4097, 9000});
+    const CodecSpec spec = rice_spec(numel, random);
+    Case c = draw_case(spec, numel, i, random);
+    c.kind = kKinds[i % std::size(kKinds)];
+    compare(c, random);
+    if (i < 4 || i % 4 != 0) continue;
+    std::vector<Packet> packets;
+    for (uint32_t p = 0; p < 2; ++p) packets.push_back(draw_packet(rice_spec(numel, random), c.dtype, numel, random));
+    Packet wild = packets[0];
+    compare_exact_share(packets, numel, spec, random);
+    for (uint32_t edit = 0; edit < 6; ++edit) {
+      const uint32_t reach = edit % 2 == 0 ? 4 * wild.codec.count : std::min(4 * wild.codec.count, 60u);
+      wild.payload.data()[random.below(reach)] ^= static_cast<uint8_t>(random.next() >> 24);
+      decode_wild(wild.codec, wild.dtype, wild.payload, numel, random);
+    }
+  }
+}
+
 void compare_mix(double rounds, Random& random) {
   for (uint32_t i = 0; i < 40 * rounds; ++i) {
     const uint64_t numel = random.pick({1, 255, 256, 1000, 2500});
@@ -460,7 +515,7 @@ void compare_mix(double rounds, Random& random) {
   }
 }
 
-// Payloads from a peer that were never validated: nothing is written, or read to be written, outside.
+// Sparse payloads of any bytes.
 void check_wild_payloads(const std::vector<CodecSpec>& dense, double rounds, Random& random) {
   // They may name an element twice; which value stays is open.
   if (ptx_look_for_races != nullptr) ptx_look_for_races(0);
@@ -475,21 +530,7 @@ void check_wild_payloads(const std::vector<CodecSpec>& dense, double rounds, Ran
     for (std::size_t b = 0; b < payload.num_bytes(); ++b) {
       payload.data()[b] = density == 0x10u ? static_cast<uint8_t>(random.next() >> 24) : static_cast<uint8_t>(density);
     }
-    DecodeRequest request;
-    request.codec = spec;
-    request.dtype = dtype;
-    request.payload = payload.data();
-    request.payload_size = payload.num_bytes();
-    request.numel = numel;
-    request.out_dtype = random.of(kDtypes);
-    request.add = random.below(2) == 0;
-    request.device = kEmulated;
-    Guarded out = draw_array(request.out_dtype, numel, Kind::normal, random.below(2) == 0, random);
-    Guarded scratch(dance::cuda_scratch_nbytes(spec, dtype, numel));
-    request.out = out.data();
-    request.scratch = scratch.data();
-    dance::decode(request);
-    expect(out.intact() && scratch.intact(), "wild payload", describe(spec));
+    decode_wild(spec, dtype, payload, numel, random);
   }
 }
 
@@ -547,6 +588,7 @@ int main(int argc, char** argv) {
   Random random{argc > 2 ? static_cast<uint64_t>(std::atoll(argv[2])) : 1};
   const std::vector<CodecSpec> dense = dense_specs();
   compare_mix(rounds, random);
+  compare_rice(rounds, random);
   compare_dense(dense, rounds, random);
   compare_sparse(dense, rounds, random);
   compare_reduces(dense, rounds, random);

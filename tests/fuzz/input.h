@@ -12,6 +12,7 @@
 #include "base/error.h"
 #include "codec_api.h"
 #include "codecs/list.h"
+#include "cpu/rice/arrays.h"
 
 // Ends the process, which is how a fuzz target reports a finding.
 #define FUZZ_CHECK(condition)                                                        \
@@ -103,6 +104,16 @@ inline const std::vector<Kind>& all_kinds() {
     return kinds;
   }();
   return list;
+}
+
+// `rice` is not among the kinds: it has a fuzz target of its own.
+inline CodecSpec rice_codec(uint8_t mode, float argument, uint64_t numel) {
+  CodecSpec spec;
+  spec.id = rice::kId;
+  spec.mode = mode;
+  spec.argument = float_bits(argument);
+  if (rice::is_sized(spec)) spec.count = static_cast<uint32_t>(rice::bound_words(spec, numel));
+  return spec;
 }
 
 // The bytes of one run, taken from the front; zeros once they are used up.

@@ -7,7 +7,7 @@ command -v clang++ >/dev/null || { echo "fuzzing needs clang with libFuzzer: apt
 mkdir -p build
 cmake -S tests --preset fuzz >build/fuzz.log || { cat build/fuzz.log; exit 1; }
 cmake --build build/fuzz --target fuzz >>build/fuzz.log || { tail -50 build/fuzz.log; exit 1; }
-targets="frame decode round_trip targets patch image"
+targets="frame decode round_trip targets patch image rice"
 most=(-timeout=20 -rss_limit_mb=4096)
 # Of `frame` as long as what has its checksum computed in three parts at once, and more; the others are slow.
 length() { [[ $1 == frame ]] && echo -max_len=65536 || echo -max_len=4096; }

@@ -38,6 +38,8 @@ def main() -> None:
                 write("frame", f"{file[:3]}{i}_{flag}", bytes([flag]) + bytes.fromhex(entry["packet"]))
     write("frame", "long", bytes([0]) + long_packet())
     draw = random.Random(1)
+    for number in range(64):
+        write("rice", str(number), bytes([number]) + draw.randbytes(300))
     for kind in range(KINDS):
         for operation in range(3):
             for size in (5, 70, 299):

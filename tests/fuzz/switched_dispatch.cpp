@@ -25,6 +25,8 @@ uint32_t current = 0;
 uint32_t num_usable_targets() { return static_cast<uint32_t>(usable().size()); }
 void use_target(uint32_t i) { current = i; }
 
+// Each target needs the instructions of those before it, so the usable ones come first.
+size_t target_index() { return current; }
 const Kernels& kernels() { return usable()[current].kernels(); }
 const SelectKernels& select_kernels() { return usable()[current].select_kernels(); }
 

@@ -17,7 +17,7 @@ def read_pointers() -> dict[Path, tuple[str, ...]]:
 
 def test_every_codec_and_kernel_names_an_oracle() -> None:
     codecs = set(ROOT.glob("csrc/codecs/*.h")) - {ROOT / "csrc/codecs/list.h"}
-    cpu_kernels = set(ROOT.glob("csrc/*/*kernels.cpp"))
+    cpu_kernels = set(ROOT.glob("csrc/**/*kernels.cpp"))
     gpu_kernels = {path for path in ROOT.glob("cuda/*") if "__global__" in path.read_text()}
     assert (codecs | cpu_kernels | gpu_kernels) - read_pointers().keys() == set()
 

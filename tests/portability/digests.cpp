@@ -1,5 +1,6 @@
 // Prints a digest of every codec x operation x dtype over awkward sizes and values, of the outer step and of patches:
 // one line each. Equal bits of two machines, compilers or CPU targets (DANCE_CPU) are equal lines.
+#include <array>
 #include <cinttypes>
 #include <cstdio>
 #include <string>
@@ -118,6 +119,7 @@ void print_line(const CodecSpec& codec, Operation operation, Dtype dtype, Dtype 
       const bool sparse = with_codec(SparseCodecs{}, codec.id, [](auto) {});
       const uint64_t most = codec.scope != 0 ? codec.scope : numel;
       if (sparse) sized.count = static_cast<uint32_t>(divide_up(most, 9));
+      if (rice::is_rice(codec)) sized = rice_codec(codec.mode, bits_float(codec.argument), numel);
       ++seed;
       add_case(digest, operation, sized, array_of(values, dtype, numel, seed),
                array_of(values, state_dtype, numel, seed << 32), seed);
@@ -126,6 +128,17 @@ void print_line(const CodecSpec& codec, Operation operation, Dtype dtype, Dtype 
   std::printf("codec %u mode %u values %u block %u levels %u scope %u operation %d dtype %d state %d: %016" PRIx64 "\n",
               codec.id, codec.mode, codec.values, codec.block, codec.levels, codec.scope, static_cast<int>(operation),
               static_cast<int>(dtype), static_cast<int>(state_dtype), digest.state);
+}
+
+// Fine and coarse steps in all modes.
+void print_rice() {
+  for (uint8_t mode = 0; mode < 4; ++mode) {
+    for (int i = 0; i < kNumOperations; ++i) {
+      const float argument =
+          (mode & rice::kSized) != 0 ? std::array{11.0f, 1.5f, 4.0f}[i] : std::array{0.001f, 0.9f, 0.05f}[i];
+      print_line(rice_codec(mode, argument, 0), static_cast<Operation>(i), static_cast<Dtype>(i), Dtype::float32);
+    }
+  }
 }
 
 // On three threads, each of which has several grains.
@@ -237,6 +250,7 @@ int main(int argc, char**) {
     print_large(kind);
     if (!kind.sparse) print_round(kind);
   }
+  print_rice();
   for (int dtype = 0; dtype < kNumDtypes; ++dtype) print_mix(static_cast<Dtype>(dtype));
   print_patches(Dtype::float32, {4, 8});
   print_patches(Dtype::bfloat16, {2, 8});

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any
 
 import numpy as np
@@ -81,9 +82,9 @@ class Rounded:
         bits = BLOCK * np.maximum(kinds - DENSE, 0).sum() + 16 * (kinds == SPARSE).sum()
         return 2 + divide_up(len(kinds), 8) + divide_up(int(bits + (self.quotients(kinds) + 1).sum()), 32)
 
-    def slope(self) -> int:
+    def slope(self, stochastic: bool) -> int:
         sums = self.codes.sum(axis=1)
-        return int(np.minimum(np.where(sums < 6, 6 * sums, 27 + sums // 2), BLOCK).sum())
+        return int(np.minimum(6 * sums, (12 if stochastic else 27) + 5 * sums // 8).clip(max=BLOCK).sum())
 
     def write(self) -> bytes:
         kinds = self.kinds()
@@ -212,39 +213,52 @@ def relative_step(level: int) -> np.float32:
     return f32(2.0 ** (octave - 9) * (1 + j * (21504 + 44 * j) / 2**23))
 
 
-def search(sources: list[Source], bits: np.float32, budget: int) -> int | None:
+def divide_towards_zero(a: int, b: int) -> int:
+    return int(Fraction(a, b))
+
+
+def search(sources: list[Source], bits: np.float32, budget: int, stochastic: bool) -> int | None:
     """The finest level that was tried and fits; None if there is none."""
     count = len(sources)
     tolerance = min(128 * count // 24, budget // 48) + 1
     coarsest = 3523 - int(256 * bits) if bits >= 4 else 5120
-    level = 2884 - int(256 * bits)
+    level, gain = 2884 - int(256 * bits), 64
 
-    def run_trial(measured: list[Source]) -> tuple[int, int]:
+    def run_trial(measured: list[Source], earlier: list[tuple[int, int]]) -> tuple[int, int]:
+        """Returns the words and the next move. ``earlier`` has the levels and estimates of these chunks."""
+        nonlocal gain
         chunks = [source.round(relative_step(level)) for source in measured]
         words = sum(chunk.words() for chunk in chunks)
         excess = words - (budget - tolerance // 2) * len(measured) // count
-        distance = min(8192 * abs(excess) // (sum(chunk.slope() for chunk in chunks) + 1), 1024)
-        return words, distance if excess > 0 else -distance
+        slope = sum(chunk.slope(stochastic) for chunk in chunks)
+        estimate = min(max(divide_towards_zero(8192 * excess, slope + 1), -1024), 1024)
+        if earlier:
+            moved, gained = level - earlier[-1][0], earlier[-1][1] - estimate
+            if moved * gained > 0 and abs(moved) >= 8:
+                gain = min(max(64 * moved // gained, 16), 128)
+        earlier.append((level, estimate))
+        return words, divide_towards_zero(estimate * gain, 64)
 
+    earlier: list[tuple[int, int]] = []
     for _ in range(3 if count >= 26 else 0):
-        _, move = run_trial(sources[6::13])
+        _, move = run_trial(sources[6::13], earlier)
         level = min(max(level + move, 0), coarsest)
-        if abs(move) <= 64:
+        if abs(move) <= 32:
             break
-    low, high = -1, coarsest + 1
+    low, high, earlier = -1, coarsest + 1, []
     for trial in range(1, 13):
-        words, move = run_trial(sources)
+        words, move = run_trial(sources, earlier)
         low, high = (low, level) if words <= budget else (level, high)
         if 0 <= budget - words <= tolerance or high - low == 1:
             break
         if low >= 0 and high <= coarsest:
-            level = level + move if trial < 3 and low < level + move < high else (low + high) // 2
-        elif trial < 3:
+            level = level + move if trial < 4 and low < level + move < high else (low + high) // 2
+        elif trial < 4:
             level += move
         elif low < 0:
-            level += min(move, -(2**trial))
+            level += min(move, -(2 ** (trial - 1)))
         else:
-            level = coarsest if trial == 11 else level + max(move, 2**trial)
+            level = coarsest if trial == 11 else level + max(move, 2 ** (trial - 1))
         level = min(max(level, low + 1), high - 1)
     return high if high <= coarsest else None
 
@@ -300,9 +314,10 @@ class Rice:
     def encode(self, v: Floats, dtype: str, seed: int) -> Coded:
         offsets = self.offsets(v.size, seed)
         sources = [Source(v[at : at + CHUNK], offsets[at : at + CHUNK]) for at in range(0, v.size, CHUNK)]
+        budget = self.most_words(v.size) - len(sources)
         if not self.sized or not sources:
             chunks = [source.round_within(self.argument, self.stochastic) for source in sources]
-        elif (level := search(sources, self.argument, self.most_words(v.size) - len(sources))) is None:
+        elif (level := search(sources, self.argument, budget, self.stochastic)) is None:
             chunks = [zeros(source.n) for source in sources]
         else:
             chunks = [source.round(relative_step(level)) for source in sources]

@@ -66,22 +66,18 @@ class Encoder {
     const bool may_write =
         request_.operation == Operation::encode && cpu::num_threads_for(num_chunks_, kChunksPerThread) == 1;
     Search search(bits_float(request_.codec.argument), num_chunks_, capacity_);
-    float last_step = 0;
     bool is_written = false;
-    for (uint32_t num_full_trials = 0; !search.is_done();) {
-      last_step = search.relative_step();
-      num_full_trials += search.stride() == 1 ? 1 : 0;
-      is_written = may_write && num_full_trials > 1;
-      search.record(is_written ? write(/*part=*/0, 0, num_chunks_, last_step, 0, capacity_)
-                               : measure(last_step, search.first(), search.stride()));
+    for (bool may_be_last = false; !search.is_done();) {
+      const float relative_step = search.relative_step();
+      const uint32_t first = search.first();
+      const uint32_t stride = search.stride();
+      is_written = may_write && may_be_last && stride == 1;
+      search.record(is_written ? write(/*part=*/0, 0, num_chunks_, relative_step, 0, capacity_)
+                               : measure(relative_step, first, stride));
+      may_be_last = stride == 1 || are_alike(first, stride);
     }
-    if (!search.has_result()) {
-      std::fill_n(table_, num_chunks_, 0);
-      write_measured(last_step);
-    } else if (search.result() != last_step || !is_written) {
-      if (search.result() != last_step) measure(search.result(), /*first=*/0, /*stride=*/1);
-      write_measured(search.result());
-    }
+    if (!search.has_result()) std::fill_n(table_, num_chunks_, 0);
+    if (!is_written) write_measured(search.relative_step());
     std::fill(chunks_ + finish(), chunks_ + capacity_, 0);
     return {first_nonfinite(), request_.codec.count};
   }
@@ -144,6 +140,15 @@ class Encoder {
       slope += cost.slope;
     });
     return {words, slope};
+  }
+
+  // Whether the measured chunks differ so little that they predict the size of all.
+  bool are_alike(uint32_t first, uint32_t stride) const {
+    constexpr uint32_t kSpread = 16;  // in words
+    for (uint64_t chunk = first; (chunk + 1) * kChunk <= request_.numel; chunk += stride) {
+      if (table_[chunk] > table_[first] + kSpread || table_[chunk] + kSpread < table_[first]) return false;
+    }
+    return true;
   }
 
   // Writes all chunks, each into the words that the table gives it.

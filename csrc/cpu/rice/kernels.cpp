@@ -3,8 +3,6 @@
 // Oracle: tests/reference/rice.py. Test: tests/codecs/test_bits.py.
 #include "cpu/rice/kernels.h"
 
-#include "cpu/elements.h"
-#include "cpu/noise.h"
 #include "cpu/rice/pack.h"
 #include "cpu/target.h"
 
@@ -14,23 +12,28 @@ namespace {
 // ---- From values to codes
 
 // Returns the moments of whole blocks of values, which have been multiplied by `factor`.
-inline Moments sum_moments(const float* values, uint32_t num_blocks, float factor, Prefetcher& prefetcher) {
-  float sums[kLanes] = {};
-  float squares[kLanes] = {};
-  for (uint32_t i = 0; i < kBlock * num_blocks; i += kLanes) {
-    for (uint32_t lane = 0; lane < kLanes; ++lane) {
-      sums[lane] += values[i + lane];
-      squares[lane] += values[i + lane] * values[i + lane];
+DANCE_OUTLINE Moments sum_moments(const float* values, uint32_t num_blocks, float factor) {
+  constexpr uint32_t kVectors = kLanes / kFloatsPerVector;
+  F32s sums[kVectors] = {};
+  F32s squares[kVectors] = {};
+  for (const float* end = values + kBlock * num_blocks; values < end; values += kLanes) {
+    for (uint32_t v = 0; v < kVectors; ++v) {
+      const auto vector = load<F32s>(values + kFloatsPerVector * v);
+      sums[v] += vector;
+      squares[v] += vector * vector;
     }
   }
-  for (uint32_t half = kLanes / 2; half > 0; half /= 2) {
-    for (uint32_t lane = 0; lane < half; ++lane) {
-      sums[lane] += sums[lane + half];
-      squares[lane] += squares[lane + half];
+  const auto fold = [](F32s(&vectors)[kVectors]) {
+    for (uint32_t half = kVectors / 2; half > 0; half /= 2) {
+      for (uint32_t v = 0; v < half; ++v) vectors[v] += vectors[v + half];
     }
-  }
-  (void)prefetcher;
-  return {sums[0], squares[0], factor};
+    F32s lanes = vectors[0];
+    for (uint32_t half = kFloatsPerVector / 2; half > 0; half /= 2) {
+      for (uint32_t lane = 0; lane < half; ++lane) lanes[lane] += lanes[lane + half];
+    }
+    return lanes[0];
+  };
+  return {fold(sums), fold(squares), factor};
 }
 
 inline uint32_t find_largest(const float* values, uint32_t n) {
@@ -40,110 +43,45 @@ inline uint32_t find_largest(const float* values, uint32_t n) {
 }
 
 // Sets the codes of whole blocks, and returns the sum of their squared errors. `noise` has 32 numbers for each block.
-template <bool stochastic>
-uint32_t quantize(const float* __restrict values, const uint16_t* __restrict noise, Grid grid, Chunk& chunk,
-                  Prefetcher& prefetcher) {
-  int32_t squared_errors = 0;
-  uint16_t* __restrict codes = chunk.codes;
-  for (uint32_t b = 0; b < chunk.num_blocks; ++b, values += kBlock, codes += kBlock) {
-    uint16_t offsets[kBlock];
-    for (uint32_t i = 0; stochastic && i < kBlock / 2; ++i) {
-      offsets[i] = noise[kBlock / 2 * b + i];
-      offsets[kBlock / 2 + i] = swap_bytes(offsets[i]);
-    }
-    for (uint32_t i = 0; i < kBlock; ++i) {
-      const int32_t fixed = to_fixed_point(values[i], grid.inverse);
-      codes[i] = to_code(round_fixed_point(fixed, stochastic ? offsets[i] : kHalfStep), grid.centre);
-      squared_errors += squared_error<stochastic>(fixed);
-    }
-    prefetcher.request_line();
+template <bool stochastic, bool sums_errors>
+uint32_t round_blocks(const float* values, const uint16_t* noise, Grid grid, Chunk& chunk, Ahead ahead) {
+  Rounder<stochastic, sums_errors> rounder(grid);
+  for (uint64_t b = 0, num_blocks = chunk.num_blocks; b < num_blocks; ++b) {
+    store_codes(chunk.codes[b], rounder.round(values + kBlock * b, stochastic ? noise + kBlock / 2 * b : nullptr));
+    ahead.request(/*quarter=*/0, b);
   }
-  return static_cast<uint32_t>(squared_errors);
+  return rounder.squared_errors();
 }
 
 // Chooses the step of a chunk that is finite and not zero, and sets its codes.
-inline void round_chunk(const EncodeJob& job, const float* values, Moments moments, Chunk& chunk,
-                        Prefetcher& prefetcher) {
+inline void round_chunk(const EncodeJob& job, const float* values, Moments moments, Chunk& chunk, Ahead ahead) {
   alignas(64) uint16_t noise_buffer[cpu::kNoiseSize];
   const uint16_t* noise = nullptr;
   if (job.stochastic) {
     noise = cpu::fill_noise(job.seed, job.index * (kChunk / 2), noise_buffer, chunk.num_blocks * (kBlock / 2));
   }
-  const auto quantize_all = job.stochastic ? quantize<true> : quantize<false>;
+  constexpr decltype(&round_blocks<false, false>) kLoops[2][2] = {
+      {round_blocks<false, false>, round_blocks<false, true>}, {round_blocks<true, false>, round_blocks<true, true>}};
+  const auto round = kLoops[job.stochastic ? 1 : 0][job.error != 0 ? 1 : 0];
   for (float relative_step = job.relative_step;; relative_step *= kRefinement) {
     const Grid grid = make_grid(moments, job.n, relative_step);
-    const uint32_t squared_errors = quantize_all(values, noise, grid, chunk, prefetcher);
+    const uint32_t squared_errors = round(values, noise, grid, chunk, ahead);
     chunk.step = grid.step;
     chunk.centre = grid.centre;
     if (job.error == 0 || is_fine_enough(grid, relative_step, squared_errors, job.n, job.error)) break;
   }
-  for (uint32_t i = job.n; i < kBlock * chunk.num_blocks; ++i) chunk.codes[i] = 0;
-}
-
-// ---- From codes to values
-
-inline void clear(Chunk& chunk) {
-  std::memset(chunk.codes, 0, sizeof(uint16_t) * kBlock * chunk.num_blocks);
-  chunk.step = 0;
-  chunk.centre = 0;
-}
-
-// Calls body(i, decoded) for the first n elements.
-template <class Body>
-DANCE_INLINE void for_each_value(const Chunk& chunk, uint32_t n, const Body& body) {
-  const float step = chunk.step;
-  const int32_t centre = chunk.centre;
-  const auto decode = [&](uint32_t i) { return static_cast<float>(to_multiple(chunk.codes[i], centre)) * step; };
-  if (may_overflow(step)) {
-    for (uint32_t i = 0; i < n; ++i) body(i, saturate(decode(i)));
-  } else {
-    for (uint32_t i = 0; i < n; ++i) body(i, decode(i));
+  if (const uint32_t rest = job.n % kBlock; rest != 0) {
+    Codes& last = chunk.codes[job.n / kBlock];
+    std::memset(reinterpret_cast<uint8_t*>(&last.low) + rest, 0, kBlock - rest);
+    std::memset(reinterpret_cast<uint8_t*>(&last.high) + rest, 0, kBlock - rest);
   }
 }
 
-// Returns the n elements of an array that is to be changed as float32: in place, or converted into `buffer`.
-inline float* open_elements(void* array, Dtype dtype, float* buffer, uint32_t n) {
-  return const_cast<float*>(cpu::load_elements(array, dtype, /*offset=*/0, buffer, n));
-}
-
-// ---- The operations
-
-// Returns v, with zeros up to a whole block. It lies in `buffer` unless it is x itself.
-inline const float* load_values(const EncodeJob& job, const float* state, float* buffer) {
-  const float* x = cpu::load_elements(job.x, job.dtype, /*offset=*/0, buffer, job.n);
-  if (job.operation == Operation::feedback) {
-    for (uint32_t i = 0; i < job.n; ++i) buffer[i] = combine<Operation::feedback>(x[i], state[i]);
-  } else if (job.operation == Operation::difference) {
-    for (uint32_t i = 0; i < job.n; ++i) buffer[i] = combine<Operation::difference>(x[i], state[i]);
-  } else if (job.n % kBlock == 0) {
-    return x;
-  } else if (x != buffer) {
-    std::memcpy(buffer, x, sizeof(float) * job.n);
-  }
-  for (uint32_t i = job.n; i % kBlock != 0; ++i) buffer[i] = 0;
-  return buffer;
-}
-
-template <Operation op>
-void update_state(const EncodeJob& job, const Chunk& chunk, const float* __restrict values, bool is_sound,
-                  float* __restrict state) {
-  if (is_sound) {
-    for_each_value(chunk, job.n,
-                   [&](uint32_t i, float decoded) { state[i] = next_state<op>(state[i], values[i], decoded); });
-  } else if (op == Operation::difference) {
-    for (uint32_t i = 0; i < job.n; ++i) state[i] = unsent_state<op>(state[i]);
-  } else {
-    return;
-  }
-  cpu::store_elements(state, job.state, job.state_dtype, /*offset=*/0, job.n);
-}
-
-// Sets the step and the codes of a chunk. Returns false if it is to be sent as zeros, and then reports why.
-inline bool make_codes(const EncodeJob& job, const float* values, Chunk& chunk, EncodeReport& report,
-                       Prefetcher& prefetcher) {
-  const Moments moments = sum_moments(values, chunk.num_blocks, /*factor=*/1.0f, prefetcher);
+// Sets the step and the codes of a chunk. Returns false if it is to be sent as zeros, and reports a non-finite value.
+inline bool make_codes(const EncodeJob& job, const float* values, Chunk& chunk, EncodeReport& report, Ahead ahead) {
+  const Moments moments = sum_moments(values, chunk.num_blocks, /*factor=*/1.0f);
   if (is_moderate(moments.squares)) {
-    round_chunk(job, values, moments, chunk, prefetcher);
+    round_chunk(job, values, moments, chunk, ahead);
     return true;
   }
   const uint32_t largest = find_largest(values, job.n);
@@ -154,8 +92,68 @@ inline bool make_codes(const EncodeJob& job, const float* values, Chunk& chunk, 
   alignas(64) float scaled[kChunk];
   const float factor = l2_factor(largest);
   for (uint32_t i = 0; i < kBlock * chunk.num_blocks; ++i) scaled[i] = values[i] * factor;
-  round_chunk(job, scaled, sum_moments(scaled, chunk.num_blocks, factor, prefetcher), chunk, prefetcher);
+  round_chunk(job, scaled, sum_moments(scaled, chunk.num_blocks, factor), chunk, ahead);
   return true;
+}
+
+// ---- From codes to values
+
+DANCE_OUTLINE void decode_values(const Chunk& chunk, uint32_t n, float* __restrict values, Ahead ahead) {
+  const float step = chunk.step;
+  const int32_t centre = chunk.centre;
+  uint64_t b = 0;
+  for (const uint64_t num_fast = is_moderate_step(step) ? n / kBlock : 0; b < num_fast; ++b) {
+    decode_block(chunk.codes[b], centre, step, values + kBlock * b);
+    ahead.request(/*quarter=*/0, b);
+  }
+  for (uint64_t i = kBlock * b; i < n; ++i) {
+    values[i] = saturate(to_value(code_at(chunk.codes[i / kBlock], i % kBlock), centre, step));
+  }
+}
+
+// Returns the n elements of an array that is to be changed as float32: in place, or converted into `buffer`.
+inline float* open_elements(void* array, Dtype dtype, float* buffer, uint32_t n) {
+  return const_cast<float*>(cpu::load_elements(array, dtype, /*offset=*/0, buffer, n));
+}
+
+inline uintptr_t address_ahead(const void* array, Dtype dtype, uint32_t num_chunks) {
+  return reinterpret_cast<uintptr_t>(array) + num_chunks * (kChunk * dtype_nbytes(dtype));
+}
+
+// ---- The operations
+
+// Returns v, with zeros up to a whole block. It lies in `buffer` unless it is x itself.
+inline const float* load_values(const EncodeJob& job, const float* state, float* buffer) {
+  const uint32_t n = job.n;
+  const float* x = cpu::load_elements(job.x, job.dtype, /*offset=*/0, buffer, n);
+  if (job.operation == Operation::feedback) {
+    for (uint32_t i = 0; i < n; ++i) buffer[i] = combine<Operation::feedback>(x[i], state[i]);
+  } else if (job.operation == Operation::difference) {
+    for (uint32_t i = 0; i < n; ++i) buffer[i] = combine<Operation::difference>(x[i], state[i]);
+  } else if (n % kBlock == 0) {
+    return x;
+  } else if (x != buffer) {
+    std::memcpy(buffer, x, sizeof(float) * n);
+  }
+  for (uint32_t i = n; i % kBlock != 0; ++i) buffer[i] = 0;
+  return buffer;
+}
+
+// `sent` is null if the chunk was sent as zeros.
+template <Operation op>
+void update_state(const Chunk* sent, const float* __restrict values, bool is_sound, float* __restrict state, uint32_t n,
+                  Ahead ahead) {
+  if (!is_sound) {
+    for (uint32_t i = 0; i < n; ++i) state[i] = unsent_state<op>(state[i]);
+    return;
+  }
+  alignas(64) float decoded[kChunk];
+  if (sent != nullptr) {
+    decode_values(*sent, n, decoded, ahead);
+  } else {
+    std::memset(decoded, 0, sizeof(float) * n);
+  }
+  for (uint32_t i = 0; i < n; ++i) state[i] = next_state<op>(state[i], values[i], decoded[i]);
 }
 
 EncodeReport encode(const EncodeJob& job) {
@@ -164,29 +162,31 @@ EncodeReport encode(const EncodeJob& job) {
   const bool has_state = job.operation != Operation::encode;
   float* state = has_state ? open_elements(job.state, job.state_dtype, state_buffer, job.n) : nullptr;
   const float* values = load_values(job, state, value_buffer);
-  const auto chunk_nbytes = static_cast<uint32_t>(kChunk * dtype_nbytes(job.dtype));
-  Prefetcher prefetcher(job.x, uint64_t{job.stride} * chunk_nbytes, chunk_nbytes);
+  const uintptr_t next_x = address_ahead(job.x, job.dtype, job.stride);
+  const Ahead ahead{next_x, has_state ? address_ahead(job.state, job.state_dtype, job.stride) : next_x};
 
   Chunk chunk;
   chunk.num_blocks = static_cast<uint32_t>(count_blocks(job.n));
-  std::memset(chunk.kinds, 0, sizeof chunk.kinds);
   EncodeReport report{/*words=*/0, /*slope=*/0, /*first_nonfinite=*/-1};
-  if (make_codes(job, values, chunk, report, prefetcher)) {
-    report.slope = choose_kinds(chunk, prefetcher);
+  if (make_codes(job, values, chunk, report, ahead)) {
+    report.slope = choose_kinds(chunk, job.stochastic, ahead);
     alignas(64) uint32_t words[kMaxChunkWords + 2 * kMarginWords];
-    report.words = job.out == nullptr ? measure(chunk, prefetcher) : pack(chunk, words, prefetcher);
+    report.words = job.out == nullptr ? measure(chunk, ahead) : pack(chunk, words, ahead);
     if (job.out != nullptr && report.words <= job.capacity) std::memcpy(job.out, words, 4 * report.words);
   }
   if (!has_state || job.out == nullptr) return report;
-  if (report.words == 0 || report.words > job.capacity) clear(chunk);
+  const bool is_sent = report.words != 0 && report.words <= job.capacity;
   const auto update =
       job.operation == Operation::feedback ? update_state<Operation::feedback> : update_state<Operation::difference>;
-  update(job, chunk, values, /*is_sound=*/report.first_nonfinite < 0, state);
+  update(is_sent ? &chunk : nullptr, values, /*is_sound=*/report.first_nonfinite < 0, state, job.n, ahead);
+  cpu::store_elements(state, job.state, job.state_dtype, /*offset=*/0, job.n);
   return report;
 }
 
-// Parses a chunk that is not empty. Without a margin it is first copied to `buffer`.
+// Parses a chunk, and returns whether it has words and is valid. Without a margin it is first copied to `buffer`.
 inline bool open_chunk(const DecodeJob& job, uint32_t* buffer, Chunk& chunk, Parts& parts) {
+  if (job.num_words == 0) return false;
+  chunk.num_blocks = static_cast<uint32_t>(count_blocks(job.n));
   if (job.has_margin) return parse(job.words, job.num_words, chunk, parts);
   std::memcpy(buffer, job.words, 4 * job.num_words);
   std::memset(buffer + job.num_words, 0, 4 * kMarginWords);
@@ -196,33 +196,39 @@ inline bool open_chunk(const DecodeJob& job, uint32_t* buffer, Chunk& chunk, Par
 bool check(const DecodeJob& job) {
   uint32_t buffer[kMaxChunkWords + kMarginWords];
   Chunk chunk;
-  chunk.num_blocks = static_cast<uint32_t>(count_blocks(job.n));
   Parts parts;
-  return job.num_words == 0 || open_chunk(job, buffer, chunk, parts);
+  return open_chunk(job, buffer, chunk, parts) || job.num_words == 0;
+}
+
+inline void decode_chunk(const DecodeJob& job, float* values) {
+  uint32_t buffer[kMaxChunkWords + kMarginWords];
+  Chunk chunk;
+  Parts parts;
+  if (!open_chunk(job, buffer, chunk, parts)) {
+    std::memset(values, 0, sizeof(float) * job.n);
+    return;
+  }
+  const Ahead ahead{address_ahead(job.out, job.dtype, /*num_chunks=*/1),
+                    reinterpret_cast<uintptr_t>(job.words + job.num_words)};
+  unpack(parts, chunk, ahead);
+  decode_values(chunk, job.n, values, ahead);
 }
 
 void decode(const DecodeJob& job) {
-  uint32_t buffer[kMaxChunkWords + kMarginWords];
-  Chunk chunk;
-  chunk.num_blocks = static_cast<uint32_t>(count_blocks(job.n));
-  Parts parts;
-  Prefetcher prefetcher(job.out, /*offset=*/0, static_cast<uint32_t>(job.n * dtype_nbytes(job.dtype)));
-  if (job.num_words != 0 && open_chunk(job, buffer, chunk, parts)) {
-    unpack(parts, chunk, prefetcher);
-  } else {
-    clear(chunk);
-  }
-  alignas(64) float floats[kChunk];
+  const uint32_t n = job.n;
   const float weight = job.weight;
-  float* __restrict out = job.dtype == Dtype::float32 ? static_cast<float*>(job.out) : floats;
+  if (!job.add && weight == 1.0f && job.dtype == Dtype::float32) return decode_chunk(job, static_cast<float*>(job.out));
+  alignas(64) float decoded[kChunk];
+  alignas(64) float buffer[kChunk];
+  decode_chunk(job, decoded);
+  float* out = job.dtype == Dtype::float32 ? static_cast<float*>(job.out) : decoded;
   if (job.add) {
-    open_elements(job.out, job.dtype, floats, job.n);
-    for_each_value(chunk, job.n,
-                   [&](uint32_t i, float decoded) { out[i] = accumulate<true>(out[i], weight, decoded); });
-  } else {
-    for_each_value(chunk, job.n, [&](uint32_t i, float decoded) { out[i] = accumulate<false>(0, weight, decoded); });
+    out = open_elements(job.out, job.dtype, buffer, n);
+    for (uint32_t i = 0; i < n; ++i) out[i] = accumulate<true>(out[i], weight, decoded[i]);
+  } else if (weight != 1.0f) {
+    for (uint32_t i = 0; i < n; ++i) out[i] = accumulate<false>(0, weight, decoded[i]);
   }
-  cpu::store_elements(out, job.out, job.dtype, /*offset=*/0, job.n);
+  cpu::store_elements(out, job.out, job.dtype, /*offset=*/0, n);
 }
 
 constexpr Kernels kKernels = {encode, decode, check};

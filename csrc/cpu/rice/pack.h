@@ -2,31 +2,30 @@
 #pragma once
 
 #include "cpu/cache_line.h"
-#include "cpu/rice/bytes.h"
+#include "cpu/elements.h"
+#include "cpu/rice/blocks.h"
 #include "cpu/rice/kernels.h"
 
 namespace dance::rice {
 namespace {
 
-// Requests the memory of a chunk a little at a time, so that it arrives while other chunks are being coded.
-class Prefetcher {
- public:
-  Prefetcher(const void* array, uint64_t offset, uint32_t nbytes)
-      : next_(reinterpret_cast<uintptr_t>(array) + offset), end_(next_ + nbytes) {}
+// The memory that will be needed next, in up to two arrays. Each loop over a chunk requests a part of it, so that it
+// arrives while the processor computes.
+struct Ahead {
+  uintptr_t first, second;
 
-  DANCE_INLINE void request_line() {
-    __builtin_prefetch(reinterpret_cast<const void*>(next_), /*rw=*/0, /*locality=*/2);
-    next_ += next_ < end_ ? cpu::kLineBytes : 0;
+  DANCE_INLINE void request(uint64_t offset) const {
+    __builtin_prefetch(reinterpret_cast<const void*>(first + offset), /*rw=*/0, /*locality=*/2);
+    __builtin_prefetch(reinterpret_cast<const void*>(second + offset), /*rw=*/0, /*locality=*/2);
   }
-
- private:
-  uintptr_t next_, end_;
+  // Block b of a loop requests one line of a quarter of the floats of a chunk.
+  DANCE_INLINE void request(uint32_t quarter, uint64_t b) const { request(quarter * kChunk + b * cpu::kLineBytes); }
 };
 
-// A chunk in the cache. The codes beyond its last element are 0.
+// A chunk in the cache. An encoder's codes beyond its last element are 0.
 struct Chunk {
-  alignas(64) uint16_t codes[kChunk];
-  uint8_t kinds[kBlocksPerChunk];
+  Codes codes[kBlocksPerChunk];
+  alignas(64) uint8_t kinds[kBlocksPerChunk];
   uint16_t masks[kBlocksPerChunk];  // the groups that enter the queue
   uint32_t num_blocks;
   float step;
@@ -38,50 +37,52 @@ struct Queue {
   alignas(64) uint8_t bytes[kMaxUnaryBits + 4 * kMarginWords];
 };
 
-DANCE_INLINE uint32_t sum_quotients(const uint16_t* codes, uint32_t k) {
-  uint32_t sum = 0;
-  for (uint32_t i = 0; i < kBlock; ++i) sum += static_cast<uint16_t>(codes[i] >> (k & 15));
-  return sum;
-}
-
 // Sets the kinds and masks, and returns the slope.
-inline uint32_t choose_kinds(Chunk& chunk, Prefetcher& prefetcher) {
+DANCE_OUTLINE uint32_t choose_kinds(Chunk& chunk, bool stochastic, Ahead ahead) {
+  uint32_t sums[kBlocksPerChunk];
+  uint32_t num_groups[kBlocksPerChunk];
+  uint64_t b = 0;
+  for (const uint64_t num_blocks = chunk.num_blocks; b < num_blocks; ++b) {
+    sums[b] = sum_codes(chunk.codes[b]);
+    const uint32_t mask = find_groups(chunk.codes[b].low);  // it counts only where k is 0, and so the high bytes are
+    chunk.masks[b] = static_cast<uint16_t>(mask);
+    num_groups[b] = count_ones(mask);
+    ahead.request(/*quarter=*/1, b);
+  }
+  for (; b < kBlocksPerChunk; ++b) sums[b] = num_groups[b] = chunk.masks[b] = 0;
   uint32_t slope = 0;
-  for (uint32_t b = 0; b < chunk.num_blocks; ++b) {
-    const uint16_t* codes = chunk.codes + kBlock * b;
-    const uint32_t sum = sum_quotients(codes, 0);
-    const uint32_t groups = find_groups(codes);
-    const uint32_t kind = choose_kind(choose_k(sum), count_ones(groups));
+  for (b = 0; b < kBlocksPerChunk; ++b) {
+    const uint32_t kind = choose_kind(choose_k(sums[b]), num_groups[b]);
     chunk.kinds[b] = static_cast<uint8_t>(kind);
-    chunk.masks[b] = static_cast<uint16_t>(kind >= kDense ? kAllGroups : groups);
-    slope += estimate_slope(sum);
-    prefetcher.request_line();
+    chunk.masks[b] |= kind >= kDense ? kAllGroups : 0;
+    slope += estimate_slope(sums[b], stochastic);
   }
   return slope;
 }
 
 // Returns the words that `pack` would write.
-inline uint32_t measure(const Chunk& chunk, Prefetcher& prefetcher) {
+DANCE_OUTLINE uint32_t measure(const Chunk& chunk, Ahead ahead) {
   uint32_t bits = 0;
-  for (uint32_t b = 0; b < chunk.num_blocks; ++b) {
-    const uint32_t k = count_planes(chunk.kinds[b]);
-    bits += kBlock * k + (chunk.kinds[b] == kSparse ? 16 : 0) + kGroup * count_ones(chunk.masks[b]);
-    bits += sum_quotients(chunk.codes + kBlock * b, k);
-    prefetcher.request_line();
+  for (uint64_t b = 0, num_blocks = chunk.num_blocks; b < num_blocks; ++b) {
+    bits += count_fixed_bits(chunk.kinds[b], count_ones(chunk.masks[b]));
+    bits += sum_bytes(take_quotients(chunk.codes[b], count_planes(chunk.kinds[b])));
+    ahead.request(/*quarter=*/2, b);
+    ahead.request(/*quarter=*/3, b);
   }
   return count_chunk_words(chunk.num_blocks, bits, chunk.centre);
 }
 
 // Sends the `waiting` quotients at the start of the queue, and returns the number of bits. It writes zeros after them.
-inline uint32_t write_unary(Queue& queue, uint32_t waiting, uint8_t* out, Prefetcher& prefetcher) {
+DANCE_OUTLINE uint32_t write_unary(Queue& queue, uint32_t waiting, uint8_t* out, Ahead ahead) {
   const uint8_t* head = queue.bytes;
   uint8_t* tail = queue.bytes + waiting;
-  for (; head + kRound <= tail; head += kRound, out += kRound / 8) {
-    const uint32_t mask = run_round(head, tail);
-    store(out, mask);
-    tail += count_ones(mask);
-    prefetcher.request_line();
+  for (uint64_t offset = 3 * kChunk; head + 4 * kRound <= tail; head += 4 * kRound, out += 16) {
+#pragma GCC unroll 4
+    for (uint32_t i = 0; i < 4; ++i) run_round(head + kRound * i, tail, out + 4 * i);
+    ahead.request(offset);
+    offset += cpu::kLineBytes;
   }
+  for (; head + kRound <= tail; head += kRound, out += 4) run_round(head, tail, out);
   // Each of the last quotients is that many ones and a zero. So the zeros are cleared in words of ones.
   uint32_t length = 0;
   uint64_t word = ~uint64_t{0};
@@ -98,33 +99,42 @@ inline uint32_t write_unary(Queue& queue, uint32_t waiting, uint8_t* out, Prefet
 }
 
 // Writes a chunk whose kinds are chosen, and up to kMarginWords more. Returns its words.
-inline uint32_t pack(const Chunk& chunk, uint32_t* words, Prefetcher& prefetcher) {
+DANCE_OUTLINE uint32_t pack(const Chunk& chunk, uint32_t* __restrict words, Ahead ahead) {
+  const uint32_t num_blocks = chunk.num_blocks;
   words[0] = float_bits(chunk.step);
   words[1] = static_cast<uint16_t>(chunk.centre);
   auto* kinds = reinterpret_cast<uint8_t*>(words + kKindsAt);
   for (uint32_t i = 0; i < kBlocksPerChunk / 2; ++i) {
     kinds[i] = static_cast<uint8_t>(chunk.kinds[2 * i] | chunk.kinds[2 * i + 1] << 4);
   }
-  auto* const planes = reinterpret_cast<uint8_t*>(words + planes_at(chunk.num_blocks));
+  auto* const planes = reinterpret_cast<uint8_t*>(words + planes_at(num_blocks));
   uint8_t* out = planes;
   Queue queue;
-  uint32_t waiting = 0;
-  for (uint32_t b = 0; b < chunk.num_blocks; ++b) {
-    const uint16_t* codes = chunk.codes + kBlock * b;
-    const uint32_t k = count_planes(chunk.kinds[b]);
-    store_bytes(out, transpose(take_bytes(codes, 0)));
-    if (k > 8) store_bytes(out + kBlock, transpose(take_bytes(codes, 8)));
-    out += 8 * k;
-    store_groups(take_bytes(codes, k), chunk.masks[b], queue.bytes + waiting);
-    waiting += kGroup * count_ones(chunk.masks[b]);
-    prefetcher.request_line();
+  uint8_t* tail = queue.bytes;
+  uint16_t masks[kBlocksPerChunk];  // of the sparse blocks
+  uint32_t num_sparse = 0;
+  for (uint64_t b = 0; b < num_blocks; ++b) {
+    const Codes& codes = chunk.codes[b];
+    const uint32_t kind = chunk.kinds[b];
+    if (const uint32_t k = count_planes(kind); k > 0) {
+      store_bytes(out, transpose(codes.low));
+      if (k > 8) store_bytes(out + kBlock, transpose(codes.high));
+      out += 8 * k;
+      store_bytes(tail, take_quotients(codes, k));
+      tail += kBlock;
+    } else {
+      const uint16_t mask = chunk.masks[b];
+      store_groups(codes.low, mask, tail);
+      tail += kGroup * count_ones(mask);
+      masks[num_sparse] = mask;
+      num_sparse += kind == kSparse ? 1 : 0;
+    }
+    ahead.request(/*quarter=*/2, b);
   }
-  for (uint32_t b = 0; b < chunk.num_blocks; ++b) {
-    store(out, chunk.masks[b]);
-    out += chunk.kinds[b] == kSparse ? 2 : 0;
-  }
-  const uint32_t bits = 8 * static_cast<uint32_t>(out - planes) + write_unary(queue, waiting, out, prefetcher);
-  return count_chunk_words(chunk.num_blocks, bits, chunk.centre);
+  std::memcpy(out, masks, 2 * num_sparse);
+  out += 2 * num_sparse;
+  const uint32_t unary_bits = write_unary(queue, static_cast<uint32_t>(tail - queue.bytes), out, ahead);
+  return count_chunk_words(num_blocks, 8 * static_cast<uint32_t>(out - planes) + unary_bits, chunk.centre);
 }
 
 // Where the parts of a valid chunk lie, and the quotients after its last round.
@@ -154,7 +164,7 @@ inline bool read_last_quotients(const uint8_t* begin, const uint8_t* end, Parts&
 }
 
 // Reads all of a chunk but its codes, and returns whether it is valid. `words` are followed by a margin.
-inline bool parse(const uint32_t* words, uint32_t num_words, Chunk& chunk, Parts& parts) {
+DANCE_OUTLINE bool parse(const uint32_t* words, uint32_t num_words, Chunk& chunk, Parts& parts) {
   chunk.step = bits_float(words[0]);
   chunk.centre = static_cast<int16_t>(words[1]);
   const auto* kinds = reinterpret_cast<const uint8_t*>(words + kKindsAt);
@@ -187,43 +197,60 @@ inline bool parse(const uint32_t* words, uint32_t num_words, Chunk& chunk, Parts
     waiting += kGroup * count_ones(mask);
     masks += 2 * is_sparse;
   }
+  const uint8_t* unary = parts.unary;
   const uint32_t most_rounds = (nbytes - unary_at) / 4;
-  uint32_t round = 0;
+  uint64_t round = 0;
+  for (; waiting >= 4 * kRound && round + 4 <= most_rounds; round += 4) {
+    for (uint32_t i = 0; i < 4; ++i) waiting += count_ones(load<uint32_t>(unary + 4 * (round + i))) - kRound;
+  }
   for (; waiting >= kRound && round < most_rounds; ++round) {
-    waiting += count_ones(load<uint32_t>(parts.unary + 4 * round)) - kRound;
+    waiting += count_ones(load<uint32_t>(unary + 4 * round)) - kRound;
   }
   parts.num_rounds = round;
   parts.num_last = waiting;
   return waiting < kRound && read_last_quotients(parts.unary + 4 * round, parts.planes + nbytes, parts);
 }
 
-// Restores the codes of a chunk that has been parsed.
-inline void unpack(const Parts& parts, Chunk& chunk, Prefetcher& prefetcher) {
-  Queue queue;
+// Restores the quotients, each one larger, at the start of the queue.
+DANCE_OUTLINE void read_unary(const Parts& parts, Queue& queue, Ahead ahead) {
+  const uint8_t* mask = parts.unary + 4 * parts.num_rounds;
   uint8_t* head = queue.bytes + kRound * parts.num_rounds;
   const uint8_t* tail = head + parts.num_last;
   std::memcpy(head, parts.last, kRound);
-  for (const uint8_t* unary = parts.unary + 4 * parts.num_rounds; head > queue.bytes;) {
-    unary -= 4;
-    head -= kRound;
-    const auto mask = load<uint32_t>(unary);
-    tail -= count_ones(mask);
-    undo_round(mask, tail, head);
-    prefetcher.request_line();
+  for (uint32_t i = 0; i < parts.num_rounds % 4; ++i) undo_round(mask -= 4, tail, head -= kRound);
+  for (uint64_t offset = 2 * kChunk; head > queue.bytes; offset += 2 * cpu::kLineBytes) {
+#pragma GCC unroll 4
+    for (uint32_t i = 0; i < 4; ++i) undo_round(mask -= 4, tail, head -= kRound);
+    ahead.request(offset);
+    ahead.request(offset + cpu::kLineBytes);
   }
+}
+
+// Restores the codes of a chunk that has been parsed.
+DANCE_OUTLINE void unpack(const Parts& parts, Chunk& chunk, Ahead ahead) {
+  Queue queue;
+  read_unary(parts, queue, ahead);
   const uint8_t* planes = parts.planes;
-  for (uint32_t b = 0; b < chunk.num_blocks; ++b) {
+  const uint8_t* head = queue.bytes;
+  for (uint64_t b = 0, num_blocks = chunk.num_blocks; b < num_blocks; ++b) {
     const uint32_t k = count_planes(chunk.kinds[b]);
-    const Bytes low = transpose(load_bytes(planes));
-    const Bytes quotients = load_groups(head, chunk.masks[b]);
-    if (k > 8) {
-      join_codes(low, transpose(load_bytes(planes + kBlock)), quotients, k, chunk.codes + kBlock * b);
+    if (k == 0) {
+      const uint32_t mask = chunk.masks[b];
+      store_codes(chunk.codes[b], join_bits(Bytes{}, load_groups(head, mask), 0));
+      head += kGroup * count_ones(mask);
     } else {
-      join_codes(low, low, quotients, k, chunk.codes + kBlock * b);
+      const Bytes low_bits = transpose(load_bytes(planes));
+      const Bytes quotients = load_bytes(head);
+      if (k <= 8) {
+        store_codes(chunk.codes[b], join_bits(low_bits, quotients, k));
+      } else {
+        store_codes(chunk.codes[b],
+                    {low_bits, join_bits(transpose(load_bytes(planes + kBlock)), quotients, k - 8).low});
+      }
+      planes += 8 * k;
+      head += kBlock;
     }
-    planes += 8 * k;
-    head += kGroup * count_ones(chunk.masks[b]);
-    prefetcher.request_line();
+    ahead.request(/*quarter=*/1, b);
   }
 }
 
