@@ -14,13 +14,13 @@ namespace dance {
 // codec of its values.
 struct CodecSpec {
   uint8_t id = 0;
-  uint8_t mode = 0;       // int*: 0 nearest, 1 stochastic; fp8, mxfp8: 0 e4m3, 1 e5m2; qsgd: 0 max, 1 l2; else 0
+  uint8_t mode = 0;       // the variant of the codec, such as its rounding (docs/format.md)
   uint8_t values = 0;     // sparse: id of the dense codec of the values
   uint16_t block = 0;     // elements per scale; 0 for codecs without scales
   uint16_t levels = 0;    // qsgd: an odd number of values, 3 to 255
   uint16_t scope = 0;     // sparse: the size of the blocks that are selected from; 0 for the whole array
-  uint32_t count = 0;     // sparse: the values sent per full block, or in all if there is no scope
-  uint32_t argument = 0;  // float bits. threshold: its value; dgc: its ratio. Receivers do not need it
+  uint32_t count = 0;     // sparse: the values sent per full block, or in all if there is no scope; rice: its words
+  uint32_t argument = 0;  // float bits. threshold: its value; dgc: its ratio; rice: its error or bits
 };
 
 // Where arrays live: the CPU (ordinal < 0), or a CUDA device and the stream (a cudaStream_t) that the work is put on.
@@ -37,7 +37,7 @@ struct CodecInfo {
   std::string name;
   bool sparse, fixed_size, seeded;
 };
-// Every codec once, in the order of codecs/list.h.
+// Every codec once, in the order of codecs/list.h, and then `rice`.
 std::vector<CodecInfo> codecs();
 
 // Bytes of the indices that a sparse packet of numel elements holds for `count` values: none where they follow from the
@@ -67,13 +67,13 @@ struct EncodeRequest {
   uint64_t payload_size = 0;   // payload_bound
   Device device;
   int64_t* nonfinite = nullptr;  // CUDA: lowered to the first non-finite index when the work runs (preset: INT64_MAX)
-  uint32_t* count = nullptr;     // CUDA, threshold and dgc: device memory that receives the number of values
+  uint32_t* count = nullptr;     // CUDA, sizes that vary: device memory that receives the count
   void* scratch = nullptr;       // CUDA: device memory of cuda_scratch_nbytes
 };
 
 struct EncodeResult {
   int64_t first_nonfinite = -1;  // index of the first non-finite element of v; on CUDA always -1
-  uint32_t count = 0;  // values sent by threshold and dgc: the payload ends at payload_nbytes of it; else spec.count
+  uint32_t count = 0;  // that of a packet whose size varies: the payload ends at payload_nbytes of it; else spec.count
 };
 
 EncodeResult encode(const EncodeRequest& request);

@@ -1,7 +1,7 @@
 // Finds the one relative step at which all chunks of a payload fill a given size (docs/format.md).
 //
 // Steps are numbered by *levels*, 256 to an octave. A *trial* measures the chunks at one level. The first trials take
-// a sample of the chunks, and so two or three trials of all are usually enough.
+// a sample of the chunks, and so one or two trials of all are usually enough.
 //
 // Oracle: tests/reference/rice.py. Test: tests/codecs/test_bits.py.
 #pragma once
@@ -40,6 +40,7 @@ class Search {
     level_ = 2884 - finer_levels;  // right for normal values
     fitting_ = coarsest_ + 1;
     stride_ = num_chunks >= 2 * kSampleStride ? kSampleStride : 1;
+    // A payload is full enough if it lacks at most 1/24 bit per element, and 1/48 of its size.
     const uint64_t by_size = num_chunks * (kChunk / 32) / 24;
     tolerance_ = (by_size < budget / 48 ? by_size : budget / 48) + 1;
   }
@@ -102,7 +103,8 @@ class Search {
 
   DANCE_HD void record_sample(int32_t move) {
     level_ = static_cast<int32_t>(clamp(level_ + move, 0, coarsest_));
-    if (num_trials_ < kMaxSampleTrials && (move > 32 || move < -32)) return;
+    const bool is_far = move > kLevelsPerOctave / 8 || move < -kLevelsPerOctave / 8;
+    if (is_far && num_trials_ < kMaxSampleTrials) return;
     stride_ = 1;
     num_trials_ = 0;
   }

@@ -37,7 +37,7 @@ class Packet:
 
     ``seed``, ``round`` and ``sender`` go into the header; set ``round`` and ``sender`` before sending.
     Packets come from `dance.encode` and its siblings, `dance.reduce`, `from_bytes` and `from_parts`. On CUDA
-    the size of a threshold, dgc or lossless packet is known only after the kernel, and methods that need it
+    the size of a packet without `Codec.fixed_size` is known only after the kernel, and methods that need it
     wait. Waiting synchronises the stream that encoded the packet, not the current stream.
     """
 
@@ -294,7 +294,7 @@ class Packet:
         self._nonfinite_index = ALL_FINITE
 
     def _trim_to_count(self, count: int) -> None:
-        """Cuts the payload after ``count`` values; for codecs of varying size."""
+        """Cuts the payload after ``count`` values, or words of ``rice``; for codecs of varying size."""
         self._spec = self._spec.with_count(count)
         self._resize_payload(_native.payload_nbytes(self._spec, self._dtype, self.numel))
 

@@ -18,6 +18,7 @@ class Rounder {
     uint8_t low[kBlock], high[kBlock];
     int32_t sum = 0;
     for (uint32_t i = 0; i < kBlock; ++i) {
+      // NOLINTNEXTLINE(clang-analyzer-core.CallAndMessage): callers fill whole blocks
       const int32_t fixed = to_fixed_point(values[i], grid_.inverse);
       const uint16_t code = to_code(round_fixed_point(fixed, stochastic ? offsets[i] : kHalfStep), grid_.centre);
       low[i] = static_cast<uint8_t>(code);

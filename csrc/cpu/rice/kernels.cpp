@@ -85,8 +85,8 @@ inline bool make_codes(const EncodeJob& job, const float* values, Chunk& chunk, 
     return true;
   }
   const uint32_t largest = find_largest(values, job.n);
-  if (largest >= kInfinityBits) {
-    for (report.first_nonfinite = 0; is_finite(values[report.first_nonfinite]);) ++report.first_nonfinite;
+  for (uint32_t i = 0; largest >= kInfinityBits && report.first_nonfinite < 0 && i < job.n; ++i) {
+    if (!is_finite(values[i])) report.first_nonfinite = static_cast<int32_t>(i);
   }
   if (largest == 0 || largest >= kInfinityBits) return false;
   alignas(64) float scaled[kChunk];
@@ -98,17 +98,31 @@ inline bool make_codes(const EncodeJob& job, const float* values, Chunk& chunk, 
 
 // ---- From codes to values
 
-DANCE_OUTLINE void decode_values(const Chunk& chunk, uint32_t n, float* __restrict values, Ahead ahead) {
+// Sets target[i] = update(i, decoded) for the first n elements of a chunk. `update` may read target[i], but no other.
+template <class Update>
+DANCE_OUTLINE void decode_values(const Chunk& chunk, uint32_t n, float* target, Update update, Ahead ahead) {
   const float step = chunk.step;
   const int32_t centre = chunk.centre;
   uint64_t b = 0;
   for (const uint64_t num_fast = is_moderate_step(step) ? n / kBlock : 0; b < num_fast; ++b) {
-    decode_block(chunk.codes[b], centre, step, values + kBlock * b);
+    alignas(64) float decoded[kBlock];
+    decode_block(chunk.codes[b], centre, step, decoded);
+#if !defined(__clang__)
+#pragma GCC ivdep
+#endif
+    for (uint64_t i = 0; i < kBlock; ++i) target[kBlock * b + i] = update(kBlock * b + i, decoded[i]);
     ahead.request(/*quarter=*/0, b);
   }
   for (uint64_t i = kBlock * b; i < n; ++i) {
-    values[i] = saturate(to_value(code_at(chunk.codes[i / kBlock], i % kBlock), centre, step));
+    target[i] = update(i, saturate(to_value(code_at(chunk.codes[i / kBlock], i % kBlock), centre, step)));
   }
+}
+
+// Makes a chunk decode to zeros.
+inline void clear(Chunk& chunk) {
+  std::memset(chunk.codes, 0, sizeof(Codes) * chunk.num_blocks);
+  chunk.step = 1;
+  chunk.centre = 0;
 }
 
 // Returns the n elements of an array that is to be changed as float32: in place, or converted into `buffer`.
@@ -139,21 +153,14 @@ inline const float* load_values(const EncodeJob& job, const float* state, float*
   return buffer;
 }
 
-// `sent` is null if the chunk was sent as zeros.
 template <Operation op>
-void update_state(const Chunk* sent, const float* __restrict values, bool is_sound, float* __restrict state, uint32_t n,
-                  Ahead ahead) {
+void update_state(const Chunk& chunk, const float* values, bool is_sound, float* state, uint32_t n, Ahead ahead) {
   if (!is_sound) {
     for (uint32_t i = 0; i < n; ++i) state[i] = unsent_state<op>(state[i]);
     return;
   }
-  alignas(64) float decoded[kChunk];
-  if (sent != nullptr) {
-    decode_values(*sent, n, decoded, ahead);
-  } else {
-    std::memset(decoded, 0, sizeof(float) * n);
-  }
-  for (uint32_t i = 0; i < n; ++i) state[i] = next_state<op>(state[i], values[i], decoded[i]);
+  const auto update = [=](uint64_t i, float decoded) { return next_state<op>(state[i], values[i], decoded); };
+  decode_values(chunk, n, state, update, ahead);
 }
 
 EncodeReport encode(const EncodeJob& job) {
@@ -175,18 +182,18 @@ EncodeReport encode(const EncodeJob& job) {
     if (job.out != nullptr && report.words <= job.capacity) std::memcpy(job.out, words, 4 * report.words);
   }
   if (!has_state || job.out == nullptr) return report;
-  const bool is_sent = report.words != 0 && report.words <= job.capacity;
+  if (report.words == 0 || report.words > job.capacity) clear(chunk);
   const auto update =
       job.operation == Operation::feedback ? update_state<Operation::feedback> : update_state<Operation::difference>;
-  update(is_sent ? &chunk : nullptr, values, /*is_sound=*/report.first_nonfinite < 0, state, job.n, ahead);
+  update(chunk, values, /*is_sound=*/report.first_nonfinite < 0, state, job.n, ahead);
   cpu::store_elements(state, job.state, job.state_dtype, /*offset=*/0, job.n);
   return report;
 }
 
 // Parses a chunk, and returns whether it has words and is valid. Without a margin it is first copied to `buffer`.
 inline bool open_chunk(const DecodeJob& job, uint32_t* buffer, Chunk& chunk, Parts& parts) {
-  if (job.num_words == 0) return false;
   chunk.num_blocks = static_cast<uint32_t>(count_blocks(job.n));
+  if (job.num_words == 0) return false;
   if (job.has_margin) return parse(job.words, job.num_words, chunk, parts);
   std::memcpy(buffer, job.words, 4 * job.num_words);
   std::memset(buffer + job.num_words, 0, 4 * kMarginWords);
@@ -200,35 +207,29 @@ bool check(const DecodeJob& job) {
   return open_chunk(job, buffer, chunk, parts) || job.num_words == 0;
 }
 
-inline void decode_chunk(const DecodeJob& job, float* values) {
-  uint32_t buffer[kMaxChunkWords + kMarginWords];
-  Chunk chunk;
-  Parts parts;
-  if (!open_chunk(job, buffer, chunk, parts)) {
-    std::memset(values, 0, sizeof(float) * job.n);
-    return;
-  }
+void decode(const DecodeJob& job) {
   const Ahead ahead{address_ahead(job.out, job.dtype, /*num_chunks=*/1),
                     reinterpret_cast<uintptr_t>(job.words + job.num_words)};
-  unpack(parts, chunk, ahead);
-  decode_values(chunk, job.n, values, ahead);
-}
-
-void decode(const DecodeJob& job) {
-  const uint32_t n = job.n;
-  const float weight = job.weight;
-  if (!job.add && weight == 1.0f && job.dtype == Dtype::float32) return decode_chunk(job, static_cast<float*>(job.out));
-  alignas(64) float decoded[kChunk];
-  alignas(64) float buffer[kChunk];
-  decode_chunk(job, decoded);
-  float* out = job.dtype == Dtype::float32 ? static_cast<float*>(job.out) : decoded;
-  if (job.add) {
-    out = open_elements(job.out, job.dtype, buffer, n);
-    for (uint32_t i = 0; i < n; ++i) out[i] = accumulate<true>(out[i], weight, decoded[i]);
-  } else if (weight != 1.0f) {
-    for (uint32_t i = 0; i < n; ++i) out[i] = accumulate<false>(0, weight, decoded[i]);
+  uint32_t words[kMaxChunkWords + kMarginWords];
+  Chunk chunk;
+  Parts parts;
+  if (open_chunk(job, words, chunk, parts)) {
+    unpack(parts, chunk, ahead);
+  } else {
+    clear(chunk);
   }
-  cpu::store_elements(out, job.out, job.dtype, /*offset=*/0, n);
+  alignas(64) float buffer[kChunk];
+  float* out = job.dtype == Dtype::float32 ? static_cast<float*>(job.out) : buffer;
+  const float weight = job.weight;
+  if (job.add) {
+    open_elements(job.out, job.dtype, buffer, job.n);
+    const auto add = [=](uint64_t i, float decoded) { return accumulate<true>(out[i], weight, decoded); };
+    decode_values(chunk, job.n, out, add, ahead);
+  } else {
+    const auto scale = [=](uint64_t, float decoded) { return accumulate<false>(/*out=*/0, weight, decoded); };
+    decode_values(chunk, job.n, out, scale, ahead);
+  }
+  cpu::store_elements(out, job.out, job.dtype, /*offset=*/0, job.n);
 }
 
 constexpr Kernels kKernels = {encode, decode, check};
