@@ -22,7 +22,7 @@ parser.add_argument(
 )
 parser.add_argument("--candidates", nargs="*", help="such as none int8 topk:ratio=0.01; default: Auto's own")
 parser.add_argument(
-    "--max-error", type=float, help="lost share of the norm; default 0.2, without feedback 0.02"
+    "--max-error", type=float, help="lost share of the norm; default 0.125, without feedback 0.02"
 )
 options = parser.parse_args()
 if not options.mbps > 0:
@@ -41,9 +41,10 @@ for call in range(1, 9):
     numel = options.numel if call % 2 else options.numel // 4  # two sizes tell rate from latency
     send = make_send(call, numel)
     codec = policy.choose(send)
-    # The plan counts bytes, phases (waits for other ranks), and the elements encoded and decoded.
+    [num_bytes] = [row.num_bytes for row in policy.explain(send).rows if row.codec == str(codec)]
+    # The plan counts phases (waits for other ranks), and the elements encoded and decoded.
     cost = plan("all_reduce", codec, send.numel, options.world)
-    wire_s = cost.phases * options.latency_ms / 1e3 + cost.bytes_sent * 8 / (options.mbps * 1e6)
+    wire_s = cost.phases * options.latency_ms / 1e3 + num_bytes * 8 / (options.mbps * 1e6)
     speed = measure_speed(codec, feedback=feedback)  # in seconds per element
     encode_s = cost.encoded * speed.encode_s
     decode_s = cost.decoded * speed.decode_s
@@ -51,7 +52,7 @@ for call in range(1, 9):
         seconds=wire_s + encode_s + decode_s,
         encode_s=encode_s,
         decode_s=decode_s,
-        wire_bytes=cost.bytes_sent,
+        wire_bytes=num_bytes,
         wire_s=None if cost.algorithm == "direct" else wire_s,  # torch's own collective does not report it
     )
     policy.observe(send, codec, outcome)

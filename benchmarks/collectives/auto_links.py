@@ -1,4 +1,4 @@
-"""Auto against every fixed candidate: on steady links, on links that step, and on traces.
+"""Auto against fixed codecs: on steady links, on links that step, and on traces.
 
     python -m benchmarks.collectives.auto_links    about 6 minutes, as root, on an idle machine
 
@@ -58,8 +58,8 @@ class Config:
     """Steady links: loopback, or rates such as 1gbit."""
     ranks: tuple[int, ...] = (2,)
     """Group sizes on steady links; links that change have the first."""
-    candidates: tuple[str, ...] = ("none", "bf16", "int8")
-    """Fixed codecs to compare with: those that auto chooses from without error feedback."""
+    candidates: tuple[str, ...] = ("int8", "rice:error=0.02")
+    """Fixed codecs to compare with; steady links also have torch's own all_reduce."""
     traces: Path | None = None
     """A folder with at least five measured traces (dance.bandwidth.read_trace); None: five synthetic ones."""
     seed: int = 0

@@ -41,9 +41,10 @@ MOVED_CLASSES = (
     ("policy.explanation", "policy.base", "Cost Explanation Row=CandidateCost"),
     ("policy.history", "policy.consensus", "CallHistory"),
     ("policy.history", "policy.model", "AgreedCall"),
-    ("policy.model", "policy.transport_model", "_Transport=TransportModel"),
+    ("policy.model", "policy.migration", "Correction=FormerPart _Transport=FormerPart"),
     ("policy.selection", "policy.auto", "Candidate DecisionState Selection"),
     ("policy.send", "policy.base", "Outcome Send"),
+    ("policy.transport_model", "policy.migration", "TransportModel=FormerPart"),
     ("report", "policy.log", "CallLog"),
     # Data parallel training
     ("ddp.powersgd", "ddp.powersgd_settings", "PowerSGD"),

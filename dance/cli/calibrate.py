@@ -26,8 +26,8 @@ from dance.cli.bench import codec_of, elements, sized
 from dance.cli.roofline import torch_with_gpu
 from dance.codecs import Codec, Uncompressed
 from dance.codecs.speed import CodecSpeed, measure_speed
-from dance.plan import plan
 from dance.policy import Calibration, Send
+from dance.policy.base import plan_of
 from dance.policy.candidates import CandidateCodecs, call_cost
 
 _CALLS_PER_TRACE = 40  # They start at evenly spaced times.
@@ -127,7 +127,9 @@ def _choose_codecs(config: CalibrateConfig) -> tuple[Codec, ...]:
     """Returns the distinct codecs of --codec, or by default the candidates of the policy `auto`."""
     if config.codec:
         return tuple(dict.fromkeys(codec_of(text, "calibrate") for text in config.codec))
-    send = Send(kind=config.collective, round=1, numel=1, world=2, feedback=config.feedback)
+    send = Send(
+        kind=config.collective, round=1, numel=1, world=max(2, config.world), feedback=config.feedback
+    )
     return CandidateCodecs(None, None).list_for(send)
 
 
@@ -172,7 +174,7 @@ def _simulate_call(
     config: CalibrateConfig, codec: Codec, numel: int, speed: CodecSpeed, trace: Trace
 ) -> float:
     """Returns the mean seconds of a call of the collective over `trace`, encoding and decoding included."""
-    call_plan = plan(config.collective, codec, numel, config.world)
+    call_plan = plan_of(Send(kind=config.collective, round=1, numel=numel, world=config.world), codec)
     latency_s = max(1, call_plan.phases) * config.latency_ms * 1e-3
     total_s = 0.0
     for start_s in np.linspace(0.0, trace.period_s, _CALLS_PER_TRACE, endpoint=False).tolist():

@@ -117,7 +117,7 @@ def _describe_send(
     bundle: Bundle, request: Request, state: GroupState, num_shares: int, call_number: int
 ) -> Send:
     # The choice must be the same at all ranks, so it assumes the device on which all of them can encode.
-    common_device = state.choose_backend(request.first_tensor.device).common_device
+    backend = state.choose_backend(request.first_tensor.device)
     return Send(
         kind=request.collective,
         target=bundle.keys[0] or "",  # the key of an unnamed tensor is None
@@ -126,8 +126,9 @@ def _describe_send(
         world=state.world,
         dtype=format_dtype(request.first_tensor.dtype),
         feedback=request.feedback is not None,
-        device=common_device.type,
+        device=backend.common_device.type,
         two_hops=request.two_hops,
+        needs_size=not backend.is_gloo,
     )
 
 

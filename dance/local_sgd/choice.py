@@ -26,7 +26,7 @@ from dance.codecs.speed import CodecSpeed
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 from dance.local_sgd.arguments import MAX_INTERVAL
 from dance.plan import adds_again, for_two_hops, plan
-from dance.policy.candidates import relative_error
+from dance.policy.normal import relative_error
 
 CANDIDATES = (
     "none",

@@ -5,20 +5,21 @@ For a point-to-point packet the sender decides, but the receiver measures the li
 sender's own meter of the reverse direction is valid only for symmetric links. For collectives, all ranks of a
 group make the same decision, from measurements that they have agreed on (`Policy`).
 
-    base, candidates, log               the base class, the codecs that a send may use, and the log of times
-    auto, fixed, table, per_layer       the policies
-    consensus, model, transport_model   what ranks agree on, and the predicted time of a collective
-    migration                           the states of earlier releases
+    base, candidates, log           the base class, the codecs that a send may use, and the log of times
+    auto, fixed, table, per_layer   the policies
+    consensus, model                what ranks agree on, and the predicted time of a collective
+    normal                          the errors and sizes of codecs on normal values
+    migration                       the states of earlier releases
 
 Terms:
 
 - A *send* is a packet to a peer or one call of a collective. Its ``kind`` is what the packet carries or the
   collective's name, and its ``target`` is the receiver or the tensor's name.
 - The *shape* of a call is its class of similar calls: the same collective, of a similar size.
+- A *family* is the steps of ``rice``, which share their measurements, or any other single codec.
 - *Figures* are the measurements that ranks exchange, as one vector. A call is *agreed* once it has been part
   of such an exchange.
 - The first call with a codec is *cold*: page faults make it slower than later ones.
-- The *regime* is the number of changes of the link so far.
 - ``path`` is the operating system's estimate of the TCP connections. Names that end in ``_s`` are seconds.
 """
 

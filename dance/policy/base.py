@@ -9,22 +9,22 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from dance.bandwidth import LinkInfo, LinkMeter
+from dance.bandwidth import LinkEstimate, LinkInfo, LinkMeter
 from dance.bandwidth.reading import Reading
 from dance.base.tcp.meter import PathEstimate
 from dance.base.write_text import format_seconds
-from dance.codecs import Codec, Lossless
+from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeed
 from dance.plan import COLLECTIVES, Plan, plan
 from dance.policy.migration import convert_policy
+from dance.policy.normal import size_share
 
 Figures: TypeAlias = "npt.NDArray[np.float64]"
 
 # The reason reported for a send that `is_alone`, which is not compressed.
 ALONE = "one rank sends nothing; say how many there are: Send(..., world=4)"
-# The size of lossless packets of normal data, as a share of the upper bound that plans and layouts state.
-_LOSSLESS_SHARES = {"float32": 0.84, "float16": 0.87, "bfloat16": 0.68}
+NO_TIME = CodecSpeed(encode_s=0.0, decode_s=0.0)
 _TIME_COLUMNS = ("encode", "wire", "decode", "total")  # of an explanation's table
 
 
@@ -43,6 +43,7 @@ class Send:
         feedback: Whether it has error feedback.
         device: Where the codec runs, "cpu" or "cuda".
         two_hops: Whether sums of sparse or small packets are encoded again; see `dance.plan.plan`.
+        needs_size: Whether the receivers must know a packet's size beforehand, as over NCCL.
 
     Raises:
         ValueError: ``numel`` is not an integer of at least 0, or ``world`` of at least 1.
@@ -62,6 +63,7 @@ class Send:
     feedback: bool = False
     device: str = "cpu"
     two_hops: bool = False
+    needs_size: bool = False
 
     def __post_init__(self) -> None:
         for name, minimum in (("numel", 0), ("world", 1)):
@@ -86,7 +88,7 @@ class Send:
 
 
 class Shape(NamedTuple):
-    """A class of similar sends; decisions and corrections are kept per shape."""
+    """A class of similar sends; decisions and measurements are kept per shape."""
 
     kind: str
     world: int
@@ -95,12 +97,13 @@ class Shape(NamedTuple):
     octave: int
     """The bit length of the number of elements."""
     two_hops: bool = False
+    needs_size: bool = False
 
 
 def shape_of(send: Send) -> Shape:
     """Returns the class of ``send``; sizes between two powers of two count as equal."""
     octave = int(send.numel).bit_length()  # NumPy's integers lack that method
-    return Shape(send.kind, send.world, send.dtype, send.feedback, octave, send.two_hops)
+    return Shape(send.kind, send.world, send.dtype, send.feedback, octave, send.two_hops, send.needs_size)
 
 
 def decision_key(send: Send) -> tuple[object, ...]:
@@ -111,15 +114,14 @@ def decision_key(send: Send) -> tuple[object, ...]:
 def plan_of(send: Send, codec: Codec) -> Plan:
     """Returns the plan of a collective, with the bytes that it is expected to send."""
     call_plan = plan(send.kind, codec, send.numel, send.world, dtype=send.dtype, two_hops=send.two_hops)
-    if type(codec) is not Lossless:
+    if codec.fixed_size:
         return call_plan
-    return replace(call_plan, bytes_sent=round(call_plan.bytes_sent * _LOSSLESS_SHARES[send.dtype]))
+    return replace(call_plan, bytes_sent=round(call_plan.bytes_sent * size_share(codec, send.dtype)))
 
 
 def packet_nbytes(codec: Codec, send: Send) -> int:
     """Returns the bytes that a packet is expected to have."""
-    num_bytes = codec.packet_nbytes(send.numel, send.dtype)
-    return round(num_bytes * _LOSSLESS_SHARES[send.dtype]) if type(codec) is Lossless else num_bytes
+    return round(codec.packet_nbytes(send.numel, send.dtype) * size_share(codec, send.dtype))
 
 
 def sent_nbytes(codec: Codec, send: Send) -> int:
@@ -165,28 +167,23 @@ class Cost:
     total_s: float
 
 
-def is_provisional(link: LinkInfo) -> bool:
-    """Returns whether ``link`` is a meter that counts as not measured yet, although it has a delivery."""
-    return isinstance(link, LinkMeter) and link.is_provisional
-
-
-def link_cost(send: Send, codec: Codec, speed: CodecSpeed | None = None) -> Cost | None:
-    """Returns the cost of a packet on its slowest link, None if one of its links is not measured yet.
-
-    ``speed`` is that of the codec; with None only the transfer counts.
-    """
-    if not send.links:
-        return None
-    num_bytes = packet_nbytes(codec, send)
-    link_times_s = []
+def estimate_links(send: Send) -> list[LinkEstimate]:
+    """Returns the estimates of a packet's links; none until all are measured, and no meter is provisional."""
+    estimates = []
     for link in send.links:
-        link_s = link.predict_s(num_bytes)
-        if link_s is None or is_provisional(link):
-            return None
-        link_times_s.append(link_s)
-    wire_s = max(link_times_s)
-    if speed is None:
-        return Cost(encode_s=0.0, wire_s=wire_s, decode_s=0.0, total_s=wire_s)
+        estimate = link.estimate()
+        if estimate is None or (isinstance(link, LinkMeter) and link.is_provisional):
+            return []
+        estimates.append(estimate)
+    return estimates
+
+
+def link_cost(send: Send, codec: Codec, speed: CodecSpeed = NO_TIME) -> Cost | None:
+    """Returns the cost of a packet on its slowest link, None if one of its links is not measured yet."""
+    estimates = estimate_links(send)
+    if not estimates:
+        return None
+    wire_s = max(estimate.predict_s(packet_nbytes(codec, send)) for estimate in estimates)
     encode_s = speed.encode_s * send.numel
     decode_s = speed.decode_s * send.numel
     return Cost(encode_s=encode_s, wire_s=wire_s, decode_s=decode_s, total_s=encode_s + wire_s + decode_s)
@@ -198,7 +195,7 @@ class CandidateCost:
 
     Args:
         codec: The candidate.
-        num_bytes: Sent by the busiest rank, headers included.
+        num_bytes: Sent by the busiest rank, headers included; of normal values, if the size varies.
         cost: None before the link has been measured.
         error: ||decoded - x|| / ||x|| of normal data.
         fits, chosen, note: Whether it meets the time budget, whether it was chosen, and a remark.

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
+from decimal import ROUND_DOWN, Context
 from functools import cache, lru_cache
-from statistics import NormalDist
 from typing import TypeAlias
 
-import numpy as np
-
-from dance.bandwidth import LinkEstimate
-from dance.codecs import Codec, Like
+from dance.codecs import Codec, Like, Lossless, Rice, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.codecs.coding import decode, encode
+from dance.codecs.rice import BITS_RANGE, ERROR_RANGE
 from dance.codecs.speed import CodecSpeed
 from dance.plan import COPIES, Plan
 from dance.policy.base import (
@@ -21,91 +19,147 @@ from dance.policy.base import (
     Cost,
     Explanation,
     Send,
-    is_provisional,
+    estimate_links,
     packet_nbytes,
     sent_nbytes,
 )
+from dance.policy.normal import relative_error
 
-# Least lossy first. Codec none is always a candidate. fp16 is not: it destroys large and tiny values.
-CANDIDATES = ("none", "bf16", "int8:block=256", "sign:block=256", "topk:ratio=0.01")
-# For collectives: the codecs that training tolerates without error feedback, and with it.
-WITHOUT_FEEDBACK = ("none", "bf16", "int8:block=256")
-WITH_FEEDBACK = (*WITHOUT_FEEDBACK, "int4:block=256", "eden:bits=3", "sign:block=256", "topk:ratio=0.01")
-PRECISE = ("none", "int16:block=256")  # for bounds that bf16 exceeds
-_INT16_ERROR = 2e-4  # even where one element dominates each block
-EXACT = ("none", "lossless")  # for max_error=0, and for collectives that add nothing up
-# Largest relative error of one encoding, without and with feedback (int8: 0.7 %, int4: 13 %, eden:bits=3:
-# 19 %, sign: 60 %).
-_MAX_ERROR = 0.02
-_MAX_ERROR_WITH_FEEDBACK = 0.2
+MAX_ERROR = 0.02  # the default without feedback
+# The default with feedback: the coarsest with which training has matched float32 (docs/bandwidth.md).
+MAX_GRADIENT_ERROR = 0.125
+_MAX_NAMED_ERROR = 0.2  # the same for named candidates; it admits eden:bits=3
+CALL_S = 2e-4  # fixed time of a compressed call, besides coding and the wire
 
-# Fixed time of a compressed call, besides coding and the wire; measured calls correct it.
-CALL_S = 2e-4
-_NUMEL = 4096  # of the data for `relative_error`: a multiple of all usual block sizes
-_STRIDE = 1597  # coprime to _NUMEL: puts the quantiles in an order without trend
+# Codecs that take less CPU time than rice. Of each row, the first that keeps the bound is a candidate.
+_HALVES = ("bf16", "int16", "int16:block=32")  # not fp16, which destroys large and tiny values
+_SMALLER = (("int8", "int8:block=64", "int8:block=32"), ("int4",), ("sign",), ("topk:ratio=0.01",))
+# The default admits it, although contrived values reach an error of 0.022: real ones stay below 0.013.
+_DEFAULT_INT8 = "int8:block=32"
+_COARSEST_STEP = 0.9  # the error of rice; from 1 on its residuals have no bound
+_ROUNDOFFS = {"float16": 2.0**-11, "bfloat16": 2.0**-8}  # of a result
+_THREE_DIGITS = Context(prec=3, rounding=ROUND_DOWN)
 _LOG = logging.getLogger("dance")
 
 Lists: TypeAlias = "Sequence[Like] | Mapping[str, Sequence[Like]]"
 
 
 class CandidateCodecs:
-    """Candidates from least to most lossy: one list for all kinds, or one per kind (``""``: all other kinds).
+    """Candidates from least to most lossy; `Auto` describes the arguments.
 
-    None: CANDIDATES for packets to peers, WITHOUT_FEEDBACK or WITH_FEEDBACK for collectives. ``max_error``
-    bounds the error of one encoding (`relative_error`); None: 0.02 for collectives without feedback, 0.2 with
-    feedback, no bound for packets to peers. With 0 and no lists the candidates are EXACT, and so they are
-    with None for a collective that neither adds anything up nor has feedback.
+    The default candidates keep ``max_error`` on any values. Named ones are judged by one encoding of normal
+    values, because few of them have a useful bound.
     """
 
     def __init__(self, lists: Lists | None, max_error: float | None) -> None:
         if max_error is not None and not max_error >= 0.0:
             raise ValueError(f"auto: expected max_error of at least 0, got {max_error}")
         self.max_error = max_error
-        self._allowed: dict[tuple[str, bool, bool, str, str], tuple[Codec, ...]] = {}  # of `list_for`
+        self._allowed: dict[tuple[object, ...], tuple[Codec, ...]] = {}  # of `list_for`
         self._lists = None if lists is None else _parse_lists(lists)
 
-    def list_for(self, send: Send) -> tuple[Codec, ...]:
+    def list_for(self, send: Send, *, has_budget: bool = False) -> tuple[Codec, ...]:
         """Returns the candidates of a send. Raises ValueError if there are none."""
-        key = (send.kind, send.is_collective, send.feedback, send.device, send.dtype)
+        key = (send.kind, send.world, send.feedback, send.device, send.dtype, send.needs_size, has_budget)
         if key not in self._allowed:
-            self._allowed[key] = self._filter_by_error(send)
+            if self._lists is None:
+                self._allowed[key] = _list_defaults(send, self.max_error, has_budget)
+            else:
+                self._allowed[key] = _filter_named(self._lists, send, self.max_error)
         return self._allowed[key]
-
-    def _filter_by_error(self, send: Send) -> tuple[Codec, ...]:
-        """Returns the codecs that are precise enough and, with feedback, keep residuals bounded."""
-        codecs = self._list_codecs(send)
-        if self.max_error is None and not send.is_collective:
-            return codecs
-        bound = self.max_error
-        if bound is None:
-            bound = _MAX_ERROR_WITH_FEEDBACK if send.feedback else _MAX_ERROR
-        allowed_codecs = [codec for codec in codecs if relative_error(codec) <= bound]
-        if send.feedback:
-            allowed_codecs = [codec for codec in allowed_codecs if codec.bounded]
-        if not allowed_codecs:
-            listing = ", ".join(f"{codec} ({relative_error(codec):.2g})" for codec in codecs)
-            remedy = "add none to the candidates, or raise max_error"
-            raise ValueError(f"auto: none of {listing} has an error of at most {bound:g}; {remedy}")
-        if self._lists is None and len(allowed_codecs) == 1 and self.max_error:
-            _explain_no_compression(bound)
-        return tuple(allowed_codecs)
-
-    def _list_codecs(self, send: Send) -> tuple[Codec, ...]:
-        """Returns the user's list for this kind of send, or the default candidates."""
-        if self._lists is None:
-            return tuple(map(to_codec, _get_default_candidates(send, self.max_error)))
-        default_codecs = self._lists.get("")
-        codecs = self._lists.get(send.kind, default_codecs)
-        if codecs is None:
-            kinds = ", ".join(sorted(self._lists))
-            raise ValueError(f"auto: no candidates for kind {send.kind!r}; known kinds: {kinds}")
-        return codecs
 
     def __str__(self) -> str:
         if self._lists is None:
             return f"None {self.max_error}"
         texts = {kind: list(map(str, codecs)) for kind, codecs in sorted(self._lists.items())}
         return f"{texts} {self.max_error}"
+
+
+def _filter_named(lists: Mapping[str, Sequence[Codec]], send: Send, bound: float | None) -> tuple[Codec, ...]:
+    """Returns the named codecs that are precise enough and, with feedback, keep residuals bounded."""
+    codecs = lists.get(send.kind, lists.get(""))
+    if codecs is None:
+        raise ValueError(
+            f"auto: no candidates for kind {send.kind!r}; known kinds: {', '.join(sorted(lists))}"
+        )
+    if bound is None:
+        if not send.is_collective:
+            return tuple(codecs)
+        bound = _MAX_NAMED_ERROR if send.feedback else MAX_ERROR
+    allowed = [codec for codec in codecs if relative_error(codec) <= bound]
+    if send.feedback:
+        allowed = [codec for codec in allowed if codec.bounded]
+    if not allowed:
+        listing = ", ".join(f"{codec} ({relative_error(codec):.2g})" for codec in codecs)
+        remedy = "add none to the candidates, or raise max_error"
+        raise ValueError(f"auto: none of {listing} has an error of at most {bound:g}; {remedy}")
+    sized = [codec for codec in allowed if codec.fixed_size or isinstance(codec, Lossless)]
+    return tuple(sized if send.needs_size and sized else allowed)
+
+
+def _list_defaults(send: Send, max_error: float | None, has_budget: bool) -> tuple[Codec, ...]:
+    is_copy = send.kind in COPIES and not send.feedback
+    if max_error == 0.0 or (max_error is None and is_copy):
+        # The lossless kernels of a GPU make the host wait.
+        return (Uncompressed(), Lossless()) if send.device == "cpu" else (Uncompressed(),)
+    bound = _bound_rounding(send, max_error)
+    # Feedback only delays errors, so by default their usual size counts.
+    find_error = relative_error if max_error is None and send.feedback else _find_worst_error
+    codecs = [Uncompressed(), *_list_steps(send, bound, find_error, has_budget)]
+    for row in _SMALLER if send.dtype in _ROUNDOFFS else (_HALVES, *_SMALLER):
+        codecs += [codec for codec in map(to_codec, row) if _find_worst_error(codec) <= bound][:1]
+    if max_error is None and not any(codec.name == "int8" for codec in codecs):
+        codecs.append(to_codec(_DEFAULT_INT8))
+    if len(codecs) == 1:
+        _explain_no_compression(max_error)
+    return tuple(sorted(codecs, key=relative_error))
+
+
+def _bound_rounding(send: Send, max_error: float | None) -> float:
+    """Returns the error that one rounding may have."""
+    num_roundings = 2 if send.kind == "all_reduce" and send.world > 2 else 1
+    if max_error is None:
+        if not send.is_collective:
+            return 1.0
+        if send.feedback:
+            return MAX_GRADIENT_ERROR / math.sqrt(num_roundings)
+        max_error = MAX_ERROR
+    # Each rounding multiplies 1 + error, and so does that to a result of 16 bits.
+    growth = (1.0 + max_error) / (1.0 + _ROUNDOFFS.get(send.dtype, 0.0))
+    return math.pow(growth, 1.0 / num_roundings) - 1.0
+
+
+def _find_worst_error(codec: Codec) -> float:
+    return math.inf if codec.contraction is None else math.sqrt(1.0 - codec.contraction)
+
+
+def _list_steps(
+    send: Send, bound: float, find_error: Callable[[Codec], float], has_budget: bool
+) -> list[Codec]:
+    """Returns rice from its coarsest step within ``bound``: by half bits to the finest for a time budget.
+
+    Otherwise it has whole bits, and no finer step than one that needs no feedback.
+    """
+    steps: list[Codec] = []
+    if send.needs_size:
+        sizes = [Rice(bits=half_bits / 2) for half_bits in range(2, 2 * int(BITS_RANGE[1]) + 1)]
+        steps += [codec for codec in sizes if find_error(codec) <= bound]
+    else:
+        error = min(round(bound, 12), _COARSEST_STEP)
+        while error >= ERROR_RANGE[0]:
+            steps.append(Rice(error=float(_THREE_DIGITS.create_decimal(f"{error:.12f}"))))
+            error /= math.sqrt(2.0)
+    if has_budget:
+        return steps
+    return steps[:1] + [codec for codec in steps[2::2] if relative_error(codec) > MAX_ERROR]
+
+
+@lru_cache(maxsize=256)
+def family_of(codec: Codec) -> Codec:
+    """Returns the codec that stands for the family of ``codec``."""
+    if not isinstance(codec, Rice):
+        return codec
+    return Rice(bits=4.0 if codec.fixed_size else None, rounding=codec.rounding)
 
 
 @cache  # once for each bound
@@ -121,40 +175,10 @@ def _parse_lists(lists: Lists) -> dict[str, tuple[Codec, ...]]:
     """Returns the candidates by kind; a single list gets the kind "", which stands for all."""
     if not isinstance(lists, Mapping):
         lists = {"": lists}
-    codecs_by_kind = {}
     for kind, codecs in lists.items():
-        codecs_by_kind[kind] = tuple(map(to_codec, codecs))
-        if not codecs_by_kind[kind]:
+        if not codecs:
             raise ValueError(f"auto: expected at least one candidate for kind {kind!r}, got none")
-    return codecs_by_kind
-
-
-def _get_default_candidates(send: Send, max_error: float | None) -> Sequence[str]:
-    is_copy = send.kind in COPIES and not send.feedback
-    if max_error == 0.0 or (max_error is None and is_copy):
-        # The lossless kernels of a GPU make the host wait.
-        return EXACT if send.device == "cpu" else ("none",)
-    if max_error is not None and _INT16_ERROR <= max_error < relative_error(to_codec("bf16")):
-        return ("none",) if send.dtype in ("float16", "bfloat16") else PRECISE  # int16 would save nothing
-    if not send.is_collective:
-        return CANDIDATES
-    return WITH_FEEDBACK if send.feedback else WITHOUT_FEEDBACK
-
-
-@lru_cache(maxsize=256)
-def relative_error(codec: Codec) -> float:
-    """Returns ||decoded - x|| / ||x|| of one encoding of normal data, rounded to three digits.
-
-    The data are 4,096 quantiles of the normal distribution in a fixed order, so every machine gets the same
-    result.
-    """
-    order = (np.arange(_NUMEL) * _STRIDE) % _NUMEL
-    normal = NormalDist()
-    quantiles = np.array([normal.inv_cdf((k + 0.5) / _NUMEL) for k in range(_NUMEL)])
-    x = quantiles[order].astype(np.float32)
-    error = decode(encode(x, codec)).astype(np.float64) - x
-    ratio = np.linalg.norm(error) / np.linalg.norm(x.astype(np.float64))
-    return float(f"{ratio:.2e}")
+    return {kind: tuple(map(to_codec, codecs)) for kind, codecs in lists.items()}
 
 
 def call_cost(call_plan: Plan, speed: CodecSpeed, wire_s: float) -> Cost:
@@ -170,12 +194,6 @@ def call_cost(call_plan: Plan, speed: CodecSpeed, wire_s: float) -> Cost:
     shorter_s = min(wire_s, encode_s + decode_s)
     total_s = CALL_S + longer_s + shorter_s / call_plan.chunks
     return Cost(encode_s=encode_s, wire_s=wire_s, decode_s=decode_s, total_s=total_s)
-
-
-def estimate_links(send: Send) -> list[LinkEstimate]:
-    """Returns the estimates of those links of a packet that are measured."""
-    estimates = [link.estimate() for link in send.links if not is_provisional(link)]
-    return [estimate for estimate in estimates if estimate is not None]
 
 
 def link_uncertainty(send: Send, codec: Codec) -> tuple[float, float]:

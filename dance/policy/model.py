@@ -1,11 +1,12 @@
-"""Model of the time that a collective takes with each codec; all ranks of a group have the same one.
+"""The time that a collective takes with each codec; all ranks of a group have the same model.
 
-A call's time is coding plus transfer, corrected by measured calls. The transfer of compressed calls follows
-from the slowest rank's reading of its link; where there is none, as with NCCL, it is fitted to their timings.
-Torch's uncompressed (direct) collectives show no deliveries, and are timed as a whole. Both use one link: the
-transport without recent measurements is scaled by the change that the other saw meanwhile.
+A call takes its coding and its transfer, times a factor: the median of what recent calls of that shape and
+family took, relative to that. The factor also shows by how much ``rice`` makes the values smaller than normal
+ones.
 
-A transport predicts phases, not whole calls.
+The link is the slowest rank's reading of its meters. Where there is none, as with NCCL, a meter is fitted to
+the calls. Torch's uncompressed (direct) collectives show no deliveries, so their factor is in seconds per
+byte, and they replace the link only if their time jumps.
 
 Between distant ranks the kernel knows the round trip. A call's round trips are taken off all measurements,
 and added to all predictions, so that they do not count as a low rate.
@@ -13,493 +14,279 @@ and added to all predictions, so that they do not count as a low rate.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from statistics import median
-from typing import Any, TypeAlias, TypedDict
+from statistics import median_low
+from typing import Any, Literal
 
 from dance.bandwidth import LinkMeter
-from dance.bandwidth.reading import Reading
+from dance.bandwidth.reading import Reading, read_slowest
 from dance.base.moved import offer_moved_classes
 from dance.base.tcp.meter import PathEstimate
-from dance.codecs import Codec
+from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeed
 from dance.plan import Plan
-from dance.policy.base import Cost, Send, Shape, plan_of, shape_of
-from dance.policy.candidates import call_cost
-from dance.policy.migration import convert_model
-from dance.policy.transport_model import TransportModel, TransportSnapshot
+from dance.policy.base import NO_TIME, Cost, Send, Shape, plan_of, shape_of
+from dance.policy.candidates import call_cost, family_of
+from dance.policy.migration import convert_model, convert_pickled_model
 
-# Keys of the two transports, and values of the arguments named ``direct``.
-_DIRECT = True
-_COMPRESSED = False
-
-# Part of a phase's time that may be latency, while only one size has been measured.
-_LATENCY_S = 5e-4
-_STALL_FACTOR = 1.5  # waiting for the next chunk may take this many times this rank's coding
-_EQUAL_FACTOR = 1.25  # times within this factor count as equal
-_SIMILAR_SIZE_FACTOR = 1.5  # sizes within this factor are too close to separate latency from rate
-_CHANGE_FACTOR = 2.0  # a reading that jumps by more than this factor shows a link change
-_DRIFT_FACTOR = 3.0  # a prediction that moves by more than this factor shows a link change, not a poor fit
-_UNCERTAIN_COUNT = 2  # measurements, the cold one included, up to which a prediction may be too high
-_MEDIAN_COUNT = 5  # measurements whose median is the correction
-_COLD_FACTOR = 2.0  # a first call, slowed by page faults, counts for up to this factor of its prediction ...
-_MAX_COLD_FACTOR = 4.0  # ... and later ones may be faster by this factor
-_UNRESOLVED_SHARE = 0.05  # share of the latency below which a transfer cannot be timed
+_RECENT_ROUNDS = 16  # a factor that is no older counts ...
+_EARLIER_CALLS = 3  # ... for so many calls in the next one
+_CHANGE_RATIO = 2.0  # a reading that moves by more than this ratio shows a change of the link ...
+_JUMP_RATIO = 3.0  # ... and so do direct calls, whose times are noisier
+_HIDDEN_LATENCY_S = 5e-4  # of the time that seems to be transfer, so much may be latency ...
+_STALL_FACTOR = 1.5  # ... and this multiple of the coding may be a wait for the sender's next chunk, ...
+_MAX_STALL_SHARE = 0.75  # ... up to this share
+_MIN_SHARE = 0.05  # of a time that remains when other parts are taken off it
+_MIN_S = 1e-9  # keeps divisors above 0
+_TWO_HOP_ROUND_TRIPS = 1.5  # of an all-reduce among more than two ranks
 # Between distant ranks, only these send a payload without waiting for the receiver to request it. The wire
 # time of all other collectives includes that round trip.
 _REDUCTIONS = ("all_reduce", "reduce_scatter")
-_MIN_CORRECTED_SHARE = 0.3  # lower bound on a corrected prediction, as a share of the uncorrected one
-_TWO_HOP_ROUND_TRIPS = 1.5  # of an all-reduce among more than two ranks
-_RECENT_CALLS = 3  # the median of this many calls is compared with the prediction
-_NOISE_DEVIATIONS = 3.0  # standard deviations that noise explains
-_MIN_WIRE_SHARE = 0.1  # least share of a call that is attributed to a wire that was not timed
-_EPSILON = 1e-9  # keeps divisors above 0
-
-
-Record: TypeAlias = list[Any]  # a row in a snapshot: a list, so that it is the same after JSON
-
-
-class ModelSnapshot(TypedDict):
-    """The entries of `GroupModel.state_dict`."""
-
-    speeds: list[Record]  # [codec, feedback, device, encode_s, decode_s]
-    time: int
-    regime: int
-    path: dict[str, Any] | None  # the fields of a `PathEstimate`
-    direct: TransportSnapshot
-    compressed: TransportSnapshot
-    cells: list[Record]  # [shape, codec, and the fields of its `Correction`]
 
 
 @dataclass(frozen=True, kw_only=True)
 class AgreedCall:
-    """Measurements of one call that all ranks agreed on.
-
-    seconds: at the rank that started last. cost_s: mean of similar calls. wire_s_per_byte: at the slowest
-    rank; None if the call was direct or no rank timed its wire.
-    """
+    """Measurements of one call; ``wire_s_per_byte`` is of the slowest rank, and None if no rank timed it."""
 
     send: Send
     codec: Codec
     seconds: float
-    cost_s: float
-    wire_s_per_byte: float | None
+    wire_s_per_byte: float | None = None
+
+    @property
+    def is_direct(self) -> bool:
+        return isinstance(self.codec, Uncompressed)
 
 
 @dataclass(kw_only=True)
-class Correction:
-    """Time that calls of one shape and codec took beyond the sum of their parts."""
+class Record:
+    """The calls of one shape and family since the link changed."""
 
-    extras_s: list[float]  # in the latest measurements
-    base_s: float  # the sum of the parts then
-    count: int  # measurements since the link changed
-    regime: int
+    num_calls: int = 0
+    num_factors: int = 0
+    factor: float = 0.0
+    first_factor: float = 0.0  # after the cold one
+    last_round: int = 0
 
-    @property
-    def extra_s(self) -> float:
-        """The median, so that a stalled call has no effect."""
-        return median(self.extras_s)
+    def add(self, factor: float, calls: Sequence[AgreedCall]) -> None:
+        """Takes the median ``factor`` of ``calls``. If they are few, those just before count too."""
+        if self.first_factor and calls[0].send.round - self.last_round <= _RECENT_ROUNDS:
+            factor *= (self.factor / factor) ** (_EARLIER_CALLS / (_EARLIER_CALLS + len(calls)))
+        self.factor = factor
+        self.last_round = calls[-1].send.round
+        self.num_factors += 1
+        if self.num_factors == 2:
+            self.first_factor = factor
 
 
 class GroupModel:
-    """The link, the coding speeds and the corrections that all ranks agree on."""
-
-    path: PathEstimate | None = None  # the kernel's figures of the TCP connections; a pickle may lack them
+    """The link, the coding speeds and the factors that all ranks agree on."""
 
     def __init__(self) -> None:
+        self.link: Reading | None = None
+        """Without the round trips between distant ranks."""
+        self.source: Literal["belief", "direct", "timed", "read"] = "belief"
+        """Of the link: the user, whole direct or compressed calls, or the meters of deliveries."""
+        self.path: PathEstimate | None = None
         self.speeds: dict[tuple[Codec, bool, str], CodecSpeed] = {}
-        self._transports = {_DIRECT: TransportModel(), _COMPRESSED: TransportModel()}
-        self._corrections: dict[tuple[Shape, Codec], Correction] = {}
-        self._time = 0  # counts measurements
-        self.regime = 0
-        """Number of link changes detected."""
+        self._first_link: Reading | None = None  # since it last changed, unless direct calls have given it
+        self._meter = LinkMeter()
+        self._records: dict[Shape, dict[Codec, Record]] = {}
 
-    @property
-    def knows_link(self) -> bool:
-        return any(transport.is_measured for transport in self._transports.values())
-
-    @property
-    def link(self) -> TransportModel:
-        """The transport with the latest measurement."""
-        return max(self._transports.values(), key=lambda transport: transport.at)
-
-    @property
-    def is_direct_warm(self) -> bool:
-        """Whether direct calls were measured before a change of the link; the next is then not cold."""
-        direct = self._transports[_DIRECT]
-        return self.regime > 0 and direct.is_measured and not direct.cold
+    def __setstate__(self, attributes: dict[str, Any]) -> None:
+        if "_transports" in attributes:
+            self.load_state_dict(convert_pickled_model(attributes))
+        else:
+            vars(self).update(attributes)
 
     def latency_s(self, send: Send) -> float:
         """Returns the time of a call between distant ranks that no codec saves; 0 between near ones."""
         if self.path is None or not self.path.is_distant:
             return 0.0
         has_two_hops = send.kind == "all_reduce" and send.world > 2
-        num_round_trips = _TWO_HOP_ROUND_TRIPS if has_two_hops else 1.0
-        return self.path.round_trip_s * num_round_trips
+        return self.path.round_trip_s * (_TWO_HOP_ROUND_TRIPS if has_two_hops else 1.0)
 
-    def count_measurements(self, send: Send, codec: Codec) -> int:
-        """Returns the number of measurements of this shape and codec since the link changed."""
-        correction = self._corrections.get((shape_of(send), codec))
-        return correction.count if correction is not None and correction.regime == self.regime else 0
+    def get_record(self, send: Send, codec: Codec) -> Record:
+        """Returns the record of such calls, and adds it if it is new."""
+        records = self._records.setdefault(shape_of(send), {})
+        family = family_of(codec)
+        return records.get(family) or records.setdefault(family, Record())
 
-    def distrust(self, send: Send, codec: Codec) -> None:
-        """Lets the next measurement of this shape and codec replace the earlier ones, like a cold one."""
-        correction = self._corrections.get((shape_of(send), codec))
-        if correction is not None:
-            correction.count = 1
+    def find_records(self, send: Send) -> Mapping[Codec, Record]:
+        return self._records.get(shape_of(send), {})
 
-    def cost(self, send: Send, codec: Codec, speed: CodecSpeed | None = None) -> Cost | None:
-        """Returns the predicted cost of a call, None while the link is not measured.
-
-        ``speed`` is used for a codec whose speed is not agreed on; None: coding takes no time.
-        """
-        if not self.knows_link:
+    def cost(self, send: Send, codec: Codec, speed: CodecSpeed = NO_TIME) -> Cost | None:
+        """Returns the cost of a call, None without a link; ``speed`` serves until one is agreed on."""
+        if self.link is None:
             return None
-        cost = self._predict_corrected(send, codec, speed)
-        latency_s = self.latency_s(send)
-        assert cost.wire_s is not None
-        return replace(cost, wire_s=cost.wire_s + latency_s, total_s=cost.total_s + latency_s)
-
-    def _predict_corrected(self, send: Send, codec: Codec, speed: CodecSpeed | None = None) -> Cost:
-        """Returns the cost of coding and wire, plus what similar calls took beyond that."""
-        cost = self._predict_uncorrected(send, codec, speed)
-        correction = self._find_correction(send, codec)
-        if correction is None:
-            return cost
-        base_s = cost.total_s
-        # A correction shrinks for calls that are shorter than the measured ones, but never grows.
-        extra_s = correction.extra_s * min(1.0, base_s / correction.base_s)
-        return replace(cost, total_s=max(base_s + extra_s, _MIN_CORRECTED_SHARE * base_s))
-
-    def least_s(self, send: Send, codec: Codec, cost: Cost) -> float:
-        """Returns the least time that a call of predicted ``cost`` may take.
-
-        A cold first call may take far longer than later ones. For a compressed call, time beyond its parts
-        may be noise until it was measured warm twice. Before the first direct call, half a millisecond of the
-        compressed calls' time may be latency, and their coding time may have been spent waiting for each
-        other's next chunk. After a few direct calls, the uncertainty follows from their spread.
-        """
-        latency_s = self.latency_s(send)
-        predicted_s = cost.total_s - latency_s
-        if plan_of(send, codec).algorithm == "direct":
-            return latency_s + self._least_direct_s(send, codec, predicted_s)
-        return latency_s + self._least_compressed_s(send, codec, predicted_s)
-
-    def _least_compressed_s(self, send: Send, codec: Codec, predicted_s: float) -> float:
-        """Returns the best case of a compressed call: while it is uncertain, that without correction."""
-        num_measured = self.count_measurements(send, codec)
-        if num_measured > _UNCERTAIN_COUNT:
-            return predicted_s
-        base_s = self._predict_uncorrected(send, codec).total_s
-        if num_measured == 1:
-            base_s /= _EQUAL_FACTOR
-        return min(predicted_s, base_s)
-
-    def _least_direct_s(self, send: Send, codec: Codec, predicted_s: float) -> float:
-        """Returns the best case of a direct call, without round trips; `least_s` gives the reasons."""
-        num_measured = self.count_measurements(send, codec)
-        if num_measured > 1:
-            return predicted_s - self._uncertainty_s(send, codec)
-        cold_factor = _MAX_COLD_FACTOR if num_measured else _COLD_FACTOR
-        warm_s = predicted_s / cold_factor
-        transport = self._transports[_COMPRESSED]
-        if not transport.is_measured or transport.cold:
-            return warm_s
-
-        # Extrapolate from compressed calls, without what may have been latency or waiting for the codec.
         call_plan = plan_of(send, codec)
-        measured_phase_s = self._predict_phase_s(_COMPRESSED, transport.num_bytes)
-        wire_s = call_plan.phases * self._predict_phase_s(_COMPRESSED, _phase_nbytes(call_plan))
-        latency_share = _LATENCY_S / measured_phase_s
-        stall_share = _STALL_FACTOR * transport.coding_s / measured_phase_s
-        wire_s *= max(0.0, 1.0 - latency_share)
-        wire_s *= max(1.0 / _MAX_COLD_FACTOR, 1.0 - stall_share)
-        return min(warm_s, wire_s) if num_measured else wire_s
+        cost = self._predict(call_plan, self._get_speed(send, codec, speed))
+        factors = {family: each.factor for family, each in self.find_records(send).items() if each.factor}
+        if family_of(codec) in factors:
+            total_s = factors[family_of(codec)] * _find_unit(call_plan, cost)
+        else:  # it is as delayed as the compressed calls, so only a trial can make that count against them
+            factors.pop(Uncompressed(), None)
+            total_s = cost.total_s * max(1.0, min(factors.values(), default=1.0))
+        wire_s = total_s if call_plan.algorithm == "direct" else cost.wire_s or 0.0
+        latency_s = self.latency_s(send)
+        return replace(cost, wire_s=wire_s + latency_s, total_s=total_s + latency_s)
 
-    def _uncertainty_s(self, send: Send, codec: Codec) -> float:
-        """Returns a rough standard error of the correction, from the range of its measurements."""
-        correction = self._corrections[shape_of(send), codec]
-        if len(correction.extras_s) == 1:
-            return (correction.base_s + correction.extra_s) * (1.0 - 1.0 / _EQUAL_FACTOR)
-        range_s = max(correction.extras_s) - min(correction.extras_s)
-        return range_s / 2.0 / math.sqrt(len(correction.extras_s))
+    def least_s_per_byte(self, send: Send, codec: Codec, cost: Cost) -> float:
+        """Returns the time per byte that calls of this ``cost`` have surely spent on the link."""
+        coding_s = (cost.encode_s or 0.0) + (cost.decode_s or 0.0)
+        wire_s = min(cost.wire_s or 0.0, cost.total_s) - self.latency_s(send) - _HIDDEN_LATENCY_S
+        wire_s = max(0.0, wire_s - _STALL_FACTOR * coding_s, (1.0 - _MAX_STALL_SHARE) * wire_s)
+        return wire_s / max(1, plan_of(send, codec).bytes_sent)
 
-    def believe(self, rate_mbps: float, latency_s: float) -> None:
+    def least_s(self, send: Send, codec: Codec, s_per_byte: float) -> float:
+        """Returns the best case of a call, from the `least_s_per_byte` of the codec in use."""
+        call_plan = plan_of(send, codec)
+        wire_s = call_plan.bytes_sent * s_per_byte
+        return self.latency_s(send) + call_cost(call_plan, self._get_speed(send, codec), wire_s).total_s
+
+    def believe(self, link: Reading) -> None:
         """Assumes this link until a call has measured it."""
-        transport = TransportModel()
-        self._transports[_COMPRESSED] = transport
-        transport.assume(Reading(rate_mbps=rate_mbps, latency_s=latency_s))
-        self._time += 1
-        transport.at = self._time
-        transport.cold = True  # any call replaces it
+        self.link = link
+        self.source = "belief"
+        self._first_link = None
+        self._records.clear()
 
-    def learn(self, calls: Sequence[AgreedCall], reading: Reading | None = None) -> float:
-        """Learns from calls, in the order in which they took place, and from the ``reading`` after them.
-
-        Returns their largest difference from the prediction, in units of what noise explains.
-        """
+    def learn(self, calls: Sequence[AgreedCall], reading: Reading | None = None) -> None:
+        """Learns from calls, in the order in which they took place, and from the ``reading`` after them."""
         similar_calls: dict[tuple[Shape, Codec], list[AgreedCall]] = {}
         for call in calls:
-            key = (shape_of(call.send), call.codec)
-            similar_calls.setdefault(key, []).append(self._subtract_latency(call))
+            similar_calls.setdefault((shape_of(call.send), call.codec), []).append(call)
+        changes = [self._follow_direct_calls(each) for each in similar_calls.values() if each[0].is_direct]
+        if compressed_calls := [call for call in calls if not call.is_direct]:
+            changes.append(self._follow_compressed_calls(compressed_calls, reading))
+        if any(changes):
+            self._records.clear()
+        # After a change, only the latest call is surely of the new link.
+        for each in [calls[-1:]] if any(changes) else similar_calls.values():
+            self.get_record(each[0].send, each[0].codec).add(median_low(map(self._measure, each)), each)
+
+    def _follow_direct_calls(self, calls: Sequence[AgreedCall]) -> bool:
+        """Fits the link to ``calls`` unless compressed ones know it; returns whether it has changed."""
+        first_factor = self.get_record(calls[-1].send, calls[-1].codec).first_factor
+        may_jump = first_factor > 0.0 and len(calls) > 1  # a single call may have stalled
+        has_changed = may_jump and _ratio(self._measure(calls[-1]), first_factor) > _JUMP_RATIO
+        if has_changed:
+            self.source = "belief"  # so that the meter begins anew
+        if self.source in ("belief", "direct"):
+            self._fit_link(calls[-1:] if has_changed else calls, "direct")
+            self._first_link = None
+        return has_changed
+
+    def _follow_compressed_calls(self, calls: Sequence[AgreedCall], reading: Reading | None) -> bool:
+        """Takes ``reading`` for the link, or else fits it to ``calls``; returns whether it has changed."""
+        num_bytes, measured_s = self._time_phase(calls[-1])
         if reading is not None and self.path is not None and self.path.is_distant:
             reading = replace(reading, latency_s=max(0.0, reading.latency_s - self.path.round_trip_s))
-        surprises = [self._learn_from_similar(call_group, reading) for call_group in similar_calls.values()]
-        return max(surprises, default=0.0)
-
-    def _subtract_latency(self, call: AgreedCall) -> AgreedCall:
-        """Returns ``call`` without the round trips between distant ranks; its times stay above 0."""
-        latency_s = self.latency_s(call.send)
-        if not latency_s:
-            return call
-        least_s = _UNRESOLVED_SHARE * latency_s
-        s_per_byte = call.wire_s_per_byte
-        if s_per_byte is not None and call.send.kind not in _REDUCTIONS:
-            num_bytes = max(1, plan_of(call.send, call.codec).bytes_sent)
-            s_per_byte = max(s_per_byte * num_bytes - latency_s, least_s) / num_bytes
-        return replace(
-            call,
-            seconds=max(call.seconds - latency_s, least_s),
-            cost_s=max(call.cost_s - latency_s, least_s),
-            wire_s_per_byte=s_per_byte,
-        )
-
-    def _learn_from_similar(self, calls: list[AgreedCall], reading: Reading | None) -> float:
-        """Learns from calls of one shape and codec: their median if it is as predicted, else each of them.
-
-        Returns their surprise; see `_compute_surprise`.
-        """
-        latest = calls[-1]
-        call_plan = plan_of(latest.send, latest.codec)
-        direct = call_plan.algorithm == "direct"
-        num_bytes = _phase_nbytes(call_plan)
-        phases_s = [self._measured_phase_s(call, call_plan) for call in calls]
-        surprise = self._compute_surprise(direct, num_bytes, median(phases_s[-_RECENT_CALLS:]))
-        if reading is not None and not direct:
-            self._follow_reading(reading, num_bytes, phases_s[-1])
-        elif surprise < 1.0:
-            self._observe_phase(direct, num_bytes, median(phases_s))
+        if reading is None:
+            self._fit_link(calls, "timed")
+        elif self.source == "direct" and self._lags(reading, num_bytes, measured_s):
+            return False
         else:
-            for seconds in phases_s:
-                self._observe_phase(direct, num_bytes, seconds)
+            self.link = reading
+            self.source = "read"
+        assert self.link is not None
+        first_link = self._first_link or self.link
+        has_changed = _ratio(self.link.predict_s(num_bytes), first_link.predict_s(num_bytes)) > _CHANGE_RATIO
+        self._first_link = self.link if has_changed else first_link
+        return has_changed
 
-        speed = self._get_speed(latest.send, latest.codec)
-        coding_s = call_plan.encoded * speed.encode_s + call_plan.decoded * speed.decode_s
-        self._transports[direct].coding_s = coding_s / max(1, call_plan.phases)
-        cost_s = median(call.cost_s for call in calls[-_MEDIAN_COUNT:])
-        self._update_correction(replace(latest, cost_s=cost_s))
-        return surprise
+    def _lags(self, reading: Reading, num_bytes: int, measured_s: float) -> bool:
+        """Returns whether the meters have yet to see a change that has happened during direct calls."""
+        assert self.link is not None
+        error = _ratio(reading.predict_s(num_bytes), measured_s)
+        return error > _CHANGE_RATIO * _ratio(self.link.predict_s(num_bytes), measured_s)
 
-    def _compute_surprise(self, direct: bool, num_bytes: int, seconds: float) -> float:
-        """Returns how far a phase's ``seconds`` are from the prediction; noise explains up to 1."""
-        if not self.knows_link:
-            return 0.0
-        log_error = math.log(_factor_between(seconds, self._predict_phase_s(direct, num_bytes)))
-        surprise = log_error / math.log(_EQUAL_FACTOR)
-        if surprise < 1.0:
-            return surprise
-        estimate = self.link.estimate()
-        if estimate is None:
-            return surprise
-        # A noisy link explains larger errors.
-        noise = max(_NOISE_DEVIATIONS * estimate.deviation, _EPSILON)
-        return min(surprise, log_error / noise)
+    def _fit_link(self, calls: Sequence[AgreedCall], source: Literal["direct", "timed"]) -> None:
+        """Fits the link to the calls of one ``source``. A cold call is only believed, for want of others."""
+        warm_calls = [call for call in calls if self.get_record(call.send, call.codec).num_factors]
+        if not warm_calls and self.source != "belief":
+            return
+        if source != self.source:
+            self._meter = LinkMeter()
+            self._first_link = None
+        if warm_calls:
+            self.source = source
+        for call in warm_calls or calls:
+            self._meter.observe(*self._time_phase(call))
+        self.link = read_slowest([self._meter], num_senders=1)
 
-    def _measured_phase_s(self, call: AgreedCall, call_plan: Plan) -> float:
-        """Returns the wire time of one phase of the call."""
-        if call_plan.algorithm == "direct":
-            seconds = call.seconds
-        elif call.wire_s_per_byte is not None:
-            seconds = call.wire_s_per_byte * call_plan.bytes_sent
-        else:  # the wire was not timed: take what remains without coding
-            cost = call_cost(call_plan, self._get_speed(call.send, call.codec), 0.0)
-            seconds = max(call.seconds - cost.total_s, _MIN_WIRE_SHARE * call.seconds)
-        return seconds / max(1, call_plan.phases)
+    def _time_phase(self, call: AgreedCall) -> tuple[int, float]:
+        """Returns the bytes of a phase of ``call``, and their time on the wire."""
+        call_plan = plan_of(call.send, call.codec)
+        latency_s = self.latency_s(call.send)
+        if call.wire_s_per_byte is None:  # at most this, as coding overlaps the wire
+            coding_s = call_cost(call_plan, self._get_speed(call.send, call.codec), 0.0).total_s
+            wire_s = _take_off(call.seconds, latency_s + coding_s / call_plan.chunks)
+        else:
+            wire_s = call.wire_s_per_byte * call_plan.bytes_sent
+            wire_s = _take_off(wire_s, 0.0 if call.send.kind in _REDUCTIONS else latency_s)
+        return max(1, call_plan.bytes_sent // call_plan.phases), wire_s / call_plan.phases
 
-    def _follow_reading(self, reading: Reading, num_bytes: int, measured_s: float) -> None:
-        """Takes ``reading`` for compressed calls, whose latest phase of ``num_bytes`` took ``measured_s``."""
-        transport = self._transports[_COMPRESSED]
-        read_s = reading.predict_s(num_bytes)
-        if transport.is_measured:
-            scaled_s = self._predict_phase_s(_COMPRESSED, num_bytes)
-            is_scaled = self._estimate_slowdown(_COMPRESSED) != 1.0
-            if is_scaled and _factor_between(scaled_s, measured_s) < _factor_between(read_s, measured_s):
-                return  # the link has changed during direct calls, and the meters have not seen that yet
-            # The meters detect a change one by one, but a rise moves the slowest reading only once.
-            if _factor_between(read_s, scaled_s) > _CHANGE_FACTOR:
-                transport.read_changes += 1
-                self.regime += 1
-        transport.assume(reading)
-        self._mark_measured(_COMPRESSED, num_bytes)
+    def _measure(self, call: AgreedCall) -> float:
+        """Returns the factor of one call."""
+        call_plan = plan_of(call.send, call.codec)
+        cost = self._predict(call_plan, self._get_speed(call.send, call.codec))
+        return _take_off(call.seconds, self.latency_s(call.send)) / _find_unit(call_plan, cost)
 
-    def _observe_phase(self, direct: bool, num_bytes: int, seconds: float) -> None:
-        """Passes the measurement of a phase to the meter of its transport."""
-        transport = self._transports[direct]
-        counterpart = self._transports[not direct]
-        # Drop a cold first call, and measurements from before a change of the link.
-        size_factor = _factor_between(num_bytes, transport.num_bytes) if transport.num_bytes else 1.0
-        replaces_cold_call = transport.cold and size_factor < _SIMILAR_SIZE_FACTOR
-        if replaces_cold_call or self._estimate_slowdown(direct) != 1.0:
-            transport.meter = LinkMeter()
-            counterpart.other = None
+    def _predict(self, call_plan: Plan, speed: CodecSpeed) -> Cost:
+        assert self.link is not None
+        wire_s = call_plan.phases * self.link.latency_s + self.link.predict_transfer_s(call_plan.bytes_sent)
+        return call_cost(call_plan, speed, wire_s)
 
-        transport.is_read = False
-        previous_changes = transport.num_changes
-        transport.meter.observe(num_bytes, seconds)
-        self.regime += transport.num_changes - previous_changes
-        self._mark_measured(direct, num_bytes)
+    def _get_speed(self, send: Send, codec: Codec, default: CodecSpeed = NO_TIME) -> CodecSpeed:
+        return self.speeds.get((family_of(codec), send.feedback, send.device), default)
 
-    def _mark_measured(self, direct: bool, num_bytes: int) -> None:
-        """Notes that a transport has just been measured, with a phase of ``num_bytes``."""
-        transport = self._transports[direct]
-        counterpart = self._transports[not direct]
-        self._time += 1
-        transport.cold = transport.at == 0
-        transport.at = self._time
-        transport.num_bytes = num_bytes
-
-        # Each notes what the other predicts now, as the baseline of `_estimate_slowdown`.
-        if counterpart.is_measured:
-            baseline_s = self._predict_phase_s(not direct, num_bytes)
-            transport.other = (baseline_s, counterpart.num_changes)
-            if counterpart.other is None:
-                baseline_s = self._predict_phase_s(direct, counterpart.num_bytes)
-                counterpart.other = (baseline_s, transport.num_changes)
-
-    def _update_correction(self, call: AgreedCall) -> None:
-        """Records by how much ``call`` took longer than its coding and wire."""
-        base_s = self._predict_uncorrected(call.send, call.codec).total_s
-        key = (shape_of(call.send), call.codec)
-        old_correction = self._corrections.get(key)
-        seconds = call.cost_s
-        count = 1
-        extras_s = []
-        if old_correction is None:
-            expected_s = self._predict_corrected(call.send, call.codec).total_s  # from similar calls
-            seconds = min(max(seconds, expected_s / _COLD_FACTOR), expected_s * _COLD_FACTOR)
-        elif old_correction.regime == self.regime:
-            count = old_correction.count + 1
-            if old_correction.count > 1:  # the first was cold
-                extras_s.extend(old_correction.extras_s)
-        else:  # the mean still includes calls from before the change
-            seconds = min(seconds, call.seconds)
-        extras_s.append(seconds - base_s)
-        self._corrections[key] = Correction(
-            extras_s=extras_s[-_MEDIAN_COUNT:], base_s=base_s, count=count, regime=self.regime
-        )
-
-    def _predict_uncorrected(self, send: Send, codec: Codec, speed: CodecSpeed | None = None) -> Cost:
-        """Returns the cost of coding and wire, without correction."""
-        call_plan = plan_of(send, codec)
-        phases = max(1, call_plan.phases)
-        wire_s = phases * self._predict_phase_s(call_plan.algorithm == "direct", _phase_nbytes(call_plan))
-        return call_cost(call_plan, self._get_speed(send, codec, speed), wire_s)
-
-    def _get_speed(self, send: Send, codec: Codec, speed: CodecSpeed | None = None) -> CodecSpeed:
-        """Returns the codec's agreed speed, else ``speed``, else one that takes no time."""
-        agreed_speed = self.speeds.get((codec, send.feedback, send.device), speed)
-        return CodecSpeed(encode_s=0.0, decode_s=0.0) if agreed_speed is None else agreed_speed
-
-    def _predict_phase_s(self, direct: bool, num_bytes: int) -> float:
-        """Returns the seconds of a phase on a transport; by the other's meter until it is measured."""
-        transport = self._transports[direct]
-        counterpart = self._transports[not direct]
-        if not transport.is_measured:
-            return _predict_s(counterpart.meter, num_bytes)
-        return _predict_s(transport.meter, num_bytes) * self._estimate_slowdown(direct)
-
-    def _estimate_slowdown(self, direct: bool) -> float:
-        """Returns how much slower the link became since this transport's latest measurement.
-
-        That is the factor by which the other transport's prediction has moved since; 1 if it moved little.
-        """
-        transport = self._transports[direct]
-        counterpart = self._transports[not direct]
-        if counterpart.at < transport.at or transport.other is None:
-            return 1.0
-        baseline_s, baseline_changes = transport.other
-        now_s = _predict_s(counterpart.meter, transport.num_bytes)
-        has_link_changed = counterpart.num_changes > baseline_changes
-        threshold = _EQUAL_FACTOR if has_link_changed else _DRIFT_FACTOR
-        return now_s / baseline_s if _factor_between(now_s, baseline_s) > threshold else 1.0
-
-    def _find_correction(self, send: Send, codec: Codec) -> Correction | None:
-        """Returns the correction of this shape and codec, or that of the most similar calls.
-
-        Direct calls are similar to each other, and so are compressed ones of any codec; the nearest size is
-        the most similar.
-        """
-        shape = shape_of(send)
-        if (shape, codec) in self._corrections:
-            return self._corrections[shape, codec]
-        direct = plan_of(send, codec).algorithm == "direct"
-        nearest_correction = None
-        min_distance = None
-        for (other_shape, other_codec), correction in self._corrections.items():
-            differs_only_in_size = other_shape._replace(octave=shape.octave) == shape
-            is_other_direct = other_codec.name == "none"
-            if not differs_only_in_size or is_other_direct != direct:
-                continue
-            # Prefer the nearest size (an octave is a factor of two), then this codec, then more measurements.
-            distance = (abs(other_shape.octave - shape.octave), other_codec != codec, -correction.count)
-            if min_distance is None or distance < min_distance:
-                nearest_correction = correction
-                min_distance = distance
-        return nearest_correction
-
-    def state_dict(self) -> ModelSnapshot:
-        speeds = []
-        for (codec, feedback, device), speed in self.speeds.items():
-            speeds.append([str(codec), feedback, device, speed.encode_s, speed.decode_s])
-        corrections = []
-        for (shape, codec), correction in self._corrections.items():
-            corrections.append([list(shape), str(codec), *asdict(correction).values()])
-        return ModelSnapshot(
-            speeds=speeds,
-            time=self._time,
-            regime=self.regime,
-            path=None if self.path is None else asdict(self.path),
-            direct=self._transports[_DIRECT].state_dict(),
-            compressed=self._transports[_COMPRESSED].state_dict(),
-            cells=corrections,
-        )
-
-    def load_state_dict(self, state: ModelSnapshot) -> None:
-        state = convert_model(state)
-        self.speeds = {
-            (to_codec(text), feedback, device): CodecSpeed(encode_s=encode_s, decode_s=decode_s)
-            for text, feedback, device, encode_s, decode_s in state["speeds"]
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the state with lists in place of tuples, so that it is the same after JSON."""
+        records = []
+        for shape, by_family in self._records.items():
+            records += [[list(shape), str(family), asdict(record)] for family, record in by_family.items()]
+        return {
+            "link": self.link and asdict(self.link),
+            "first_link": self._first_link and asdict(self._first_link),
+            "source": self.source,
+            "path": self.path and asdict(self.path),
+            "speeds": [[str(codec), *key, asdict(speed)] for (codec, *key), speed in self.speeds.items()],
+            "meter": self._meter.state_dict(),
+            "records": records,
         }
-        self._time = state["time"]
-        self.regime = state["regime"]
-        path_fields = state["path"]
-        self.path = PathEstimate(**path_fields) if path_fields else None
-        self._transports[_DIRECT].load_state_dict(state["direct"])
-        self._transports[_COMPRESSED].load_state_dict(state["compressed"])
-        self._corrections = {}
-        for shape, text, extras_s, base_s, count, regime in state["cells"]:
-            correction = Correction(extras_s=extras_s, base_s=base_s, count=count, regime=regime)
-            self._corrections[Shape(*shape), to_codec(text)] = correction
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        state = convert_model(state)
+        self.link = state["link"] and Reading(**state["link"])
+        self._first_link = state["first_link"] and Reading(**state["first_link"])
+        self.source = state["source"]
+        self.path = state["path"] and PathEstimate(**state["path"])
+        self.speeds = {
+            (to_codec(text), feedback, device): CodecSpeed(**speed)
+            for text, feedback, device, speed in state["speeds"]
+        }
+        self._meter = LinkMeter()
+        self._meter.load_state_dict(state["meter"])
+        self._records = {}
+        for shape, text, fields in state["records"]:
+            self._records.setdefault(Shape(*shape), {})[to_codec(text)] = Record(**fields)
 
 
-def _phase_nbytes(call_plan: Plan) -> int:
-    """Returns the bytes that a rank sends per phase, at least 1."""
-    return max(1, call_plan.bytes_sent // max(1, call_plan.phases))
+def _find_unit(call_plan: Plan, cost: Cost) -> float:
+    """Returns what a factor multiplies: the bytes of a direct call, or else the predicted seconds."""
+    return max(1, call_plan.bytes_sent) if call_plan.algorithm == "direct" else cost.total_s
 
 
-def _predict_s(meter: LinkMeter, num_bytes: int) -> float:
-    """Returns the prediction, above 0, of a meter that has measurements."""
-    seconds = meter.predict_s(num_bytes)
-    assert seconds is not None
-    return max(seconds, _EPSILON)
+def _take_off(seconds: float, other_s: float) -> float:
+    return max(seconds - other_s, _MIN_SHARE * seconds, _MIN_S)
 
 
-def _factor_between(a: float, b: float) -> float:
+def _ratio(a: float, b: float) -> float:
     """Returns the larger number divided by the smaller one."""
-    return max(a, b) / max(min(a, b), _EPSILON)
+    return max(a, b) / min(a, b)
 
 
 offer_moved_classes(__name__)

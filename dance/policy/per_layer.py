@@ -55,20 +55,10 @@ class PerLayer(Policy):
         rules = ", ".join(f"{pattern!r}: {_format_policy(policy)}" for pattern, policy in self._rules)
         return f"PerLayer({{{rules}}}, {_format_policy(self._default)})"
 
-    def rule_of(self, target: str) -> Codec | Policy | None:
-        """Returns the codec or policy of the first pattern that matches, None if none does."""
-        policy = self._match_rule(target)
-        return None if policy is None else _unwrap_fixed(policy)
-
-    @property
-    def default(self) -> Codec | Policy:
-        """The codec or policy of names that no pattern matches."""
-        return _unwrap_fixed(self._default)
-
     def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
         """Returns the innermost codec or policy of the tensor ``target``, and whether a rule matched."""
-        rule = self.rule_of(target)
-        outer_choice = self.default if rule is None else rule
+        rule = self._match_rule(target)
+        outer_choice = _unwrap_fixed(self._default if rule is None else rule)
         inner_choice, _ = for_tensor(outer_choice, target)  # it may have rules of its own
         return inner_choice, rule is not None
 

@@ -3,9 +3,7 @@
 `dance calibrate` computes it offline for links of several rates and deviations, as Oboe does (Akhtar et al.,
 SIGCOMM 2018). The file is JSON.
 
-For collectives the base class of `Table` makes the ranks agree on one estimate of the link, and clears the
-cache ``_settled`` when that changes. The functions that read and write tables also serve the calibration of
-GAN recipes.
+The functions that read and write tables also serve the calibration of GAN recipes.
 """
 
 from __future__ import annotations
@@ -20,13 +18,11 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from dance.bandwidth import LinkEstimate
 from dance.base.read_text import add_error_context, read_json
-from dance.codecs import Codec, Uncompressed
+from dance.codecs import Codec
 from dance.codecs import codec as to_codec
-from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, packet_nbytes, shape_of
-from dance.policy.candidates import CandidateCodecs, estimate_links, make_explanation
-from dance.policy.consensus import ConsensusPolicy
+from dance.policy.auto import Auto, Candidate
+from dance.policy.base import Cost, Send, estimate_links
 
 FORMAT = "dance calibration"
 VERSION = 1
@@ -35,7 +31,6 @@ T = TypeVar("T")
 # Converts an entry of a file; ``[f]`` applies f to each item of a list.
 Reader: TypeAlias = "Callable[[Any], object] | list[Callable[[Any], object]]"
 _AXES = ("numels", "mbps", "deviations")
-_MIN_GAIN = 0.04  # least predicted saving for a change of the codec
 
 
 class TimingTable(Protocol):
@@ -216,24 +211,15 @@ def read_calibration(path: str | Path) -> Calibration:
     )
 
 
-@dataclass
-class _Lookup:
-    """The codec to take, the cost of each candidate (None: the link is not measured), and the reason."""
-
-    codec: Codec
-    costs: Mapping[Codec, Cost | None]
-    reason: str
-
-
-class Table(ConsensusPolicy):
+class Table(Auto):
     """Looks up the fastest codec for the measured link in a calibration.
 
-    Until the link is measured, it sends the smallest packet. Packets to peers use their slowest link and need
-    a calibration for 2 ranks.
+    It switches as `Auto` does, without trials. Packets to peers use their slowest link and need a calibration
+    for 2 ranks.
 
     Args:
         calibration: The output of ``dance calibrate`` or its path; the same on all ranks.
-        max_error: As for `Auto`.
+        max_error: As for the named candidates of `Auto`.
 
     Raises:
         ValueError: When asked about a collective that was not calibrated.
@@ -246,60 +232,20 @@ class Table(ConsensusPolicy):
         if not isinstance(calibration, Calibration):
             calibration = read_calibration(calibration)
         self.calibration = calibration
-        super().__init__(f"table {max_error} {self.calibration.to_json()}")
-        self._candidates = CandidateCodecs({"": self.calibration.codecs}, max_error)
-        self._current: dict[tuple[object, ...], Codec] = {}  # by `decision_key`
+        super().__init__(calibration.codecs, objective="time", max_error=max_error)
+        self._history.add_to_digest(calibration.to_json())
+
+    def __setstate__(self, attributes: dict[str, Any]) -> None:
+        if "_candidates" in attributes:  # up to version 0.13 it lacked the attributes of `Auto`
+            Table.__init__(self, attributes["calibration"], max_error=attributes["_candidates"].max_error)
+        vars(self).update(attributes)
+        vars(self).pop("_candidates", None)
 
     def __repr__(self) -> str:
         subject = f"{self.calibration.collective} over {self.calibration.world} ranks"
-        return f"Table({subject}, max_error={self._candidates.max_error})"
+        return f"Table({subject}, max_error={self.candidates.max_error})"
 
-    def _decide(self, send: Send) -> Codec:
-        """Returns the codec for ``send``, and makes it the current one for similar sends.
-
-        Sends are similar if they have the same `decision_key`: the kind and target of a packet, or the
-        *shape* of a collective, which is its settings and its size to within a factor of two. From the
-        counted calls and recorded choices, the base class decides when the ranks exchange measurements.
-        """
-        key = decision_key(send)
-        current_codec = self._current.get(key)
-        if not send.is_collective:
-            codec = self._look_up(send, current_codec).codec
-        else:
-            self._count_call(send)
-            cache_key = (shape_of(send), send.target, send.numel)
-            if cache_key not in self._settled:
-                self._settled[cache_key] = self._look_up(send, current_codec).codec
-            codec = self._settled[cache_key]
-            self._record_choice(send, codec, changed=codec != current_codec)
-        self._current[key] = codec
-        return codec
-
-    def _look_up(self, send: Send, current_codec: Codec | None) -> _Lookup:
-        """Selects the fastest codec, or keeps ``current_codec`` if that is nearly as fast."""
-        if send.is_alone:
-            return _Lookup(Uncompressed(), {Uncompressed(): None}, ALONE)
-        self._check_calibrated(send)
-        candidates = self._candidates.list_for(send)
-        link = self._estimate_link(send)
-        if link is None:
-            smallest_codec = min(candidates, key=lambda codec: packet_nbytes(codec, send))
-            reason = "the link is not measured yet: the smallest packet"
-            return _Lookup(smallest_codec, dict.fromkeys(candidates), reason)
-
-        row = self.calibration.at(send.numel, link.rate_mbps, link.deviation).tolist()
-        seconds = dict(zip(self.calibration.codecs, row, strict=True))
-        costs = {codec: Cost(total_s=seconds[codec]) for codec in candidates}
-        fastest_codec = min(candidates, key=lambda codec: seconds[codec])
-        link_text = f"a link of {link.rate_mbps:.3g} Mbit/s, deviation {link.deviation:.0%}"
-        if current_codec in costs and current_codec != fastest_codec:
-            saves_little = seconds[fastest_codec] > (1.0 - _MIN_GAIN) * seconds[current_codec]
-            if saves_little:
-                reason = f"{fastest_codec} would save less than {_MIN_GAIN:.0%} on {link_text}"
-                return _Lookup(current_codec, costs, reason)
-        return _Lookup(fastest_codec, costs, f"the least time calibrated for {link_text}")
-
-    def _check_calibrated(self, send: Send) -> None:
+    def _list_codecs(self, send: Send) -> tuple[Codec, ...]:
         """Raises ValueError unless the calibration covers ``send``; a packet counts as two ranks."""
         calibration = self.calibration
         world = send.world if send.is_collective else 2
@@ -308,28 +254,19 @@ class Table(ConsensusPolicy):
                 f"table: calibrated for {calibration.collective} over {calibration.world} ranks, "
                 f"asked for {send.kind} over {world}; calibrate that: dance calibrate --help"
             )
+        return super()._list_codecs(send)
 
-    def _estimate_link(self, send: Send) -> LinkEstimate | None:
-        """Returns the agreed link of a collective or the slowest one of a packet, None if not measured."""
-        if send.is_collective:
-            return self._model.link.estimate()  # without the round trips, which no codec saves
+    def _cost(self, send: Send, codec: Codec, *, explaining: bool = False) -> Cost | None:
+        """Returns the calibrated time on the agreed link, or on the slowest link of a packet."""
         estimates = estimate_links(send)
-        if len(estimates) < len(send.links):
+        slowest_link = min(estimates, key=lambda estimate: estimate.rate_mbps, default=None)
+        link = self._model.link if send.is_collective else slowest_link
+        if link is None or send.is_alone:
             return None
-        return min(estimates, key=lambda estimate: estimate.rate_mbps, default=None)
+        seconds = self.calibration.at(send.numel, link.rate_mbps, link.deviation)
+        return Cost(total_s=float(seconds[self.calibration.codecs.index(codec)]))
 
-    def _cost(self, send: Send, codec: Codec) -> Cost | None:
-        return self._look_up(send, codec).costs[codec]
-
-    def explain(self, send: Send) -> Explanation:
-        """Returns what `choose` would choose for ``send`` now, with the calibrated time of each candidate."""
-        lookup = self._look_up(send, self._current.get(decision_key(send)))
-        return make_explanation(send, lookup.costs, lookup.codec, lookup.reason, send.budget_s)
-
-    def state_dict(self) -> dict[str, Any]:
-        codecs_in_use = [[list(key), str(codec)] for key, codec in self._current.items()]
-        return {**super().state_dict(), "held": codecs_in_use}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict(state)
-        self._current = {tuple(key): to_codec(text) for key, text in state["held"]}
+    def _make_candidates(
+        self, send: Send, costs: Mapping[Codec, Cost], held: Codec | None
+    ) -> list[Candidate]:
+        return [Candidate(codec, cost.total_s) for codec, cost in costs.items()]

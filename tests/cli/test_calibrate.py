@@ -56,7 +56,7 @@ def test_the_candidates_are_those_of_auto() -> None:
     names = [
         [each.name for each in calibrate(CalibrateConfig(feedback=f, **tiny)).codecs] for f in (False, True)
     ]
-    assert names == [["none", "bf16", "int8"], ["none", "bf16", "int8", "int4", "eden"]]
+    assert names == [["none", "bf16", "int8", "rice"], ["none", "bf16", "int8", "rice", "rice", "rice"]]
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert cli.main([*arguments, "--deviation", "0", "0.5", "--world", "2"]) == 0
     text = capsys.readouterr().out
     assert "all_reduce, 4Ki elements, 2 ranks: fastest codec, speed-up\n" in text
-    assert "int8" in text
+    assert "rice" in text
     found = read_calibration(path)
     assert (found.numels, found.mbps, found.deviations) == ((4096, 65536), (10.0, 1000.0), (0.0, 0.5))
     assert found.about["device"] == "cpu"

@@ -11,6 +11,7 @@ from policy_world import World, drive, steady
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec
 from dance.policy import Auto, Outcome, Send
+from dance.policy.normal import relative_error
 
 ROUND_TRIP_S = 0.15
 
@@ -26,15 +27,15 @@ class DistantWorld(World):
 
 @pytest.mark.parametrize("budget_s", [None, 0.05])
 @pytest.mark.parametrize(
-    ("mbps", "numel", "expected"),
-    [(1000, 120_000, {"none", "fp16", "bf16", "int8"}), (10, 1_000_000, {"eden"})],
+    ("mbps", "numel", "is_coarse"),
+    [(1000, 120_000, False), (10, 1_000_000, True)],
 )
 def test_precision_is_given_up_only_where_bytes_are_the_cost(
-    mbps: float, numel: int, expected: set[str], budget_s: float | None
+    mbps: float, numel: int, is_coarse: bool, budget_s: float | None
 ) -> None:
     world = DistantWorld(trace=steady(mbps), latency_s=0.04)
-    names = drive(world, lambda: Auto(budget_s=budget_s), numel, calls=60, feedback=True).names
-    assert set(names[20:]) <= expected
+    codecs = drive(world, lambda: Auto(budget_s=budget_s), numel, calls=60, feedback=True).codecs
+    assert {relative_error(codec) > 0.02 for codec in codecs[20:]} == {is_coarse}
 
 
 def test_the_agreed_link_survives_a_resume() -> None:
@@ -44,4 +45,10 @@ def test_the_agreed_link_survives_a_resume() -> None:
     resumed.load_state_dict(json.loads(json.dumps(policies[0].state_dict())))
     link = resumed.link_estimate()
     assert link == policies[1].link_estimate()
-    assert (link.rate_mbps, link.is_lower_bound, link.latency_s, link.packet_loss) == (5.0, True, 0.15, 0.01)
+    assert (link.is_lower_bound, link.latency_s, link.packet_loss) == (True, 0.15, 0.01)
+
+
+def test_without_meters_the_kernel_gives_the_rate() -> None:
+    policies = [Auto(), Auto()]
+    drive(DistantWorld(trace=steady(1000), is_gloo=False), iter(policies).__next__, 120_000, calls=8)
+    assert policies[0].link_estimate().rate_mbps == 5.0

@@ -11,16 +11,17 @@ import numpy as np
 import pytest
 from policy_world import World, drive, steady
 
-from dance import codec
+from dance import codec, encode
 from dance.bandwidth import LinkEstimate, LinkMeter
 from dance.codecs.feedback import ErrorFeedback
 from dance.errors import DanceError
 from dance.gan.builtin.output.report import read_metrics
 from dance.policy import Auto, Fixed, PerLayer, Policy, Schedule, Send
-from dance.policy.candidates import CANDIDATES, relative_error
 from dance.policy.log import CallLog
+from dance.policy.normal import relative_error
 
 NUMEL = 1_000_000
+CANDIDATES = ("none", "bf16", "int8:block=256", "sign:block=256", "topk:ratio=0.01")
 
 
 def send(round_: int = 0, *rates: float, budget_s: float | None = 1.0, kind: str = "gossip") -> Send:
@@ -41,12 +42,19 @@ def send(round_: int = 0, *rates: float, budget_s: float | None = 1.0, kind: str
 )
 def test_auto_takes_the_least_lossy_that_is_in_time(rate_mbps: float, expected: str) -> None:
     # 1M elements: none 32 Mbit, bf16 16, int8 8.1, sign 1.1, top-1 % 0.64; budget 1 s.
-    policy = Auto()
+    policy = Auto(CANDIDATES)
     assert str(policy.choose(send(0, rate_mbps))) == expected
 
 
+@pytest.mark.parametrize("mbps", [2.0, 3.3, 5.0, 10.0])
+def test_a_packet_takes_the_finest_step_that_is_in_time(mbps: float) -> None:
+    values = np.random.default_rng(0).standard_normal(NUMEL, dtype=np.float32)
+    bits = 8 * encode(values, Auto().choose(send(0, mbps))).nbytes / NUMEL
+    assert mbps - 0.7 < bits <= mbps
+
+
 def test_the_slowest_link_counts() -> None:
-    assert str(Auto().choose(send(0, 1000.0, 2.0))) == "sign:block=256"
+    assert str(Auto(CANDIDATES).choose(send(0, 1000.0, 2.0))) == "sign:block=256"
 
 
 def test_none_when_nothing_presses_and_smallest_when_nothing_is_known_or_fits() -> None:
@@ -57,7 +65,7 @@ def test_none_when_nothing_presses_and_smallest_when_nothing_is_known_or_fits() 
 
 
 def test_auto_goes_down_at_once_and_up_with_patience() -> None:
-    policy = Auto(dwell_rounds=20, headroom=0.8)
+    policy = Auto(CANDIDATES, dwell_rounds=20, headroom=0.8)
     assert str(policy.choose(send(0))) == "topk:ratio=0.01"  # unmeasured: the smallest
     assert str(policy.choose(send(1, 100.0))) == "none"  # the first measurement counts at once
     assert str(policy.choose(send(2, 20.0))) == "bf16"
@@ -117,7 +125,7 @@ def test_candidates_by_kind() -> None:
 
 
 def test_explain_is_a_table_and_decides_nothing() -> None:
-    policy = Auto()
+    policy = Auto(CANDIDATES)
     explanation = policy.explain(send(7, 2.0))
     assert [row.codec for row in explanation.rows] == [str(codec(text)) for text in CANDIDATES]
     assert [row.fits for row in explanation.rows] == [False, False, False, True, True]
@@ -132,7 +140,7 @@ def test_explain_is_a_table_and_decides_nothing() -> None:
 
 
 def test_a_log_can_be_replayed() -> None:
-    policy: Policy = Auto()
+    policy: Policy = Auto(CANDIDATES)
     rates = [None, 100.0, 20.0, 2.0, 2.0, 1000.0]
     chosen = [policy.choose(send(k, *([] if rate is None else [rate]))) for k, rate in enumerate(rates)]
     replay = Schedule(policy.log)
@@ -153,7 +161,7 @@ def test_a_log_can_be_replayed() -> None:
 
 
 def test_a_log_of_several_links_is_replayed_link_by_link() -> None:
-    policy = Auto()
+    policy = Auto(CANDIDATES)
     chosen: dict[tuple[int, str], object] = {}
 
     def to(target: str, k: int, *rates: float) -> Send:
@@ -165,7 +173,7 @@ def test_a_log_of_several_links_is_replayed_link_by_link() -> None:
     assert [str(chosen[59, target]) for target in ("1", "2", "3,4")] == ["none", "none", "sign:block=256"]
     assert str(chosen[0, "2"]) == "bf16"
     assert len(policy.log) == 4
-    again = Auto()
+    again = Auto(CANDIDATES)
     again.load_state_dict(json.loads(json.dumps(policy.state_dict())))
     assert again.log == policy.log
     assert again.state_dict() == policy.state_dict()
@@ -218,7 +226,7 @@ def test_a_log_of_calls_has_predicted_beside_measured(tmp_path: Path) -> None:
     assert [line["round"] for line in lines] == list(range(1, 13))
     assert lines[0]["predicted_s"] is None
     for line in lines[3:]:
-        assert (line["codec"], line["kind"], line["numel"]) == ("int8:block=256", "all_reduce", 1 << 18)
+        assert (line["codec"], line["kind"], line["numel"]) == ("rice:error=0.02", "all_reduce", 1 << 18)
         assert line["predicted_s"] == pytest.approx(line["seconds"], rel=0.3)
         assert line["predicted_wire_s"] == pytest.approx(line["wire_s"], rel=0.3)
         assert 0 < line["wire_bytes"] <= line["num_bytes"]
@@ -287,4 +295,4 @@ def test_a_call_log_can_be_copied_with_the_model_that_holds_it(tmp_path: Path) -
 
 def test_the_size_of_a_collective_may_be_a_numpy_integer() -> None:
     collective = Send(kind="all_reduce", round=1, numel=np.prod((100, 100)), world=2)
-    assert Auto().choose(collective) == codec("int8")
+    assert Auto().choose(collective).name == "int8"

@@ -199,8 +199,7 @@ def test_a_codec_that_came_into_use_after_the_figures_has_no_speed_yet() -> None
     history.begin(send, Uncompressed())
     figures = history.figures()
     history.add_codecs([to_codec("fp16")], send)
-    history.read(figures)
-    assert {codec.name for codec, _, _ in history.agreed_speeds} == {"int8", "none"}
+    assert {codec.name for codec, _, _ in history.read_speeds(figures)} == {"int8", "none"}
 
 
 def test_ranks_may_name_candidates_in_another_order_of_kinds() -> None:

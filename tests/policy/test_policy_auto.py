@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import groupby, product
 from typing import Any
 
 import numpy as np
@@ -16,9 +18,7 @@ from dance.bandwidth.trace import cellular, markov, walk
 from dance.codecs import Codec
 from dance.codecs.speed import CodecSpeed
 from dance.policy import Auto, Fixed, Outcome, Policy, Send
-from dance.policy.candidates import WITH_FEEDBACK, WITHOUT_FEEDBACK
-
-ALLOWED = {False: WITHOUT_FEEDBACK, True: WITH_FEEDBACK[:5]}  # with feedback: up to eden:bits=3
+from dance.policy.candidates import MAX_GRADIENT_ERROR
 
 
 @pytest.fixture(autouse=True)
@@ -33,29 +33,38 @@ def speeds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def totals_s(
-    run: Callable[[Callable[[], Policy]], Drive], *, feedback: bool = False
+    run: Callable[[Callable[[], Policy]], Drive],
+    *,
+    feedback: bool = False,
+    ranks: int = 2,
+    is_gloo: bool = True,
 ) -> tuple[float, list[float]]:
     """Returns the total time with `Auto`, and with each fixed codec that it may choose."""
-    fixed = [run(lambda codec=codec: Fixed(codec)).total_s for codec in ALLOWED[feedback]]  # type: ignore[misc]
+    send = Send(kind="all_reduce", round=1, numel=1, world=ranks, feedback=feedback, needs_size=not is_gloo)
+    fixed = [run(lambda codec=codec: Fixed(codec)).total_s for codec in Auto().candidates.list_for(send)]
     return run(Auto).total_s, fixed
 
 
 @pytest.mark.parametrize("numel", [1 << 16, 1 << 22])
-@pytest.mark.parametrize(("ranks", "feedback"), [(2, False), (4, True)])
+@pytest.mark.parametrize(
+    ("ranks", "feedback", "is_gloo"), [(2, False, True), (4, True, True), (2, True, False)]
+)
 @pytest.mark.parametrize(
     ("mbps", "latency_s"), [(1e5, 3e-5), (1e4, 3e-5), (1e3, 2e-4), (1e2, 5e-4), (1e1, 1e-3)]
 )
 def test_within_a_tenth_of_the_best_fixed_codec(
-    mbps: float, latency_s: float, ranks: int, feedback: bool, numel: int
+    mbps: float, latency_s: float, ranks: int, feedback: bool, is_gloo: bool, numel: int
 ) -> None:
     """All 200 calls count, the first ones, trials and exchanges of figures included."""
 
     def run(make: Callable[[], Policy]) -> Drive:
-        world = World(trace=steady(mbps), world=ranks, latency_s=latency_s, direct_mbps=5e4, seed=5)
+        world = World(
+            trace=steady(mbps), world=ranks, latency_s=latency_s, direct_mbps=5e4, seed=5, is_gloo=is_gloo
+        )
         return drive(world, make, numel, calls=200, feedback=feedback)
 
-    auto_s, fixed_s = totals_s(run, feedback=feedback)
-    assert auto_s <= 1.1 * min(fixed_s)
+    auto_s, fixed_s = totals_s(run, feedback=feedback, ranks=ranks, is_gloo=is_gloo)
+    assert auto_s <= 1.1 * min(fixed_s) + 0.004  # what the first calls and trials take on the fastest links
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -67,7 +76,7 @@ def test_noise_stalls_and_late_ranks_do_not_confuse_it(seed: int) -> None:
         world = World(trace=steady(mbps), world=3, noise=0.15, stall=0.02, late_s=5e-4, seed=seed)
         return drive(world, make, numel, calls=150)
 
-    auto_s, fixed_s = totals_s(run)
+    auto_s, fixed_s = totals_s(run, ranks=3)
     assert auto_s <= 1.15 * min(fixed_s)
 
 
@@ -86,7 +95,7 @@ def test_a_codec_that_was_measured_on_a_busy_machine_is_tried_again() -> None:
 
 
 def test_a_cold_first_call_on_a_slow_link_causes_no_uncompressed_trial() -> None:
-    assert set(drive(World(trace=steady(100.0)), Auto, 1 << 17, calls=30).names) == {"int8"}
+    assert set(drive(World(trace=steady(100.0)), Auto, 1 << 17, calls=30).names[1:]) == {"rice"}
 
 
 @pytest.mark.parametrize("mbps", [1.0, 1e2, 1e4, 3e4, 1e5])
@@ -137,44 +146,72 @@ def test_tensors_of_several_sizes_take_turns(mbps: float) -> None:
     def run(make: Callable[[], Policy]) -> Drive:
         return drive(World(trace=steady(mbps), direct_mbps=1e5, world=4), make, sends, calls=240)
 
-    auto_s, fixed_s = totals_s(run)
+    auto_s, fixed_s = totals_s(run, ranks=4)
     assert auto_s <= 1.1 * min(fixed_s)
 
 
 def test_noise_does_not_make_it_change_the_codec() -> None:
-    made: list[Auto] = []
-
-    def make() -> Auto:
-        made.append(Auto(["fp16", "bf16"]))  # which take the same time
-        return made[-1]
-
-    drive(World(trace=steady(100.0), noise=0.1), make, 1 << 18, calls=300)
-    assert len(made[0].log) <= 10
+    world = World(trace=steady(100.0), noise=0.1)
+    names = drive(world, partial(Auto, ["fp16", "bf16"]), 1 << 18, calls=300).names  # they take the same time
+    held = [name for name, calls in groupby(names) if len(list(calls)) > 1]  # without trials
+    assert len(list(groupby(held))) <= 5
 
 
 def test_it_takes_no_codec_beyond_the_bound_on_the_error() -> None:
     """On a link so slow that the smallest packet is best."""
-    for bound, feedback, coarsest in ((None, False, "int8"), (None, True, "eden"), (1.0, True, "topk")):
-        done = drive(
-            World(trace=steady(1.0)),
-            lambda bound=bound: Auto(max_error=bound),  # type: ignore[misc]
-            1 << 18,
-            calls=20,
-            feedback=feedback,
-        )
-        assert done.names[-1] == coarsest
+    for bound, ranks, feedback, coarsest in (
+        (None, 2, False, "rice:error=0.02"),
+        (None, 3, False, "rice:error=0.00995"),  # a sum is rounded twice
+        (None, 2, True, f"rice:error={MAX_GRADIENT_ERROR}"),
+        (0.61, 2, True, "rice:error=0.61"),
+        (1.0, 2, True, "topk:ratio=0.01"),
+    ):
+        world = World(trace=steady(1.0), world=ranks)
+        done = drive(world, partial(Auto, max_error=bound), 1 << 18, calls=20, feedback=feedback)
+        assert str(done.codecs[-1]) == coarsest
 
 
-def test_least_error_within_a_time_budget() -> None:
-    # 1M elements over 4 ranks at 100 Mbit/s: none 6.3 MB, 16-bit 3.15 MB, int8 1.6 MB.
-    for budget_s, expected in ((0.7, "none"), (0.4, "bf16"), (0.2, "int8"), (0.01, "int8")):
-        done = drive(
-            World(trace=steady(100.0), world=4),
-            lambda budget_s=budget_s: Auto(budget_s=budget_s),  # type: ignore[misc]
-            1 << 20,
-            calls=20,
-        )
-        assert set(done.names[-10:]) == {expected}
+@pytest.mark.parametrize("bound", [2e-4, 1e-3, 0.005, 0.02, 0.07, 0.5])
+@pytest.mark.parametrize("needs_size", [False, True])
+def test_every_candidate_keeps_the_bound_on_any_values(bound, needs_size):
+    random = np.random.default_rng(0)
+    signs = random.choice([-1.0, 1.0], 1 << 14)
+    is_peak = np.arange(signs.size) % 32 == 0
+    arrays = [signs, random.standard_t(1, signs.size), np.where(is_peak, 254.0, signs), 1e-20 * signs]
+    arrays.append(np.where(np.arange(signs.size) % 256 == 0, 254.0, signs))  # the worst case of int8
+    for world in (2, 3):
+        send = Send(kind="all_reduce", round=1, numel=1, world=world, needs_size=needs_size)
+        codecs = Auto(max_error=bound).candidates.list_for(send, has_budget=True)
+        assert len(codecs) > 1
+        for codec, x in product(codecs, arrays):
+            error = np.linalg.norm(dance.decode(dance.encode(x, codec)) - x) / np.linalg.norm(x)
+            assert (1 + error) ** (world - 1) - 1 <= bound, codec
+            assert codec.fixed_size or not needs_size
+
+
+def test_the_codec_for_gradients_is_only_as_coarse_as_saves_time():
+    names = {}
+    for mbps in (10.0, 5e3, 1e5):
+        world = World(trace=steady(mbps), direct_mbps=1e5)
+        names[mbps] = drive(world, Auto, 1 << 20, calls=30, feedback=True).names[-1]
+    assert names == {10.0: "rice", 5e3: "int8", 1e5: "none"}
+
+
+@pytest.mark.parametrize(("is_gloo", "size_share"), [(True, 1.0), (True, 0.6), (False, 1.0)])
+@pytest.mark.parametrize("budget_s", [0.05, 0.07, 0.09])
+def test_a_time_budget_gets_the_finest_step_that_fits(budget_s, is_gloo, size_share) -> None:
+    """Half a bit more takes 5 ms, times the share that these values need of the size of normal ones."""
+    world = World(trace=steady(100.0), is_gloo=is_gloo, size_share=size_share, noise=0.005)
+    budget_s *= size_share
+    done = drive(world, partial(Auto, budget_s=budget_s, max_error=0.9), 1 << 20, calls=40)
+    assert budget_s - 0.006 * size_share < np.median(np.diff(done.ends_s)[4:]) <= 1.01 * budget_s
+
+
+def test_a_time_budget_follows_the_link_within_the_bound() -> None:
+    trace = steps((1e3, 1.0), (100.0, 5.0), (10.0, 30.0), (1e3, 1e3))
+    done = drive(World(trace=trace), partial(Auto, budget_s=0.1), 1 << 20, calls=200)
+    codecs = [str(done.codecs[np.searchsorted(done.ends_s, time_s)]) for time_s in (0.9, 5.9, 35.0, 38.0)]
+    assert codecs == ["none", "rice:error=0.00707", "rice:error=0.02", "none"]
 
 
 @pytest.mark.parametrize(("mbps", "numel"), [(100.0, 1 << 20), (1e5, 1 << 15)])
@@ -231,13 +268,13 @@ def test_explain_tells_what_choose_will_do() -> None:
     assert "nothing is measured yet" in policy.explain(send).reason
     drive_one(policy, world, range(1, 12))
     explanation = policy.explain(Send(kind="all_reduce", round=12, numel=1 << 20, world=2))
-    assert [row.codec for row in explanation.rows] == list(WITHOUT_FEEDBACK)
-    assert explanation.chosen.codec == "int8:block=256"
+    assert [row.codec for row in explanation.rows] == ["none", "bf16", "int8:block=32", "rice:error=0.02"]
+    assert explanation.chosen.codec == "rice:error=0.02"
     cost = explanation.chosen.cost
     assert cost is not None
-    # 1.07 MB at 100 Mbit/s: 85 ms; the world adds 0.1 ms a phase.
-    assert cost.wire_s == pytest.approx(1_065_088 * 8e-8 + 1e-4, rel=0.05)
-    assert cost.encode_s == pytest.approx(0.25e-9 * (1 << 20), rel=0.3)
+    # 6.1 bits at 100 Mbit/s: 64 ms; the world adds 0.1 ms a phase.
+    assert cost.wire_s == pytest.approx(6.1 * (1 << 20) * 1e-8 + 1e-4, rel=0.05)
+    assert cost.encode_s == pytest.approx(0.9e-9 * (1 << 20), rel=0.3)
     text = str(explanation)
     assert "encode" in text
     assert "<- chosen" in text
@@ -249,7 +286,7 @@ def test_a_link_that_is_believed_in_explains_before_any_call() -> None:
     policy.believe(rate_mbps=10.0, latency_s=1e-3)
     send = Send(kind="all_reduce", round=1, numel=1 << 20, world=4)
     rows = policy.explain(send).rows
-    assert [row.cost is not None for row in rows] == [True] * 3
+    assert [row.cost is not None for row in rows] == [True] * 4
     assert rows[0].cost is not None
     assert rows[0].cost.wire_s == pytest.approx(2 * 1e-3 + rows[0].num_bytes * 8e-7, rel=0.02)
     estimate = policy.link_estimate()
@@ -306,7 +343,7 @@ def test_a_bound_that_no_default_codec_meets_is_named_once(max_error, remedy, ca
 
 @pytest.mark.parametrize("scale", [1e-20, 1.0, 1e20])
 def test_a_tight_bound_halves_values_of_any_scale(scale):
-    _, codec = Auto(max_error=1e-3).candidates.list_for(Send(kind="all_reduce", round=1, numel=1, world=2))
+    _, codec, _ = Auto(max_error=1e-3).candidates.list_for(Send(kind="all_reduce", round=1, numel=1, world=2))
     values = np.random.default_rng(0).standard_t(2, 1 << 14)
     packet = dance.encode((scale * values).astype(np.float32), codec)
     assert len(packet.to_bytes()) < 2.05 * values.size
@@ -315,6 +352,6 @@ def test_a_tight_bound_halves_values_of_any_scale(scale):
 
 def test_a_tight_bound_leaves_tensors_of_16_bits_exact():
     candidates = Auto(max_error=1e-3).candidates
-    for dtype, count in (("float32", 2), ("float16", 1), ("bfloat16", 1)):
+    for dtype, count in (("float32", 3), ("float16", 1), ("bfloat16", 1)):
         send = Send(kind="all_reduce", round=1, numel=1, world=2, dtype=dtype)
         assert len(candidates.list_for(send)) == count

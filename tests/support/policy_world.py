@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -16,15 +16,16 @@ from dance.bandwidth import LinkMeter, Trace
 from dance.bandwidth.reading import read_slowest
 from dance.codecs import Codec
 from dance.codecs.speed import CodecSpeed
-from dance.plan import plan
 from dance.policy import Outcome, Policy, Send
-from dance.policy.base import Figures
+from dance.policy.base import Figures, plan_of
 
 # Seconds per element to encode and decode, similar to one core of 2026.
 SPEEDS = {
     "none": (0.0, 0.0),
     "fp16": (0.40e-9, 0.40e-9),
     "bf16": (0.30e-9, 0.30e-9),
+    "int16": (0.25e-9, 0.25e-9),
+    "rice": (0.9e-9, 0.6e-9),
     "int8": (0.25e-9, 0.20e-9),
     "int4": (0.25e-9, 0.25e-9),
     "eden": (3.0e-9, 2.0e-9),
@@ -64,11 +65,12 @@ class World:
     compute_s: float = 0.0  # between calls
     seed: int = 0
     now_s: float = 0.0
-    has_meters: bool = True  # as over gloo; NCCL shows no deliveries
+    is_gloo: bool = True  # NCCL shows no deliveries, times no wire, and needs packets of a known size
+    size_share: float = 1.0  # of packets whose size varies, relative to those of normal values
 
     def __post_init__(self) -> None:
         self.rng = np.random.default_rng(self.seed)
-        self.seen: set[Codec] = set()
+        self.seen: set[str] = set()
         self.meter = LinkMeter()  # of the link from each peer
 
     def speed(self, codec: Codec) -> CodecSpeed:
@@ -81,22 +83,24 @@ class World:
 
     def call(self, send: Send, codec: Codec) -> list[Outcome]:
         """Advances the time by a call and returns the measurements of each rank."""
-        parts = plan(send.kind, codec, send.numel, send.world, dtype=send.dtype)
+        parts = plan_of(send, codec)
+        if not codec.fixed_size:
+            parts = replace(parts, bytes_sent=round(self.size_share * parts.bytes_sent))
         lates = self.rng.random(self.world) * self.late_s
         begin_s = self.now_s + float(lates.max())
         direct = parts.algorithm == "direct"
         share, limit = (self.direct_share, self.direct_mbps) if direct else (1.0, self.wire_mbps)
         wire_s = self.trace.finish_s(begin_s, parts.bytes_sent / share) - begin_s
         wire_s = self._noisy(max(wire_s, parts.bytes_sent * 8e-6 / limit) + parts.phases * self.latency_s)
-        if self.has_meters and not direct:
+        if self.is_gloo and not direct:
             self.meter.observe(parts.bytes_sent // parts.phases // (self.world - 1), wire_s / parts.phases)
         speed = self.speed(codec)
         encode_s = parts.encoded * speed.encode_s * math.exp(self.noise * self.rng.standard_normal())
         decode_s = parts.decoded * speed.decode_s * math.exp(self.noise * self.rng.standard_normal())
         longer, shorter = max(wire_s, encode_s + decode_s), min(wire_s, encode_s + decode_s)
         seconds = longer + shorter / parts.chunks + self._noisy(self.direct_call_s if direct else self.call_s)
-        if codec not in self.seen:
-            self.seen.add(codec)
+        if codec.name not in self.seen:
+            self.seen.add(codec.name)
             seconds += min((self.cold - 1.0) * seconds, 0.02)
         self.now_s = begin_s + seconds + self.compute_s
         return [
@@ -105,7 +109,7 @@ class World:
                 encode_s=encode_s,
                 decode_s=decode_s,
                 wire_bytes=0 if direct else parts.bytes_sent,
-                wire_s=None if direct else wire_s * (1.0 + 0.01 * float(self.rng.random())),
+                wire_s=wire_s * (1.0 + 0.01 * self.rng.random()) if self.is_gloo and not direct else None,
             )
             for late in lates
         ]
@@ -148,7 +152,13 @@ def drive(
     for number in range(1, calls + 1):
         numel, key = turns[(number - 1) % len(turns)]
         send = Send(
-            kind="all_reduce", target=key, round=number, numel=numel, world=world.world, feedback=feedback
+            kind="all_reduce",
+            target=key,
+            round=number,
+            numel=numel,
+            world=world.world,
+            feedback=feedback,
+            needs_size=not world.is_gloo,
         )
         if number in pending:
             for policy in policies:

@@ -15,7 +15,7 @@ from functools import cache
 from typing import TypeAlias
 
 from dance.bandwidth import LinkEstimate
-from dance.codecs import Codec, Like, Lossless, Uncompressed
+from dance.codecs import Codec, Like, Lossless, Rice, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.distributed.connections import estimate_path
 from dance.gan.attached.base.codec_choice import CodecChoice
@@ -79,8 +79,13 @@ def find_least_feedback_bits(side: float) -> float:
 
 @cache
 def count_bits(codec: Codec) -> float:
-    """Returns the most bits per value in a large packet."""
-    return 8 * codec.packet_nbytes(_COMPARISON_NUMEL) / _COMPARISON_NUMEL
+    """Returns the most bits per value in a large packet; for rice, those that normal values take."""
+    bits = 8 * codec.packet_nbytes(_COMPARISON_NUMEL) / _COMPARISON_NUMEL
+    if not isinstance(codec, Rice):
+        return bits
+    from dance.policy.normal import size_share  # here, so that other codecs do not load the policies
+
+    return bits * size_share(codec, "float32")
 
 
 class Codecs:
@@ -142,7 +147,13 @@ def _parse_setting(setting: Setting) -> dict[str, Codec]:
             raise ValueError(
                 f"attach: codec has the key {min(unknown_kinds)!r}; the kinds of tensors are {kinds}"
             )
-        return {kind: to_codec(codec) for kind, codec in setting.items() if codec != "auto"}
+        codecs = {kind: to_codec(codec) for kind, codec in setting.items() if codec != "auto"}
+        if _may_diverge(codecs.get("discriminator")):
+            raise ValueError(
+                f"attach: {codecs['discriminator']} does not bound the error of the discriminator's gossip; "
+                "take rice with an error below 1, such as rice:error=0.3, or eden:bits=2"
+            )
+        return codecs
     if setting == "auto":
         return {}
     return _limit_to_safe_codecs(to_codec(setting))
@@ -151,8 +162,16 @@ def _parse_setting(setting: Setting) -> dict[str, Codec]:
 def _limit_to_safe_codecs(codec: Codec) -> dict[str, Codec]:
     """Returns ``codec`` for every kind that tolerates it, and the coarsest safe codec for the others."""
     codecs = dict.fromkeys(_KINDS, codec)
-    may_drop_all = not codec.fixed_size and not isinstance(codec, Lossless)  # its size is only a bound
+    may_drop_all = not codec.fixed_size and not isinstance(
+        codec, (Lossless, Rice)
+    )  # its size is only a bound
     for kind, limits in LIMITS.items():
         if may_drop_all or count_bits(codec) < count_bits(limits.safe):
             codecs[kind] = limits.safe
+    if _may_diverge(codec):
+        codecs["discriminator"] = LIMITS["discriminator"].safe
     return codecs
+
+
+def _may_diverge(codec: Codec | None) -> bool:
+    return isinstance(codec, Rice) and codec.contraction is None
