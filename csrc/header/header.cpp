@@ -6,6 +6,7 @@
 
 #include "base/error.h"
 #include "codecs/list.h"
+#include "codecs/rice.h"
 #include "header/crc32c.h"
 #include "patches/format.h"
 
@@ -51,10 +52,6 @@ Integer get(const uint8_t* data, std::size_t offset) {
 
 // Refuses a field whose checksum is right, which a later version has therefore probably written.
 [[noreturn]] void refuse_unknown(const std::string& reason) { refuse(reason + "; upgrade dance"); }
-
-// The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no
-// parameter.
-constexpr uint8_t kLosslessId = 17;
 
 // Refuses a lossless header with codec parameters, or with a payload size that its elements cannot have. Every chunk
 // takes at least one byte.
@@ -106,7 +103,7 @@ Header parse_header(const uint8_t* data, std::size_t size) {
                    std::to_string(kHeaderVersion));
   Header header;
   header.codec.id = data[kCodec];
-  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId) {
+  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId && header.codec.id != rice::kId) {
     refuse_unknown("codec " + std::to_string(header.codec.id) + " is unknown to this build");
   }
   if (data[kDtype] >= kNumDtypes) refuse_unknown("dtype " + std::to_string(data[kDtype]) + " is unknown");
