@@ -42,11 +42,14 @@ class Findings:
 
 
 @contextlib.contextmanager
-def findings(module: str, path: Path | None) -> Iterator[Findings]:
+def findings(module: str, path: Path | None, *, resume: bool = False) -> Iterator[Findings]:
     """Findings that are written to ``path`` when the context is left, also after Ctrl-C, which ends here, and
-    after an error, which goes on."""
+    after an error, which goes on. With ``resume`` they begin with the records in that file."""
     found = Findings(command=command_of(["python", "-m", module, *sys.argv[1:]]), machine=machine())
     start = time.monotonic()
+    if resume and path is not None and (stored := load(path)) is not None:
+        found.records = stored.records
+        start -= stored.seconds
     try:
         yield found
         found.complete = not found.failures

@@ -22,6 +22,8 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, NullFormatter
 
+from benchmarks.ddp import training
+from benchmarks.ddp.time_to_loss import list_times
 from benchmarks.findings import Findings
 from benchmarks.kernels.lossless import BARE_PACKET, WITH_CHECKSUM
 from benchmarks.lowrank.fixed_batch_table import find_speed, group_seeds, is_lone, name_run
@@ -53,6 +55,16 @@ REDUCERS = {
     "hivemind 8 bits": "hivemind 8 bits",
     "torch float16": "torch float16",
     "torch float32": "torch float32",
+}
+DDP_BARS = {  # label and colour
+    training.FLOAT32: ("float32", OTHERS[2]),
+    training.HIVEMIND: ("hivemind, 8 bits", OTHERS[2]),
+    training.INT8: ("int8", OURS[3]),
+    training.INT4: ("int4, stochastic", OURS[3]),
+    training.RICE: ("rice, stochastic, error 0.5", OURS[0]),
+    training.COARSE_RICE: ("rice, stochastic, error 1", OURS[0]),
+    training.RICE_AHEAD: ("rice, error 0.5, look-ahead", OURS[0]),
+    training.LOW_RANK: ("lowrank, look-ahead", OURS[3]),
 }
 GAN_LINES = {  # label, colour and style
     races.AC_GAN: ("AC-GAN (dance)", OURS[0], "-"),
@@ -138,6 +150,27 @@ def time_by_link(results: Path) -> Figure:
             axes.bar_label(bars, [f"{time_ms:,.0f} ms, error {100 * run['relative_error']:.2f} %"], padding=3)
         axes.set(title=LINKS[link], xticks=())
         axes.margins(x=1.0)
+    return figure
+
+
+def time_to_loss(results: Path) -> Figure:
+    """Returns bars of the mean time in which DDP reaches float32's final loss, with a dot for each seed."""
+    stored = _read(results / "ddp_time.json")
+    race = Findings(**stored)
+    figure = _figure("Time to the final loss of float32: DDP on two ranks at 20 Mbit/s", stored, 3.2)
+    tasks = race.values("task")
+    panels = figure.subplots(1, len(tasks), sharey=True, squeeze=False)[0]
+    for axes, task in zip(panels, tasks, strict=True):
+        for method, (label, colour) in DDP_BARS.items():
+            times_s = list_times(race, "20mbit", task, method)
+            mean_s = statistics.mean(times_s)
+            bits = statistics.mean(run["bits"] for run in race.of(kind="whole", task=task, method=method))
+            axes.barh(label, mean_s, color=colour)
+            axes.plot(times_s, [label] * len(times_s), "k.", markersize=3)
+            axes.text(max(times_s), label, f"  {mean_s:.1f} s at {bits:.1f} bits", va="center")
+        axes.set(title=f"{task}; dots are seeds", xticks=())
+        axes.margins(x=0.85)
+    panels[0].invert_yaxis()
     return figure
 
 
@@ -262,6 +295,7 @@ PLOTS: Sequence[Callable[[Path], Figure]] = (
     kernels,
     lossless,
     time_by_link,
+    time_to_loss,
     loss_by_time,
     fixed_batch,
     paper,

@@ -1,1 +1,1 @@
-"""Accuracy of DDP with BatchNorm over all ranks."""
+"""Training under DDP: the loss and the time of each codec, and BatchNorm over all ranks."""

@@ -73,13 +73,13 @@ for _codec, _number in (("int8", 8), ("int4", 4), ("int2", 2)):
 peer("piquant uint8 stochastic", "qsgd", "encode", package="pypiquant")(_piquant("encode", 8, "stochastic"))
 
 
-def _bitsandbytes(operation: str, bits: int) -> Callable[[Arrays], Step]:
+def _bitsandbytes(operation: str, kind: str) -> Callable[[Arrays], Step]:
     def make(a: Arrays) -> Step:
         import torch
         from bitsandbytes import functional
 
         n = a.x.numel()
-        if bits == 8:
+        if kind == "blockwise":
             codes = torch.zeros(n, dtype=torch.uint8, device=a.x.device)
             absmax = torch.zeros(n // BLOCK, dtype=torch.float32, device=a.x.device)
 
@@ -91,7 +91,7 @@ def _bitsandbytes(operation: str, bits: int) -> Callable[[Arrays], Step]:
         else:
 
             def encode() -> Any:
-                return functional.quantize_4bit(a.x, blocksize=BLOCK, quant_type="fp4")
+                return functional.quantize_4bit(a.x, blocksize=BLOCK, quant_type=kind)
 
             def decode() -> Any:
                 return functional.dequantize_4bit(kept[0][0], kept[0][1])
@@ -105,12 +105,10 @@ def _bitsandbytes(operation: str, bits: int) -> Callable[[Arrays], Step]:
 
 
 for _operation in ("encode", "decode"):
-    peer("bitsandbytes blockwise", "int8", _operation, package="bitsandbytes", devices=EVERYWHERE)(
-        _bitsandbytes(_operation, 8)
-    )
-    peer("bitsandbytes fp4", "int4", _operation, package="bitsandbytes", devices=EVERYWHERE)(
-        _bitsandbytes(_operation, 4)
-    )
+    for _codec, _kind in (("int8", "blockwise"), ("int4", "fp4"), ("int4", "nf4")):
+        peer(f"bitsandbytes {_kind}", _codec, _operation, package="bitsandbytes", devices=EVERYWHERE)(
+            _bitsandbytes(_operation, _kind)
+        )
 
 
 def _hivemind(kind: str, operation: str) -> Callable[[Arrays], Step]:
@@ -128,8 +126,14 @@ def _hivemind(kind: str, operation: str) -> Callable[[Arrays], Step]:
     return make
 
 
+_HIVEMIND = {
+    "Uniform8BitQuantization": "int8",
+    "Quantile8BitQuantization": "int8",
+    "BlockwiseQuantization": "int8",  # it needs bitsandbytes
+    "Float16Compression": "fp16",
+}
 for _operation in ("encode", "decode"):
-    for _codec, _kind in (("int8", "Uniform8BitQuantization"), ("fp16", "Float16Compression")):
+    for _kind, _codec in _HIVEMIND.items():
         peer(f"hivemind {_kind}", _codec, _operation, package="hivemind")(_hivemind(_kind, _operation))
 
 
