@@ -13,9 +13,9 @@ from dance.data.sites.held_out import group_by_patient, hold_out
 from dance.data.sites.layout import Layout, copy_layout, is_table, locate_site, override_layout
 from dance.gan.clearing.config import CheckConfig
 from dance.gan.fitting.card import Origin, OriginSite, read_origin
-from dance.gan.fitting.records import keep_training_side, read_settings
 from dance.gan.styled.crossing import join_names
 from dance.gan.styled.runs import read_info
+from dance.gan.styled.site_records import keep_training_side, read_settings
 
 MAX_IMAGES = 100_000
 

@@ -6,7 +6,7 @@ Rank 0 is the hub, and rank n + 1 has the folder of site n. **Begin with `traini
     launching                 `fit`; `local` and `invited` start the ranks, after the checks of `preparing`
     sources                   Datasets and arrays in place of folders
     folders, preview          the reading of this machine's folders, and the page that shows it
-    records                   what a site remembers for a resume
+    records                   writes what a site remembers, and compares a resume with it
     inheriting                a new run's start from an earlier generator
     rank, meeting             one process, and how it meets the others
     training, guards          the loop, and what keeps a site from spoiling the generator

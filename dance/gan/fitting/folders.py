@@ -107,7 +107,7 @@ def check_masks(config: FitConfig, folders: Sequence[SiteFolder], earlier_run: R
 
 def _has_begun(config: FitConfig, earlier_run: RunInfo | None) -> bool:
     """An invited site knows that only by its records. A run to which --masks is added begins for them."""
-    from dance.gan.fitting.records import list_recorded_settings  # it loads torch
+    from dance.gan.styled.site_records import list_recorded_settings  # it loads torch
 
     records = list_recorded_settings(Path(config.out))
     are_masks_new = config.masks and any(not settings.get("masks") for settings in records)

@@ -26,11 +26,12 @@ from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.logs import route_messages
 from dance.gan.fitting.meeting import describe_run, join_run
 from dance.gan.fitting.preparing import Work, resume_site
-from dance.gan.fitting.records import keep_training_side, write_record
+from dance.gan.fitting.records import write_record
 from dance.gan.fitting.sent import SentRecord
 from dance.gan.fitting.site import Site
 from dance.gan.fitting.training import train
 from dance.gan.styled.runs import RunInfo, SiteInfo
+from dance.gan.styled.site_records import keep_training_side
 
 
 def preload(path: str) -> None:

@@ -21,7 +21,6 @@ from dance.data.sites.held_out import Split, hold_out
 from dance.data.sites.layout import Layout, is_table, locate_site, override_layout
 from dance.data.sites.mask_classes import IGNORED, format_code
 from dance.data.surveys import Survey
-from dance.gan.fitting.records import keep_training_side, read_settings
 from dance.gan.fitting.site import share_out
 from dance.gan.learning.config import LearnConfig
 from dance.gan.learning.ranges import are_clipped, find_stray, measure_levels
@@ -29,6 +28,7 @@ from dance.gan.styled.crossing import join_names
 from dance.gan.styled.legend import adopt_numbers, list_mask_classes
 from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.runs import RunInfo, SiteInfo
+from dance.gan.styled.site_records import keep_training_side, read_settings
 from dance.gan.styled.students import Examples, Symmetry
 
 _MAX_TRAIN_IMAGES = 10_000

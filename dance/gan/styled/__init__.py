@@ -5,6 +5,7 @@ discriminator, features, trunk   heads on the maps of a frozen ResNet
 critic, heads, core_layers       the discriminator's step, its losses, and the layers of the core
 teacher, floor, variety          losses for class and variety, and the detection of a collapse
 runs, pairs, legend              a run's folder, its samples with masks, and the masks' classes
+site_records                     the images that each site has trained on, and its flags
 migration                        the fit.json of earlier releases
 site_images, students            the images that `evaluate` scores, and small networks that train on them
 """

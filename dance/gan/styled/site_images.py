@@ -16,6 +16,7 @@ from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import hold_out
 from dance.data.surveys import Survey
 from dance.gan.styled.runs import RunInfo, load_fitted
+from dance.gan.styled.site_records import keep_training_side
 
 _MAX_TRAIN_IMAGES = 2500
 
@@ -47,7 +48,7 @@ def find_folders(info: RunInfo, site: str | None) -> dict[str, str]:
 
 
 def load_site_images(
-    info: RunInfo, folders: Mapping[str, str], value_range: Sequence[float] | None
+    run: Path, info: RunInfo, folders: Mapping[str, str], value_range: Sequence[float] | None
 ) -> SiteImages:
     """Reads the folders as the run did, and holds the same images out.
 
@@ -60,6 +61,7 @@ def load_site_images(
         bounds = value_range or site.value_range
         survey = Survey(folder, (bounds[0], bounds[1]) if bounds else None, info.layout or Layout())
         index = survey.make_index(bool(site.class_names), site.class_names)
+        index = keep_training_side(index, run, info.number, info.find_site(name))
         fit = Fit(size=info.image_size, channels=info.channels, value_range=index.value_range, pad=info.pad)
         if site.holds_out:
             split = hold_out(index)

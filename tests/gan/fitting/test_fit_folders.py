@@ -17,14 +17,16 @@ from PIL import Image
 from scan_files import make_texture, read_images, write_dicom, write_nifti, write_picture
 
 from dance.cli import main
-from dance.data import index_folder
+from dance.data import Fit, FolderDataset, index_folder
 from dance.data.sites.held_out import hold_out
 from dance.gan import FitConfig, fit, load_generator
 from dance.gan.common.trained import export
 from dance.gan.fitting.folders import read_folders
 from dance.gan.fitting.preparing import resume_site
-from dance.gan.fitting.records import keep_training_side, write_record
+from dance.gan.fitting.records import write_record
 from dance.gan.styled.runs import RunInfo, SiteInfo, read_info, wrap_generator
+from dance.gan.styled.site_images import load_site_images
+from dance.gan.styled.site_records import keep_training_side
 
 SMALL = {"image_size": 32, "batch_size": 2, "steps": 2}
 SECRET = "MRN4471093"
@@ -169,6 +171,10 @@ def test_a_resume_holds_out_no_image_that_the_run_has_trained_on(here, change):
     assert not list_names(second.held_out) & list_names(first.train)
     assert list_names(first.train) <= list_names(second.train)
     assert len(second.held_out) >= 10
+    scored = load_site_images(Path("run"), info, {"a": "a"}, None).held_out
+    fit = Fit(size=info.image_size, channels=info.channels)
+    for image, _ in FolderDataset([x for x in first.train if os.path.exists(x.page.path)], fit):
+        assert not (scored == image).flatten(1).all(1).any()
 
 
 def test_the_page_names_an_image_that_it_cannot_show(here):

@@ -145,9 +145,9 @@ def evaluate(
     train_images: Tensor | None
     try:
         if fitted_runs and (data is None or (site is not None and os.path.isdir(str(data)))):
-            _, info = next(iter(fitted_runs.values()))
+            run, info = next(iter(fitted_runs.values()))
             folders = find_folders(info, site) if data is None else {str(site): str(data)}
-            site_images = load_site_images(info, folders, data_range)
+            site_images = load_site_images(run, info, folders, data_range)
             train_images, test_images = site_images.train, site_images.held_out
             data = ", ".join(site_images.shares)
         else:
