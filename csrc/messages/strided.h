@@ -1,6 +1,6 @@
 // Copies between arrays whose dimensions lie in different orders in memory, such as a matrix and its transpose.
 //
-// Oracle: torch.Tensor.copy_. Test: tests/distributed/test_repeated_calls.py.
+// Oracle: torch's copy_ in tests/distributed/test_repeated_calls.py. Test: tests/distributed/test_repeated_calls.py.
 #pragma once
 
 #include <cstdint>

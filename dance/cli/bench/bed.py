@@ -44,7 +44,7 @@ class Bed:
             other = np.random.default_rng(seed + 1).standard_normal(numel, dtype=np.float32)
         else:
             values = np.resize(data, numel)
-            other = values / 2  # so that sums and differences have the distribution of the data too
+            other = values * np.float32(0.5)  # sums and differences keep the distribution of the data
         self.machine = machine
         self.numel = numel
         self.dtype = dtype
