@@ -27,6 +27,7 @@ void copy_loops(T* __restrict target, const T* __restrict source, const Dimensio
     std::copy_n(source, size, target);
   } else {
 #pragma GCC unroll 8
+    // NOLINTNEXTLINE(clang-analyzer-core.uninitialized.Assign): copy_block fills all that it reads of its buffer
     for (int64_t i = 0; i < size; ++i) target[i * target_stride] = source[i * source_stride];
   }
 }
