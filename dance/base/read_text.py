@@ -19,7 +19,7 @@ _UNICODE = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")
 # A fifth of short French tables would be taken for Central European or Baltic ones, so those are left out.
 _CODE_PAGES = ("cp1251", "cp1252", "cp1253", "cp1254", "cp1255", "cp1256", "cp932", "gb18030", "cp949")
 # Numbers and file names say nothing about a table's language, and would outweigh its few accented cells.
-_ASCII_CELLS = re.compile(rb"(?:^|[,;\t])[^\r\n\x80-\xff]*(?=[,;\t\r]|$)", re.MULTILINE)
+_ASCII_CELLS = re.compile(rb"(?:^|[,;\t])[\t\x1a -~]*(?=[,;\t\r]|$)", re.MULTILINE)
 _LOG = logging.getLogger("dance")
 
 
