@@ -4,7 +4,7 @@ Nothing here changes a result. `report` writes the log of rank 0, and `watch` fo
 
     habits, stalls, unseen_steps            mistakes of scripts
     data_guard, resemblance                 real data among the generator's inputs
-    advice                                  equal seeds, and lines that several roles share
+    advice, skew_meter                      equal seeds, and the skew
     comparisons, comparison_probe           discriminators that compare the samples of a batch
     sample_moments                          whether the sites' samples differ
     module_hooks, isolation                 watching and running the script's code without changing it

@@ -151,8 +151,12 @@ class Averager:
         shares = {site: weight / float(paces[site]) for site, weight in site_weights.items()}
         return num_ranks * shares[self.rank] / sum(shares.values())
 
-    def add_local_change(self, scale: float, drift: DriftCorrection | None) -> None:
-        """Adds ``scale`` times the change of the networks to the shared copy, unless it is not finite."""
+    def add_local_change(self, scale: float, drift: DriftCorrection | None) -> Tensor:
+        """Adds ``scale`` times the change of the networks to the shared copy, unless it is not finite.
+
+        Returns:
+            The unscaled change of the weights without corrections, or zeros if it was dropped.
+        """
         weight_change = self.compute_weight_change()
         statistics_change = weights.compute_change(self.get_statistics(), self.shared_state.statistics)
         if not are_finite([weight_change, statistics_change]):
@@ -168,6 +172,7 @@ class Averager:
         self.shared_state.parts.include_moving(weight_change)
         self.shared_state.frozen.write_flags(self.models.trained_parameters(), weight_change)
         self.shared_state.untrained.add_local_change(scale, len(self.nodes))
+        return weight_change
 
     def update_norms(self) -> None:
         """Gives BatchNorm the mean of the summaries, which also sets its running statistics."""
@@ -204,6 +209,7 @@ class Averager:
         while self._has_copied_pending_round():
             peer_rows = self.shared_state.rows.clone()
             self.shared_state.rows.zero_()
+            self.shared_state.sketches.zero_()
             self.local_sgd.sync()
             if not self.shared_state.read_rows():  # that peer is gone
                 self.shared_state.rows.copy_(peer_rows)

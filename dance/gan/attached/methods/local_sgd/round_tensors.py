@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.base import weights
+from dance.gan.attached.diagnostics.skew_meter import SkewMeter
 from dance.gan.attached.methods.local_sgd.frozen_spans import FrozenSpans
 from dance.gan.attached.methods.local_sgd.summary_table import SummaryTable
 from dance.gan.attached.methods.local_sgd.untrained import UntrainedParameters
@@ -32,7 +33,7 @@ _FIRST_FIELD = 1
 _FIELDS = 7  # the flags share one; stored states fix this number
 _SITE_WEIGHT = 0  # in the header: the weight of the row's site, which every sender fills in
 _MARKER = 1  # in the header: 1 in the sender's own row
-_SAVED_TABLES = ("statistics", "rows", "paces", "is_moving")
+_SAVED_TABLES = ("statistics", "rows", "sketches", "paces", "is_moving")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +63,7 @@ class RoundTensors(nn.Module):
         vector: The trained parameters of all networks. Its ``parts`` are the parameters of this module.
         statistics: Their floating-point buffers, such as the running means of BatchNorm, as one vector.
         rows: The table of each rank's `Row`.
+        sketches: The table in which `SkewMeter` compares the directions of the sites' updates.
         summaries: The table for the layers of BatchNorm that see all sites.
         untrained: The parameters that no optimizer has.
         paces: The batches that each rank trains on per counted step, if ranks train on while a round waits.
@@ -69,6 +71,7 @@ class RoundTensors(nn.Module):
 
     statistics: Tensor
     rows: Tensor
+    sketches: Tensor
     paces: Tensor
 
     def __init__(
@@ -90,6 +93,7 @@ class RoundTensors(nn.Module):
         self.register_buffer("statistics", weights.flatten(statistics, self.vector.device))
         row_length = _FIRST_FIELD + _FIELDS
         self.register_buffer("rows", self.vector.new_zeros(world_size, row_length, _DIGITS, device="cpu"))
+        self.register_buffer("sketches", self.vector.new_zeros(world_size, SkewMeter.WIDTH, device="cpu"))
         self.summaries = SummaryTable(norm)
         self.untrained = untrained
         for index, constant in enumerate(constants):  # `LocalSGD` copies these from rank 0, once

@@ -22,6 +22,7 @@ from dance.gan.attached.base.rules import Method, resolve_method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.diagnostics import advice
+from dance.gan.attached.diagnostics.skew_meter import SkewMeter, warn_about_skew
 from dance.gan.attached.methods.local_sgd.averager import Averager
 from dance.gan.attached.methods.local_sgd.background_round import BackgroundRound
 from dance.gan.attached.methods.local_sgd.conditions import ConditionWatch
@@ -34,6 +35,7 @@ class WorkerState(ModelState):
 
     shared: Mapping[str, Tensor]  # from `RoundTensors.save`
     local: Mapping[str, object]  # the state dict of `LocalSGD`
+    rounds: int  # that the skew meter has counted
     training: LocalTrainingState
 
 
@@ -83,6 +85,7 @@ class Worker(Role):
         self._pace = 1.0
 
         self._conditions = ConditionWatch(setup.generators)
+        self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.vector)
 
         if self._averager.local_sgd.round > 0:  # it has taken over the state of a run in progress
             self._averager.join_pending_round()
@@ -102,6 +105,7 @@ class Worker(Role):
         self.was_absent = True
         if self._training.drift is not None:
             self._training.drift.reset()
+        self._skew_meter.stop()
         self._follow_sites(rows)
         self.sectors.set_weights(self._shared_state.read_site_weights())
         self._averager.write_to_networks()
@@ -159,6 +163,7 @@ class Worker(Role):
         self._only_site = None
         if len(sites) == 1 and self._averager.has_fixed_group:
             self._only_site = sites[0]
+            self._skew_meter.stop()
         # A single site has nothing to average, so its rounds leave out the networks' weights.
         self._averager.include_weights(self._only_site is None)
         epoch_length = max(row.until_step - row.step for row in rows.values())
@@ -201,6 +206,7 @@ class Worker(Role):
         self.run_epoch = latest_point.epoch
         self.progress.step = latest_point.step
         self._last_round_step = latest_point.step
+        self._skew_meter.stop()
         self._averager.write_to_networks()
         if self._rank == MAIN_RANK:
             advice.log_catch_up(points)
@@ -320,7 +326,8 @@ class Worker(Role):
     def _prepare_round(self, is_done: bool) -> None:
         """Puts the change of this rank's networks, and its row, into the shared state."""
         if self._only_site is None:
-            self._averager.add_local_change(self._change_scale, self._training.drift)
+            weight_change = self._averager.add_local_change(self._change_scale, self._training.drift)
+            self._skew_meter.write_sketch(weight_change)
         if self._training.shares_norms:
             self._shared_state.summaries.write(self._averager.local_sgd.round, self._change_scale)
         row = Row(
@@ -358,6 +365,7 @@ class Worker(Role):
             self._averager.write_to_networks()
             if has_summary:
                 self._averager.update_norms()
+            self._check_skew(sites)
         elif is_epoch_over:
             self._averager.broadcast_networks(self._only_site)
         if self._weight == 0:
@@ -365,6 +373,22 @@ class Worker(Role):
         if num_steps > 0:
             self._conditions.close()
         return is_epoch_over
+
+    def _check_skew(self, sites: list[int]) -> None:
+        """Warns at the first site if the data differ more than these networks and their noise can bear."""
+        skew = self._skew_meter.measure(sites)
+        if skew is None or self._rank != min(sites):
+            return
+        has_sectors = self.sectors.is_used and not self.sectors.unlike_sites
+        is_local = self._resolve_method().batch_norm == "local"
+        if has_sectors or skew > SkewMeter.MAX_SKEW:  # with sectors it says little about the data
+            warn_about_skew(
+                skew,
+                self._discriminators,
+                num_sectors=len(sites) if has_sectors else 0,
+                has_plain_noise=not has_sectors and not self._conditions.has_seen_conditions(),
+                has_local_norm=is_local and self._choice.has_generator_norms,
+            )
 
     def _run_step_hooks(self, num_steps: int) -> None:
         """Runs the hooks of the generator's optimizers, such as a moving average, at a rank without data."""
@@ -397,6 +421,7 @@ class Worker(Role):
             **super().state_dict(),
             "shared": self._shared_state.save(),
             "local": self._averager.local_sgd.state_dict(),
+            "rounds": self._skew_meter.rounds,
             "training": self._training.state_dict(),
         }
 
@@ -406,6 +431,7 @@ class Worker(Role):
         if not self.has_joined:
             worker_state = cast(WorkerState, state)
             self._averager.load_states(worker_state["shared"], worker_state["local"])
+            self._skew_meter.rounds = worker_state["rounds"]
             self._training.load_state_dict(worker_state["training"])
 
     def stats(self) -> RankStats:
@@ -416,6 +442,7 @@ class Worker(Role):
             wait_s=averager.wait_s,
             codecs={MODEL: averager.codec_name},
             nodes=averager.nodes,
+            skew=self._skew_meter.skew,
         )
         if self._max_extra_steps > 0:
             stats["extra_steps"] = self._total_extra_steps
