@@ -45,7 +45,8 @@ def renew_file(path: Path, data: bytes | None) -> None:
             is_best = path.parent.name == BEST and (path.parent.parent / DESCRIPTION).exists()
             private_folder = (path.parent.parent if is_best else path.parent) / PRIVATE
             private_folder.mkdir(0o700, exist_ok=True)
-            say(f"the earlier {path} is now {shutil.move(path, locate_earlier(private_folder / path.name))}")
+            kept_path = shutil.move(path, locate_earlier(private_folder / path.name))
+            say(f"kept the earlier {path} as {kept_path}")
         if data is None:
             path.unlink(missing_ok=True)
         else:
