@@ -14,6 +14,8 @@ NVCC = $(if $(CUDACXX),,$(if $(shell nvcc --version 2>/dev/null | grep -E 'relea
 INTERPRETED_GPUS := 75-virtual;90
 GPUS = $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),native,$(INTERPRETED_GPUS))
 NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
+# rt-utils installs its own tests as the package `tests`, which would hide ours from `python -m`.
+DROP_FOREIGN_TESTS := rm -rf .venv/lib/python*/site-packages/tests
 define BUILD_TOOLS
 @test -x $(BIN)/python || $(PYTHON) -m venv .venv
 $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja
@@ -36,6 +38,7 @@ help:  ## list the commands
 	$(BUILD_TOOLS)
 	$(PIP) uv
 	$(UV) -c constraints.txt -r pyproject.toml --extra gan --extra dev
+	$(DROP_FOREIGN_TESTS)
 	@echo "building dance: about three CPU minutes, and twelve more with nvcc, on all cores"
 	$(NVCC) $(PIP) --no-build-isolation --no-deps -e . --config-settings cmake.define.DANCE_CUDA=$(CUDA) \
 	  --config-settings cmake.define.DANCE_CUDA_ARCHITECTURES='$(GPUS)'
@@ -55,6 +58,7 @@ demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a GAN
 .venv/installed-for-test: .venv/installed-for-demo
 	$(PIP) uv
 	$(UV) -c constraints.txt -r pyproject.toml --extra test
+	$(DROP_FOREIGN_TESTS)
 	@touch $@
 TESTABLE := $(or $(wildcard .venv/installed),.venv/installed-for-test)
 
