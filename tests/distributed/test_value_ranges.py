@@ -67,7 +67,7 @@ def _find_wrong_means(rank: int, world: int, sites: list[list[int]] | None, devi
         dd.reduce_scatter_tensor(shard, x, dist.ReduceOp.AVG, sites, codec=codec)
         assert torch.equal(x.cpu(), inputs[rank])
         errors["scattered"] = _measure_error(shard, expected.chunk(world)[rank])
-        limit = 0.01 if sites is None else 0.02
+        limit = 0.02 if sites or codec == "auto" else 0.01  # auto may use its whole bound
         wrong += [
             f"{codec} {dtype} {name}: {error:.2g}" for name, error in errors.items() if not error < limit
         ]
