@@ -154,12 +154,7 @@ def count_idle_tasks() -> int:
     """Returns how many other tasks the job has room for, if no launcher has started this process."""
     if _has_launcher():
         return 0
-    return max(int(os.environ.get("SLURM_NTASKS", "1")) - 1, count_idle_machines())
-
-
-def count_idle_machines() -> int:
-    """Returns how many other machines the job has, if no launcher has started this process."""
-    return 0 if _has_launcher() else int(os.environ.get("SLURM_NNODES", "1")) - 1
+    return max(int(os.environ.get(name, "1")) for name in ("SLURM_NTASKS", "SLURM_NNODES")) - 1
 
 
 def warn_of_unknown_machines() -> None:

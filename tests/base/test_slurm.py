@@ -107,7 +107,7 @@ def test_other_launchers_and_single_tasks_are_left_alone(environment, variables)
     before = dict(environment)
     slurm.export_torchrun_variables()
     assert environment == before
-    assert slurm.count_idle_tasks() == slurm.count_idle_machines() == 0
+    assert slurm.count_idle_tasks() == 0
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_a_process_that_srun_has_not_started_says_that_it_trains_alone(environme
         check_not_launched("a remedy")
     with pytest.raises(ValueError, match=r"lacks RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT; .* srun"):
         Members.from_env()
-    assert slurm.count_idle_machines() == 1
+    assert slurm.count_idle_tasks() >= 1
 
 
 @pytest.mark.parametrize("variables", [{}, {"MASTER_ADDR": "head", "MASTER_PORT": "9"}])

@@ -672,4 +672,4 @@ class AttachedGan:
             self._role.close(failed=failed or self._loop.in_epoch)
             self._losses.close()  # after the last updates of a pipeline
         if self._steps.report is not None:
-            self._steps.report.log_total(self._compute_step_shares(), self._attendance.first_step)
+            self._steps.report.log_total()

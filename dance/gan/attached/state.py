@@ -9,7 +9,6 @@ from typing import Any, TypedDict
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.rng import RandomState, get_random_state, set_random_state
 from dance.gan.attached.base.role import Role
-from dance.gan.attached.diagnostics.advice import log_method_change
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.methods import check_can_continue
 from dance.gan.attached.methods.spec import MethodSpec
@@ -62,7 +61,6 @@ def check_state(state: Mapping[str, Any], spec: MethodSpec, layout: str, rank: i
 
 def restore_state(state: GanState, role: Role, loop: Loop) -> None:
     """Loads a checked state. A rank that has joined a run in progress cannot move ahead of that run."""
-    log_method_change(state["method"], role.choice)
     if state["sectors"] is not None:
         role.sectors.load_state_dict(state["sectors"])
     role.load_state_dict(deepcopy(state["role"]))

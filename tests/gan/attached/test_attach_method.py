@@ -94,7 +94,6 @@ def check_methods(rank):
         assert state["method"] == method
         assert stats["step_shares"] == {1: 1.0, 2: 1.0}
         assert sum(f'method "{method["name"]}"' in line for line in lines) == (rank == 0)
-        assert rank or lines[-1].endswith("share of the steps: 100 % at sites 1, 2")
         # The first mean is not due yet.
         assert ("discriminator" in stats["codecs"]) == (rank > 0 and method["sharing"] == "gossip")
         methods.append(method)
@@ -148,9 +147,9 @@ def check_changes(rank, folder):
     _, state, _ = train(rank, checkpoints=folder)
     assert CheckpointFiles(folder, rank).read_newest().method == state["method"]
     for source in ({"state": state}, {"checkpoints": folder}):
-        stats, _, lines = train(rank, method="ac-gan", **source)
+        stats, state_after, _ = train(rank, method="ac-gan", **source)
         assert stats["steps"] == 6
-        assert 'dance.gan: the method changes from "auto" to "ac-gan"' in lines
+        assert state_after["method"]["name"] == "ac-gan"
     with pytest.raises(ValueError, match="min_nodes is 4, but the run has only 3"):
         train(rank, min_nodes=4)
     with pytest.raises(ValueError, match="method"):
@@ -185,8 +184,8 @@ def script(options, victim, port, node, say, hear):
             time.sleep(2.0)
 
     try:
-        stats, _, lines = train(node, 60, on_batch=pause, members=members, **options)
-        say((stats["step_shares"], len(steps_without), lines))
+        stats, _, _ = train(node, 60, on_batch=pause, members=members, **options)
+        say((stats["step_shares"], len(steps_without)))
     except PeerError as error:
         say(str(error))
 
@@ -224,13 +223,11 @@ def test_the_steps_that_a_site_has_missed_are_counted(options, victim):
         running.start(victim)
         running.tell("wait for a site", 1)
         results = running.next(0, 1, 2)
-    (main_shares, _, lines), (_, catch_up_steps, _), _ = results
-    for shares, _, _ in results:
+    _, (_, catch_up_steps), _ = results
+    for shares, _ in results:
         assert shares[1] == 1
         # The loss and the return each take effect within two rounds.
         assert 60 * shares[victim] == pytest.approx(40 - catch_up_steps, abs=6)
-    assert f"{int(100 * main_shares[victim])} % at site {victim}" in lines[-1]
-    assert ("the run's steps from step 0" in lines[-1]) == (victim == 0)
 
 
 def check_state_without_sectors(rank):

@@ -109,7 +109,6 @@ def test_the_log_has_the_diagnostics_with_the_sites_names(run):
     log = (run / "private/fit.log").read_text()
     assert 'node 0 (hub): dance.gan: method "ac-gan"' in log
     assert "in total 60 steps" in log
-    assert f"100 % at sites 1, 2 ({MARKUP}, scans)" in log
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 import torch
 
 from dance.gan.attached.base.role import LOG, EpochAndStep
-from dance.gan.attached.base.rules import Choice
 
 _PUBLIC_SEEDS = 100_000
 
@@ -20,13 +19,6 @@ def log_catch_up(points: Mapping[int, EpochAndStep]) -> None:
     listing = ", ".join(f"rank {rank} from epoch {points[rank].epoch}" for rank in sorted(points))
     epoch, step = max(points.values())
     LOG.warning(f"dance.gan: resumed {listing}; all continue with epoch {epoch}, at step {step}")
-
-
-def log_method_change(saved_method: Mapping[str, object], choice: Choice) -> None:
-    """Logs if a run resumes under another method."""
-    saved_name = saved_method["name"]
-    if saved_name != choice.name:
-        LOG.warning(f'dance.gan: the method changes from "{saved_name}" to "{choice.name}"')
 
 
 def log_replicas(rank: int) -> None:

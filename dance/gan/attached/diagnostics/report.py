@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import defaultdict
-from collections.abc import Mapping
 
 from dance.base.write_text import format_bytes
 from dance.gan.attached.base.role import LOG, Role
@@ -70,21 +68,16 @@ class Report:
             return None
         return min(waits, key=lambda site: (self._role.site_paces.get(site, 1.0), waits[site]))
 
-    def log_total(self, step_shares: Mapping[int, float], first_step: int | None) -> None:
-        """Logs the steps and the time since this report began, rank 0's bytes, and the sites' shares.
-
-        The shares count from ``first_step``, which is earlier if this rank has joined a run in progress.
-        """
-        steps = "the steps" if first_step == self._first_step else f"the run's steps from step {first_step}"
+    def log_total(self) -> None:
+        """Logs the steps and the time since this report began, and rank 0's bytes."""
         self._log_method()
         stats = self._role.stats()
         LOG.warning(
-            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)%s%s",
+            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)%s",
             self._role.progress.step - self._first_step,
             time.monotonic() - self._start_s,
             format_bytes(stats["bytes_sent"]),
             format_bytes(stats["raw_bytes"]),
-            _format_shares(step_shares, steps),
             "".join(f"; {phrase}" for phrase in self._role.describe_choices() + _describe_images(stats)),
         )
 
@@ -117,15 +110,3 @@ def _describe_kind(stats: RankStats, kind: str) -> str:
 
 def _format_range(values: list[float]) -> str:
     return " to ".join(dict.fromkeys([f"{min(values):.3g}", f"{max(values):.3g}"]))
-
-
-def _format_shares(step_shares: Mapping[int, float], steps: str) -> str:
-    """Returns the clause with each site's share of the steps, which is rounded down."""
-    sites_by_percent = defaultdict(list)
-    for site, share in step_shares.items():
-        sites_by_percent[int(100 * share)].append(str(site))
-    parts = [
-        f"{percent} % at site{'s' * (len(sites) > 1)} {', '.join(sites)}"
-        for percent, sites in sites_by_percent.items()
-    ]
-    return f"; share of {steps}: {' and '.join(parts)}" if parts else ""

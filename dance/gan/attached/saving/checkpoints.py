@@ -37,7 +37,6 @@ from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
 from dance.gan.attached.base.trees import find_leaves
 from dance.gan.attached.base.wrappers import check_wrapper
 from dance.gan.attached.cluster.groups import Cluster
-from dance.gan.attached.diagnostics.advice import log_method_change
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.saving.lr_schedulers import find_schedulers
 from dance.gan.attached.saving.network_copies import NetworkCopies
@@ -157,7 +156,6 @@ class Checkpoints:
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
-        log_method_change(checkpoint.method, role.choice)
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
         """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
