@@ -265,7 +265,8 @@ def test_states_of_an_attached_gan_open_whole_and_go_on(release: Path, way: str)
         stored = contents.list_leaves(contents.read(folder / f"{way}-{rank}.pt"))
         losses = contents.find_losses(stored, loaded)
         # A resume clears the ranks' reports of the last round, and counts the bytes of its own start.
-        renewed = ("role/shared/rows", "/bytes_sent")
+        # Up to 0.13, local SGD kept two samples of the weights for warnings. No training has read them.
+        renewed = ("role/shared/rows", "/bytes_sent", "/origin", "/weights/sample")
         assert [path for path in losses if not path.endswith(renewed)] == [], f"rank {rank}"
 
 
