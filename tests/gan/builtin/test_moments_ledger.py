@@ -222,4 +222,5 @@ def test_the_command_refuses_what_protects_nothing(
     monkeypatch.chdir(photos.parent)
     set_limit(photos, (1.0, DELTA))
     assert main(["data", "spent", *words.split()]) == 2
-    assert [each.limit for each in Account(".").ledgers.values()] == [(1.0, DELTA)]
+    [ledger] = Account(".").ledgers.values()
+    assert (ledger.limit.epsilon, ledger.limit.delta) == (1.0, DELTA)
