@@ -154,7 +154,9 @@ def count_idle_tasks() -> int:
     """Returns how many other tasks the job has room for, if no launcher has started this process."""
     if _has_launcher():
         return 0
-    return max(int(os.environ.get(name, "1")) for name in ("SLURM_NTASKS", "SLURM_NNODES")) - 1
+    num_tasks = int(os.environ.get("SLURM_NTASKS", "1"))
+    num_machines = int(os.environ.get("SLURM_NNODES", "1"))
+    return max(num_tasks, num_machines) - 1
 
 
 def warn_of_unknown_machines() -> None:
