@@ -12,7 +12,7 @@ Terms:
 - The *modes* of a request are the script's settings of the generator and its optimizer, such as ``eval()``.
 - A site's *pace* is the number of batches that it trains on per counted step.
 
-**Begin with `methods/pipelined_ac_gan/`**, the method that the README uses. The files at this level are what
+**Begin with `ac_gan/`**, the method that the README uses. The files at this level are what
 a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
 
     batches, loader_sizes, continued_loader   an epoch's iterator, its length, and the data of skipped steps
@@ -24,6 +24,7 @@ Each folder imports only those below it:
 
     evaluation            the scores of `AttachedGan.evaluate`
     methods               one file or folder for each value of ``method``, and their registry
+    ac_gan                the nodes of AC-GAN with its pipeline
     main_site             a rank 0 that is both kinds of node
     g_node, d_node        the rank with the generator, and a site with data and a discriminator
     protocol              what these two say to each other

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dance.gan.attached.methods.pipelined_ac_gan.epoch_end import Demand, find_end_step
+from dance.gan.attached.ac_gan.epoch_end import Demand, find_end_step
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from processes import run_ranks
 from torch import nn
 
 from dance.gan import attach
-from dance.gan.attached.methods.pipelined_ac_gan import memory
+from dance.gan.attached.ac_gan import memory
 
 pytestmark = pytest.mark.processes
 PASSES = itertools.count(1)

@@ -14,8 +14,8 @@ from torch.utils import data
 
 from dance.errors import PeerError
 from dance.gan import attach
+from dance.gan.attached.ac_gan import memory
 from dance.gan.attached.loader_sizes import count_samples
-from dance.gan.attached.methods.pipelined_ac_gan import memory
 
 ROWS = torch.zeros(100, 2)
 

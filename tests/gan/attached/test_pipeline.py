@@ -15,7 +15,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.nn.utils.parametrizations import spectral_norm
 
 from dance.gan import attach
-from dance.gan.attached.methods.pipelined_ac_gan.tuner import Tuner
+from dance.gan.attached.ac_gan.tuner import Tuner
 
 pytestmark = pytest.mark.processes
 STEPS, EPOCHS, BATCH, EVERY = 9, 2, 6, 3

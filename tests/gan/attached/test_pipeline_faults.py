@@ -17,7 +17,7 @@ from processes import run_ranks, wait_for
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan import attach
-from dance.gan.attached.methods.pipelined_ac_gan import watches
+from dance.gan.attached.ac_gan import watches
 
 pytestmark = pytest.mark.processes
 STEPS, EPOCHS, LAG = 12, 4, 2

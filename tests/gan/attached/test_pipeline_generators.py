@@ -16,7 +16,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.checkpoint import checkpoint
 
 from dance.gan import attach
-from dance.gan.attached.methods.pipelined_ac_gan import memory
+from dance.gan.attached.ac_gan import memory
 
 pytestmark = pytest.mark.processes
 LAG, STEPS, RATE = 2, 8, 0.125

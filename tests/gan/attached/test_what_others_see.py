@@ -15,6 +15,7 @@ from torch import nn
 
 from dance.distributed.members import Members
 from dance.gan import SiteScores, attach
+from dance.gan.attached.ac_gan.messages import ReportHead, SiteMessage
 from dance.gan.attached.cluster.groups import PipelineStatus
 from dance.gan.attached.cluster.start import Status
 from dance.gan.attached.coding import headers
@@ -23,7 +24,6 @@ from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.evaluation.evaluator import SampleOrder
 from dance.gan.attached.links.link_report import LinkReport
 from dance.gan.attached.methods.local_sgd.round_tensors import Row
-from dance.gan.attached.methods.pipelined_ac_gan.messages import ReportHead, SiteMessage
 from dance.gan.attached.protocol import requests
 from dance.gan.styled.runs import SiteInfo
 

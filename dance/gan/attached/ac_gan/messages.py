@@ -18,12 +18,12 @@ from typing import TypeAlias, TypeVar, get_args
 
 from dance.base.records import convert
 from dance.errors import PeerError
-from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.links.peer_links import Part
-from dance.gan.attached.methods.pipelined_ac_gan.leftovers import KnownFeedback
-from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+from dance.gan.attached.ac_gan.leftovers import KnownFeedback
+from dance.gan.attached.ac_gan.tuning import (
     Tuning,
 )
+from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.links.peer_links import Part
 from dance.gan.attached.protocol.failures import Failure
 from dance.gan.attached.protocol.noise_division import Division
 from dance.gan.attached.protocol.records import to_dict

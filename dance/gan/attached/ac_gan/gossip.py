@@ -21,13 +21,13 @@ from torch.optim import Optimizer
 from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec, Uncompressed
 from dance.distributed.pcie import are_finite
+from dance.gan.attached.ac_gan.tuning import (
+    DEFAULT_GOSSIP_EVERY,
+)
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.links.peer_links import Links, Part
 from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
-from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
-    DEFAULT_GOSSIP_EVERY,
-)
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import default_step_size

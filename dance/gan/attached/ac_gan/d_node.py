@@ -17,19 +17,9 @@ from typing import Any, TypeVar, cast
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.base.loaders import BatchSource
-from dance.gan.attached.base.model_set import ModelState
-from dance.gan.attached.base.role import LOG, MAIN_RANK
-from dance.gan.attached.base.sampler import Draw, Sampler
-from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
-from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.d_node.node import DNodeState, ServedSite
-from dance.gan.attached.diagnostics.advice import tell_seed
-from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.methods.pipelined_ac_gan.gossip import SlicedGossip, SlicedGossipState
-from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Uplink
-from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+from dance.gan.attached.ac_gan.gossip import SlicedGossip, SlicedGossipState
+from dance.gan.attached.ac_gan.mailboxes import Uplink
+from dance.gan.attached.ac_gan.messages import (
     Delivery,
     EpochEnd,
     EpochStart,
@@ -42,14 +32,24 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     Update,
     expect,
 )
-from dance.gan.attached.methods.pipelined_ac_gan.orders import Orders, OrderWriter
-from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+from dance.gan.attached.ac_gan.orders import Orders, OrderWriter
+from dance.gan.attached.ac_gan.tuning import (
     get_max_lag,
     make_first_tuning,
     make_levels,
 )
-from dance.gan.attached.methods.pipelined_ac_gan.updates import UpdateQueue, take_result
-from dance.gan.attached.methods.pipelined_ac_gan.watches import ContainerWatch
+from dance.gan.attached.ac_gan.updates import UpdateQueue, take_result
+from dance.gan.attached.ac_gan.watches import ContainerWatch
+from dance.gan.attached.base.loaders import BatchSource
+from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.role import LOG, MAIN_RANK
+from dance.gan.attached.base.sampler import Draw, Sampler
+from dance.gan.attached.base.stats import RankStats
+from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
+from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.d_node.node import DNodeState, ServedSite
+from dance.gan.attached.diagnostics.advice import tell_seed
+from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.protocol.requests import (
     Begin,
     Close,

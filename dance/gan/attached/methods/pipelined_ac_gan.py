@@ -1,21 +1,4 @@
-"""AC-GAN whose sites do not wait: ``attach(method="ac-gan", pipeline=...)`` with `AttachedGan.samples`.
-
-ARCHITECTURE.md follows one sample through it. It is the round of `ac_gan`, with three changes:
-
-1. A D-Node orders the samples of a step ``lag`` steps early, in one message with its feedback (`d_node`).
-2. The G-Node draws them from the weights that it expects to have by then, and keeps each graph until its
-   feedback has arrived (`g_node`, `generator`).
-3. The discriminators gossip in slices, which arrive after the feedback instead of before it (`gossip`).
-
-`tuner` measures each link for the controller, whose choices travel with the samples. Nothing else depends on
-timing, unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without late sites (`quorum`).
-
-    orders, reuse                a site's batches that wait for samples, and their protection
-    updates, leftovers           what a site's script does to the generator, and feedback already sent
-    messages, mailboxes          what the nodes say to each other, and the ends of their links
-    flights, epoch_end, memory   unanswered replies, an epoch's last step, and the G-Node's memory
-    tuning, watches, main_site   settings that change, warnings, and a rank 0 with data
-"""
+"""The checks, rules and roles of AC-GAN with a pipeline, whose nodes are in `ac_gan/`."""
 
 from __future__ import annotations
 
@@ -23,6 +6,14 @@ from dataclasses import replace
 from functools import partial
 
 from dance.distributed.exchange import Cadence
+from dance.gan.attached.ac_gan.d_node import PipelinedDNode
+from dance.gan.attached.ac_gan.g_node import PipelinedGNode
+from dance.gan.attached.ac_gan.main_site import PipelinedMainSite
+from dance.gan.attached.ac_gan.tuning import (
+    DEFAULT_GOSSIP_EVERY,
+    RARE_GOSSIP_EVERY,
+    get_max_lag,
+)
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import (
@@ -35,14 +26,6 @@ from dance.gan.attached.base.rules import (
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.methods.ac_gan import AcGan
-from dance.gan.attached.methods.pipelined_ac_gan.d_node import PipelinedDNode
-from dance.gan.attached.methods.pipelined_ac_gan.g_node import PipelinedGNode
-from dance.gan.attached.methods.pipelined_ac_gan.main_site import PipelinedMainSite
-from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
-    DEFAULT_GOSSIP_EVERY,
-    RARE_GOSSIP_EVERY,
-    get_max_lag,
-)
 
 _TIMING_PERIOD = 7  # messages; a prime, so that steps with and without feedback are timed
 

@@ -12,6 +12,16 @@ from functools import partial
 from typing import TypeVar, cast
 
 from dance.distributed.recovery import Roster
+from dance.gan.attached.ac_gan.d_node import PipelinedDNode, PipelinedDNodeState
+from dance.gan.attached.ac_gan.g_node import PipelinedGNode
+from dance.gan.attached.ac_gan.generator import LookAheadState
+from dance.gan.attached.ac_gan.mailboxes import Uplink
+from dance.gan.attached.ac_gan.messages import (
+    Delivery,
+    Reply,
+    SiteMessage,
+    StepReport,
+)
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
@@ -21,16 +31,6 @@ from dance.gan.attached.cluster.groups import PipelineStatus
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.main_site.hosted import HostedGenerator
-from dance.gan.attached.methods.pipelined_ac_gan.d_node import PipelinedDNode, PipelinedDNodeState
-from dance.gan.attached.methods.pipelined_ac_gan.g_node import PipelinedGNode
-from dance.gan.attached.methods.pipelined_ac_gan.generator import LookAheadState
-from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Uplink
-from dance.gan.attached.methods.pipelined_ac_gan.messages import (
-    Delivery,
-    Reply,
-    SiteMessage,
-    StepReport,
-)
 
 _T = TypeVar("_T")
 

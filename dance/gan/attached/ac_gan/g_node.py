@@ -12,26 +12,15 @@ from typing import cast
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.base.model_set import ModelState
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Progress, Role
-from dance.gan.attached.base.rules import (
-    describe_interval,
-)
-from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
-from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.g_node.epoch_planner import EpochPlanner
-from dance.gan.attached.g_node.turns import TurnOrder
-from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.methods.pipelined_ac_gan.epoch_end import find_end_step
-from dance.gan.attached.methods.pipelined_ac_gan.flights import Flight, Flights
-from dance.gan.attached.methods.pipelined_ac_gan.generator import (
+from dance.gan.attached.ac_gan.epoch_end import find_end_step
+from dance.gan.attached.ac_gan.flights import Flight, Flights
+from dance.gan.attached.ac_gan.generator import (
     Attendees,
     LookAheadGenerator,
     LookAheadState,
 )
-from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Mailboxes
-from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+from dance.gan.attached.ac_gan.mailboxes import Mailboxes
+from dance.gan.attached.ac_gan.messages import (
     Delivery,
     EpochEnd,
     EpochStart,
@@ -43,9 +32,20 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     StepReport,
     expect,
 )
-from dance.gan.attached.methods.pipelined_ac_gan.quorum import Standing, decide
-from dance.gan.attached.methods.pipelined_ac_gan.tuner import Tuner
-from dance.gan.attached.methods.pipelined_ac_gan.watches import StallWatch, TurnWatch
+from dance.gan.attached.ac_gan.quorum import Standing, decide
+from dance.gan.attached.ac_gan.tuner import Tuner
+from dance.gan.attached.ac_gan.watches import StallWatch, TurnWatch
+from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Progress, Role
+from dance.gan.attached.base.rules import (
+    describe_interval,
+)
+from dance.gan.attached.base.stats import RankStats
+from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
+from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.g_node.epoch_planner import EpochPlanner
+from dance.gan.attached.g_node.turns import TurnOrder
+from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.protocol.noise_division import DivisionHub
 from dance.gan.attached.protocol.requests import (
     Call,

@@ -11,16 +11,9 @@ from dataclasses import replace
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.rules import (
-    MAX_LAG,
-)
-from dance.gan.attached.cluster.groups import Cluster
-from dance.gan.attached.g_node.standby import Standby
-from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.methods.pipelined_ac_gan.generator import LookAheadGenerator
-from dance.gan.attached.methods.pipelined_ac_gan.leftovers import KnownFeedback
-from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+from dance.gan.attached.ac_gan.generator import LookAheadGenerator
+from dance.gan.attached.ac_gan.leftovers import KnownFeedback
+from dance.gan.attached.ac_gan.messages import (
     Hello,
     Preview,
     PreviewRequest,
@@ -32,6 +25,13 @@ from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     encode_message,
     expect,
 )
+from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.base.rules import (
+    MAX_LAG,
+)
+from dance.gan.attached.cluster.groups import Cluster
+from dance.gan.attached.g_node.standby import Standby
+from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.protocol.requests import (
     Call,
 )

@@ -9,13 +9,13 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from dance.distributed.connections import estimate_path
+from dance.gan.attached.ac_gan import quorum, tuning
+from dance.gan.attached.ac_gan.messages import StepReport
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.controller import WINDOW_STEPS, Controller, Limits, Window
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.methods.pipelined_ac_gan import quorum, tuning
-from dance.gan.attached.methods.pipelined_ac_gan.messages import StepReport
 from dance.gan.noise.sectors import Sectors
 
 

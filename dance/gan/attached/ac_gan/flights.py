@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from dance.gan.attached.methods.pipelined_ac_gan.epoch_end import Demand
-from dance.gan.attached.methods.pipelined_ac_gan.messages import StepReport
+from dance.gan.attached.ac_gan.epoch_end import Demand
+from dance.gan.attached.ac_gan.messages import StepReport
 
 
 @dataclass(frozen=True)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar, cast
 
-from dance.gan.attached.base.role import MAIN_RANK, Notices
-from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+from dance.gan.attached.ac_gan.messages import (
     Delivery,
     Preview,
     Update,
     expect,
 )
+from dance.gan.attached.base.role import MAIN_RANK, Notices
 from dance.gan.attached.protocol.requests import (
     Call,
     CallResult,

@@ -14,6 +14,13 @@ from typing import TypedDict, cast
 import torch
 from torch import Tensor
 
+from dance.gan.attached.ac_gan.memory import MemoryMeter
+from dance.gan.attached.ac_gan.messages import (
+    Preview,
+    StepReport,
+    Update,
+)
+from dance.gan.attached.ac_gan.tuning import get_max_lag
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import Progress
@@ -21,13 +28,6 @@ from dance.gan.attached.g_node.forward import PassSettings
 from dance.gan.attached.g_node.generator import ServedGenerator
 from dance.gan.attached.g_node.joining import JoiningState
 from dance.gan.attached.g_node.joint_requests import narrow
-from dance.gan.attached.methods.pipelined_ac_gan.memory import MemoryMeter
-from dance.gan.attached.methods.pipelined_ac_gan.messages import (
-    Preview,
-    StepReport,
-    Update,
-)
-from dance.gan.attached.methods.pipelined_ac_gan.tuning import get_max_lag
 from dance.gan.attached.protocol.failures import Failures
 from dance.gan.attached.protocol.requests import (
     Call,
