@@ -64,6 +64,15 @@ class RunEndedError(PeerError):
     """The run has ended while this node was away."""
 
 
+@contextmanager
+def blame_sender(node: int) -> Iterator[None]:
+    """Turns a decoding error in the block into a PeerError that names the sender, ``node``."""
+    try:
+        yield
+    except (ValueError, OverflowError) as error:
+        raise PeerError(f"node {node} sent an invalid message: {error!s:.200}") from error
+
+
 # By module: its package, and the extra of pyproject.toml that installs it ("" for a required dependency).
 PACKAGES = {
     "numpy": ("numpy", ""),

@@ -1,4 +1,4 @@
-"""Trains the networks that judge images of the built-in data sets, into dance/gan/builtin/metrics/networks.
+"""Trains the networks that judge images of the built-in data sets, into dance/gan/scores/networks.
 
     python -m benchmarks.generators.networks      those that are not there
 
@@ -17,8 +17,8 @@ import tempfile
 from pathlib import Path
 
 from dance.data import load
-from dance.gan.builtin.metrics import Evaluator
-from dance.gan.builtin.metrics.network import SHIPPED
+from dance.gan.scores.classifier import SHIPPED
+from dance.gan.scores.evaluator import Evaluator
 
 NAMES = ("digits", "mnist", "fashion-mnist", "cifar10")
 

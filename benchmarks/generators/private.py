@@ -28,8 +28,8 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig
 from dance.gan.builtin.algorithms.moments import Moments
 from dance.gan.builtin.algorithms.moments.terms import apply_implied_settings
-from dance.gan.builtin.metrics.usefulness import membership
 from dance.gan.builtin.nodes.node_data import divide_into_parts
+from dance.gan.scores.usefulness import membership
 
 RESULTS = Path(__file__).parents[1] / "results"
 # After twice as many images a classifier knew 2 % fewer real ones: it learns what only drawn ones have.

@@ -31,8 +31,8 @@ from benchmarks.findings import RESULTS
 from benchmarks.markdown import table, write_page
 from dance.base.threads import count_usable_cores
 from dance.data.sets.cells import SITES
-from dance.gan.common import dinov2
-from dance.gan.common.scores import measure_coverage, measure_kid
+from dance.gan.scores import features as dinov2
+from dance.gan.scores.distances import measure_coverage, measure_kid
 
 _FILE = RESULTS / "fit.json"
 _SIDE = 64

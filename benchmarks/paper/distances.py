@@ -12,9 +12,9 @@ from torch.nn import functional
 
 from dance.base.files import write_atomic
 from dance.data.common.download import cache_dir
-from dance.gan.common.dinov2 import check_judge
 from dance.gan.common.pretrained import normalize_for_imagenet
-from dance.gan.common.scores import compare_features
+from dance.gan.scores.distances import compare_features
+from dance.gan.scores.features import check_judge
 
 _KID_SIDE = 56
 _BATCH = 100

@@ -14,8 +14,8 @@ from benchmarks.paper.previews import encode_preview
 from benchmarks.paper.records import Scores
 from benchmarks.paper.runs import Snapshot
 from benchmarks.paper.tasks import DATA, Dcgan, Task, divide_images, load_test_images
-from dance.gan.builtin.metrics.network import FeatureNetwork, cached_network, features_of
-from dance.gan.common.copies import isolation_in_pixels, share_of_copies
+from dance.gan.scores.classifier import FeatureNetwork, cached_network, features_of
+from dance.gan.scores.copies import isolation_in_pixels, share_of_copies
 
 _SAMPLES = 1000
 _KID_SAMPLES = 500

@@ -79,7 +79,7 @@ def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judg
     if not config.simulate:
         slurm.export_unless_sweep()
     if judge and os.environ.get("RANK", "0") == "0":
-        from dance.gan.common.dinov2 import check_judge
+        from dance.gan.scores.features import check_judge
 
         check_judge()  # If DINOv2 is unavailable, this fails now rather than after hours of training.
     result = run(config, named=explicit_settings, choose=True)

@@ -6,7 +6,7 @@
     attached   `attach`: AC-GAN and other methods in your own script
     builtin    `run` and `dance train`: an engine of its own, with further algorithms; it gets only repairs
 
-The last two do not load each other. All share `common`, `noise` and `skew`.
+The last two do not load each other. All share `scores`, `common`, `noise` and `skew`.
 `loading` opens the generator of a saved run, and `sampling` writes its images.
 `by_hand` and `models` have the public names for offline runs, and for your own networks in `run`.
 The *skew* says how much of the differences between the nodes' updates
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from dance.gan import models as models
     from dance.gan import styled as styled
     from dance.gan.attached import AttachedGan, attach
-    from dance.gan.attached.evaluation.scores import Scores, SiteScores
     from dance.gan.builtin.config import RunConfig
     from dance.gan.builtin.config.settings import (
         AcganConfig,
@@ -50,12 +49,13 @@ if TYPE_CHECKING:
     from dance.gan.learning.command import Learned, learn
     from dance.gan.learning.config import LearnConfig
     from dance.gan.loading import load_generator
+    from dance.gan.scores.at_sites.table import Scores, SiteScores
 else:
     __getattr__, __dir__ = offer_lazily(
         __name__,
         {
             "attached": ["AttachedGan", "attach"],
-            "attached.evaluation.scores": ["Scores", "SiteScores"],
+            "scores.at_sites.table": ["Scores", "SiteScores"],
             "builtin.config": ["RunConfig"],
             "builtin.config.settings": [
                 "AcganConfig",

@@ -17,13 +17,13 @@ import dance
 from dance.bandwidth import LinkEstimate
 from dance.distributed.exchange import Channels, Meters
 from dance.errors import PeerError
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import LIMITS, Codecs
 from dance.gan.attached.base.role import Progress
 from dance.gan.attached.coding import torch_columns
 from dance.gan.attached.coding.columns import Leaf, decode_in_core, encode_all
 from dance.gan.attached.coding.headers import Arrival, allocate
 from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.common import trees
 
 
 def through(tensor, kind, codec):

@@ -22,8 +22,8 @@ from torchmetrics.image.kid import poly_mmd
 from dance.cli import main
 from dance.errors import DanceError, NonFiniteError, UnavailableError
 from dance.gan import evaluate, load_generator
-from dance.gan.common.copies import find_copies
-from dance.gan.common.judge import Judge, compare_features
+from dance.gan.scores.copies import find_copies
+from dance.gan.scores.judge import Judge, compare_features
 
 pytestmark = [pytest.mark.usefixtures("dino", "one_thread"), pytest.mark.slow]
 

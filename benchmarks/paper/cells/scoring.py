@@ -11,9 +11,9 @@ from torch import Tensor
 from benchmarks.paper.cells.task import SIDE, Cells
 from benchmarks.paper.previews import encode_preview
 from benchmarks.paper.runs import Snapshot
-from dance.gan.common import dinov2
-from dance.gan.common.copies import isolation_in_pixels, share_of_copies
-from dance.gan.common.scores import measure_coverage, measure_kid
+from dance.gan.scores import features as dinov2
+from dance.gan.scores.copies import isolation_in_pixels, share_of_copies
+from dance.gan.scores.distances import measure_coverage, measure_kid
 from dance.gan.styled import Generator
 
 SAMPLES = 100

@@ -22,7 +22,6 @@ a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
 
 Each folder imports only those below it:
 
-    evaluation            the scores of `AttachedGan.evaluate`
     methods               one file or folder for each value of ``method``, and their registry
     ac_gan                the nodes of AC-GAN with its pipeline
     main_site             a rank 0 that is both kinds of node
@@ -60,10 +59,10 @@ from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.groups import runs_alone
 from dance.gan.attached.cluster.notes import open_notes
-from dance.gan.attached.evaluation.board import Board
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.launchers import connect_from_environment
 from dance.gan.attached.methods import MethodName, make_spec
+from dance.gan.scores.at_sites.board import Board
 
 __all__ = ["AttachedGan", "attach"]
 

@@ -13,9 +13,8 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from dance.distributed.members import Members
+from dance.distributed.members import Members, NoteStore
 from dance.errors import PeerError
-from dance.gan.attached.cluster.notes import NoteStore
 
 _UNSIZED = "unsized"
 _POLL_S = 0.05

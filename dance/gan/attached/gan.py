@@ -21,16 +21,16 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from dance.base.patching import PatchSet
 from dance.batch_norm import SampleNorms
 from dance.distributed.connections import link_stats
+from dance.distributed.members import NoteStore
 from dance.errors import PeerError
 from dance.gan.attached.base.arguments import check_one_of, find_averaged_optimizer
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.generator_turn import GeneratorTurn
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
-from dance.gan.attached.base.sampler import Sampler, use_eval_mode
+from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance
-from dance.gan.attached.cluster.notes import NoteStore
 from dance.gan.attached.cluster.private_world import find_script_group
 from dance.gan.attached.diagnostics.habits import (
     refuse_idle_loop,
@@ -39,10 +39,6 @@ from dance.gan.attached.diagnostics.habits import (
 )
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.diagnostics.watch import ScriptWatch
-from dance.gan.attached.evaluation.board import Board
-from dance.gan.attached.evaluation.evaluator import Evaluation, Evaluator
-from dance.gan.attached.evaluation.scores import Scores
-from dance.gan.attached.evaluation.summary import Dinov2Features, Summarizer
 from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
 from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
@@ -53,6 +49,11 @@ from dance.gan.attached.saving.script_state import ScriptState
 from dance.gan.attached.state import GanState, capture_state, check_state, restore_state
 from dance.gan.attached.step_watch import StepWatch
 from dance.gan.attached.untrained_discriminator import allow_saving, forbid_saving
+from dance.gan.common.torch_defaults import use_eval_mode
+from dance.gan.scores.at_sites.board import Board
+from dance.gan.scores.at_sites.evaluator import Evaluation, Evaluator, Moment
+from dance.gan.scores.at_sites.summary import Dinov2Features, Summarizer
+from dance.gan.scores.at_sites.table import Scores
 
 # The errors of a script whose loop had no batch: an unset variable, len(None), None.dataset, the mean of no
 # losses, and the last of them.
@@ -107,6 +108,7 @@ class AttachedGan:
         g_optimizer = self._generators.optimizers[0] if self._layout == "model-parallel" else None
         self._losses = GeneratorLosses(lambda: self._role.generator_step, g_optimizer)
         self._dinov2 = Dinov2Features(role.models.device)
+        self._evaluator = Evaluator(self.rank, board, is_served=self._layout == "model-parallel")
         self._patches = patches
         # The hook is global, since it also looks for optimizers that the script has not passed.
         self._patches.on_undo(register_optimizer_step_pre_hook(self._before_step).remove)
@@ -131,7 +133,6 @@ class AttachedGan:
         joint_models = self._generators if is_served else role.models
         joint_optimizers = () if self._is_alone else joint_models.optimizers
         self._steps = StepWatch(role, self._loop, joint_optimizers, self._rescue_generator)
-        self._evaluator = Evaluator(role, self.rank, self._board, is_served=is_served)
 
     def _before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         self._steps.before_step(optimizer, args, kwargs)
@@ -404,7 +405,7 @@ class AttachedGan:
             count=count,
             share=share,
         )
-        return self._evaluator.evaluate(evaluation)
+        return self._evaluator.evaluate(evaluation, self._describe_moment())
 
     def ask(
         self,
@@ -433,7 +434,18 @@ class AttachedGan:
             answers = gan.ask(lambda rank: samples, lambda samples: classifier(samples).argmax(1))
         """
         self._leave_epoch("gan.ask")
-        return self._evaluator.ask(question, answer, max_nbytes)
+        return self._evaluator.ask(question, answer, max_nbytes, self._describe_moment())
+
+    def _describe_moment(self) -> Moment:
+        role = self._role
+        return Moment(
+            epoch=role.progress.epoch,
+            step=role.progress.step,
+            nodes=() if role.is_behind_run else sorted(role.stats()["nodes"]),
+            device=role.models.device,
+            sectors=role.sectors,
+            check_inputs=None if role.guard is None else role.guard.check_inputs,
+        )
 
     def _leave_epoch(self, caller: str) -> None:
         if self._loop.in_body or self._is_closed:

@@ -11,10 +11,10 @@ from torch import Tensor
 from torch.utils.data import DistributedSampler, RandomSampler, WeightedRandomSampler
 
 from dance.gan.attached.base.role import Notices, Role
-from dance.gan.attached.base.trees import find_tensors
 from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.loop import Loop
+from dance.gan.common.trees import find_tensors
 
 
 class LoaderSizes:

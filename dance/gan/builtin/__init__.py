@@ -4,7 +4,7 @@
     models, nodes             networks, and the nodes that train them
     algorithms                a file or a package for each algorithm
     runner                    launch, the loop, stop, resume and recovery
-    output, metrics, compare  output and evaluation
+    output, compare           output and evaluation
     by_hand                   runs that exchange files instead of messages
 
 G is a generator and D a discriminator. ``theta`` is the flat vector of a network's weights, and ``w`` that of

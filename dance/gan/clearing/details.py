@@ -1,6 +1,6 @@
 """Finds the nearest images by their fine detail, which a copy keeps and a mere likeness lacks.
 
-The test for copies of `dance.gan.common.copies` proposes candidates by thumbnails. These are then aligned to
+The test for copies of `dance.gan.scores.copies` proposes candidates by thumbnails. These are then aligned to
 the pixel. The *likeness* of two images is the correlation of their details, at the best shift and turn.
 """
 
@@ -13,8 +13,8 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 from dance.gan.clearing.views import SIDE, split_with_progress
-from dance.gan.common.copies import find_nearest, list_turns
 from dance.gan.common.rows import join_rows
+from dance.gan.scores.copies import find_nearest, list_turns
 
 # In pixels. The detail is the difference of the two blurs, so it lacks both noise and shading.
 _FINE_BLUR = 1.0

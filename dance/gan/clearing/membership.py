@@ -20,9 +20,9 @@ from dance.gan.clearing.details import extract_details, match_details
 from dance.gan.clearing.real_images import RealImages
 from dance.gan.clearing.verdict import Auc, Membership
 from dance.gan.clearing.views import extract_features, read_batches
-from dance.gan.common.copies import list_turns
 from dance.gan.common.pretrained import FrozenResNet
 from dance.gan.common.rows import join_rows
+from dance.gan.scores.copies import list_turns
 
 _MAX_MEMBERS = 1000
 _MAX_OUTSIDERS = 500

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from dance.data.common.reading import thin_out
 from dance.gan.clearing.details import Matches, extract_details, group_repeats, match_details
-from dance.gan.common.copies import MIN_RELIABLE_IMAGES, list_turns
+from dance.gan.scores.copies import MIN_RELIABLE_IMAGES, list_turns
 from dance.gan.styled.students import from_bytes, to_bytes
 
 _DUPLICATE_ISOLATION = 0.45

@@ -16,9 +16,9 @@ from dance.gan.clearing.near_copies import NearCopies
 from dance.gan.clearing.real_images import RealImages
 from dance.gan.clearing.verdict import Verdict
 from dance.gan.clearing.views import Samples
-from dance.gan.common.copies import list_turns
 from dance.gan.common.page import load_template
 from dance.gan.common.pictures import png_of
+from dance.gan.scores.copies import list_turns
 from dance.gan.styled.students import to_bytes
 
 _MAX_PAIRS = 48  # of copies, and of other samples

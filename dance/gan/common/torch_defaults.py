@@ -8,6 +8,7 @@ from contextlib import contextmanager, nullcontext
 
 import numpy as np
 import torch
+from torch import nn
 
 from dance.codecs.packet import derive_seed
 
@@ -59,6 +60,20 @@ def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
             generator.set_state(state)
         random.setstate(python_state)
         np.random.set_state(numpy_state)  # noqa: NPY002
+
+
+@contextmanager
+def use_eval_mode(network: nn.Module) -> Iterator[None]:
+    """Restores the modes after the block through ``train``, which layers such as adapters override."""
+    modes = {module: module.training for module in network.modules()}
+    try:
+        network.eval()
+        yield
+    finally:
+        for module, is_training in modes.items():  # parents come before their children
+            if module.training != is_training:
+                module.train(is_training)
+                module.training = is_training
 
 
 def rng(seed: int, step: int, node: int, key: str, phase: str) -> torch.Generator:

@@ -12,11 +12,11 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from dance.gan.attached.evaluation.scores import SiteScores
-from dance.gan.common.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
 from dance.gan.fitting.findings import ClassCopies, are_shares
 from dance.gan.fitting.questions import check_images
 from dance.gan.fitting.site import Site
+from dance.gan.scores.at_sites.table import SiteScores
+from dance.gan.scores.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo, SiteInfo, draw_for_site
 from dance.gan.styled.students import from_bytes, to_bytes

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 
-from dance.gan.common.copies import estimate_share_error
+from dance.gan.scores.copies import estimate_share_error
 
 _TIE = 0.03  # two networks on the same images differ by this much
 _MAX_TIED_LOSS = 0.15  # a tie must rule out a larger one

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from dance.base.records import convert
 from dance.data.common.reading import reading
-from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.fitting.findings import Findings
+from dance.gan.scores.at_sites.table import Scores, SiteScores
 from dance.gan.styled.runs import BEST, DESCRIPTION, RunInfo, read_info
 
 HISTORY = "scores.json"

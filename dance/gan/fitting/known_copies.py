@@ -8,10 +8,10 @@ from pathlib import Path
 
 from dance.base.write_text import quote_for_shell
 from dance.data.common.reading import reading
-from dance.gan.attached.evaluation.scores import SiteScores
-from dance.gan.common.copies import estimate_share_error
 from dance.gan.fitting.findings import ClassCopies
 from dance.gan.fitting.history import History
+from dance.gan.scores.at_sites.table import SiteScores
+from dance.gan.scores.copies import estimate_share_error
 from dance.gan.styled.runs import BEST, RunInfo
 
 _MAX_COPIES = 0.05

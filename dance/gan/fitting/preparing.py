@@ -13,7 +13,6 @@ from dance.data import FolderIndex
 from dance.data.common.class_names import match_spellings
 from dance.data.common.download import compute_sha256
 from dance.errors import UnavailableError
-from dance.gan.common.dinov2 import check_judge, load_dinov2
 from dance.gan.common.pretrained import DIGESTS, DINOV2, RESNET18, locate, resnet18
 from dance.gan.common.pretrained import WEIGHTS as NETWORK_FILE
 from dance.gan.fitting.config import FitConfig
@@ -21,6 +20,7 @@ from dance.gan.fitting.folders import keep_range
 from dance.gan.fitting.inheriting import check_resumed_parent, describe_parent
 from dance.gan.fitting.outputs import check_owned
 from dance.gan.fitting.records import compare_with_record
+from dance.gan.scores.features import check_judge, load_dinov2
 from dance.gan.styled.legend import adopt_numbers
 from dance.gan.styled.runs import WEIGHTS, RunInfo, check_num_classes, read_info
 

@@ -18,7 +18,6 @@ from dance.base.transcript import say
 from dance.base.write_text import quote_for_shell
 from dance.distributed.members import Members
 from dance.gan.attached import AttachedGan
-from dance.gan.attached.evaluation.scores import Scores, SiteScores
 from dance.gan.common.page import assign_css_classes, load_template
 from dance.gan.fitting.failures import Failures, find_failures
 from dance.gan.fitting.findings import Findings
@@ -33,6 +32,7 @@ from dance.gan.fitting.outputs import (
     renew_file,
 )
 from dance.gan.fitting.status import MIN_STEP_SHARE
+from dance.gan.scores.at_sites.table import Scores, SiteScores
 from dance.gan.styled import Generator
 from dance.gan.styled.crossing import describe_unlinked_sites, list_lacking_classes
 from dance.gan.styled.runs import BEST, RunInfo, SiteInfo

@@ -17,8 +17,6 @@ from torch.utils.data import DataLoader
 
 from dance.base.transcript import say
 from dance.gan.attached import AttachedGan
-from dance.gan.attached.evaluation.scores import Scores, SiteScores
-from dance.gan.common.scores import MIN_IMAGES
 from dance.gan.fitting.annotating import Annotations, Annotator, annotate_at_hub, annotate_at_site
 from dance.gan.fitting.class_copies import CopyTest, add_copies, draw_thumbnails, read_copies
 from dance.gan.fitting.config import FitConfig
@@ -29,6 +27,8 @@ from dance.gan.fitting.outputs import PAGE
 from dance.gan.fitting.questions import Respondent
 from dance.gan.fitting.report import Report, Traffic, format_scores
 from dance.gan.fitting.site import Site
+from dance.gan.scores.at_sites.table import Scores, SiteScores
+from dance.gan.scores.distances import MIN_IMAGES
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo
 from dance.gan.styled.students import Symmetry

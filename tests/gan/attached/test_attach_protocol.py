@@ -15,7 +15,6 @@ from torch import nn
 
 from dance.errors import PeerError
 from dance.gan import attach
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.diagnostics import habits
 from dance.gan.attached.protocol import requests as protocol
@@ -30,6 +29,7 @@ from dance.gan.attached.protocol.requests import (
     Norms,
     Step,
 )
+from dance.gan.common import trees
 
 SIZE = protocol.GeneratorSize(modules=1, parameters=2)
 HEADER = protocol.Header(live_calls=[7], wait_ms=5)

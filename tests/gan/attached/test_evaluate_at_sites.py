@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from benchmarks.outside import tcp_bytes
 from dance.distributed.members import Members
 from dance.gan import attach
-from dance.gan.attached.evaluation.board import Board
+from dance.gan.scores.at_sites.board import Board
 
 FLAT = nn.Flatten()
 METHODS = {

@@ -15,12 +15,13 @@ from dance.cli import main
 from dance.data import ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
-from dance.gan.builtin.metrics import NOT_MEASURED, Evaluator, evaluator
-from dance.gan.builtin.metrics.network import FeatureNetwork
 from dance.gan.builtin.nodes.node import GNode
 from dance.gan.builtin.output import collapse
 from dance.gan.builtin.output.report import read_metrics
 from dance.gan.builtin.runner.engine import train
+from dance.gan.scores import evaluator
+from dance.gan.scores.classifier import FeatureNetwork
+from dance.gan.scores.evaluator import NOT_MEASURED, Evaluator
 
 pytestmark = pytest.mark.slow
 

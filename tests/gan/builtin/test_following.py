@@ -15,8 +15,8 @@ from dance import cli
 from dance.data import ImageData, load
 from dance.gan import RunConfig, run
 from dance.gan.builtin.config.named_settings import read_config_file
-from dance.gan.builtin.metrics import Evaluator, usefulness
-from dance.gan.builtin.metrics.usefulness import match_class_shares
+from dance.gan.scores.evaluator import Evaluator
+from dance.gan.scores.usefulness import match_class_shares, usefulness
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 

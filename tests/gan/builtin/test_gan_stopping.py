@@ -20,8 +20,8 @@ from processes import HANGS_S, wait_for
 from dance.base.files import lock_folder
 from dance.errors import DanceError, NonFiniteError
 from dance.gan import RunConfig, run
-from dance.gan.builtin.metrics import Evaluation, Evaluator
 from dance.gan.builtin.output import checkpoint
+from dance.gan.scores.evaluator import Evaluation, Evaluator
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 TINY = RunConfig(

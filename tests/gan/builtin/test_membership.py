@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from dance.data import ImageData
-from dance.gan.builtin.metrics.usefulness import membership
+from dance.gan.scores.usefulness import membership
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 

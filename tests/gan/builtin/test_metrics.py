@@ -17,9 +17,8 @@ from safetensors.torch import load as weights_of
 
 from dance.data import ImageData, load
 from dance.errors import NonFiniteError
-from dance.gan.builtin.metrics import Evaluation, Evaluator
-from dance.gan.builtin.metrics.evaluator import BATCH
-from dance.gan.builtin.metrics.network import SHIPPED, ColourNetwork, FeatureNetwork, _load, features_of
+from dance.gan.scores.classifier import SHIPPED, ColourNetwork, FeatureNetwork, _load, features_of
+from dance.gan.scores.evaluator import BATCH, Evaluation, Evaluator
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -331,7 +330,7 @@ def test_the_network_of_the_package_is_taken_and_gives_the_fid_it_gave_elsewhere
 
 
 def test_scoring_leaves_the_random_state_of_training_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    from dance.gan.builtin.metrics.network import reproducible
+    from dance.gan.scores.classifier import reproducible
 
     gpu_seeds: list[int] = []
     monkeypatch.setattr(torch.cuda, "manual_seed_all", gpu_seeds.append)

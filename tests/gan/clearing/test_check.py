@@ -22,13 +22,13 @@ from dance.data import Layout, index_folder
 from dance.data.sites.held_out import hold_out
 from dance.errors import DanceError
 from dance.gan import FitConfig, check, clear
-from dance.gan.attached.evaluation.scores import SiteScores
 from dance.gan.clearing.details import extract_details, match_details
 from dance.gan.clearing.drawn_set import DrawnSet
 from dance.gan.clearing.membership import estimate_auc
 from dance.gan.clearing.verdict import Auc, Membership, Verdict, store_verdict
 from dance.gan.common.rows import join_rows
 from dance.gan.fitting.records import write_record
+from dance.gan.scores.at_sites.table import SiteScores
 
 pytestmark = pytest.mark.usefixtures("networks")
 PASSED = Membership("file", 90, 30, Auc(0.5, 0.4, 0.6), Auc(0.5, 0.4, 0.6))

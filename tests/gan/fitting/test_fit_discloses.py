@@ -50,7 +50,7 @@ AttachedGan.close = close
 NOTES_ORDERS = """
 import hashlib
 from dance.base.packing import pack
-from dance.gan.attached.evaluation.board import Board
+from dance.gan.scores.at_sites.board import Board
 
 def send(board, peer, topic, message, usual=Board.send):
     if message is not None:

@@ -11,14 +11,14 @@ from fitted_runs import describe_run, write_run
 
 from dance.cli import main
 from dance.gan import FitConfig, MixedBatches, load_generator
-from dance.gan.attached.evaluation.scores import Scores, SiteScores
-from dance.gan.common.judge import Judgement
 from dance.gan.fitting.findings import ClassCopies, Findings
 from dance.gan.fitting.history import History
 from dance.gan.fitting.inheriting import describe_parent
 from dance.gan.fitting.outputs import export_generator, save_generator
 from dance.gan.fitting.report import Report
 from dance.gan.fitting.sharing import Sender
+from dance.gan.scores.at_sites.table import Scores, SiteScores
+from dance.gan.scores.judge import Judgement
 from dance.gan.styled.pairs import Pairs
 from dance.gan.styled.students import Student, Symmetry
 

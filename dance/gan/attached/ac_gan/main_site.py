@@ -22,7 +22,6 @@ from dance.gan.attached.ac_gan.messages import (
     SiteMessage,
     StepReport,
 )
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK
@@ -31,6 +30,7 @@ from dance.gan.attached.cluster.groups import PipelineStatus
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.main_site.hosted import HostedGenerator
+from dance.gan.common import trees
 
 _T = TypeVar("_T")
 

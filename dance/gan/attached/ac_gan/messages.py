@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import TypeAlias, TypeVar, get_args
 
 from dance.base.records import convert
-from dance.errors import PeerError
+from dance.errors import PeerError, blame_sender
 from dance.gan.attached.ac_gan.leftovers import KnownFeedback
 from dance.gan.attached.ac_gan.tuning import (
     Tuning,
@@ -38,7 +38,6 @@ from dance.gan.attached.protocol.requests import (
     Gradients,
     Leftover,
     Step,
-    blame_sender,
     check_request,
 )
 from dance.gan.noise.labels import LabelCounts

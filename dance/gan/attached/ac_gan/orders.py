@@ -6,16 +6,16 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from dance.gan.attached.ac_gan.reuse import Keeper, Kept
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.loaders import BatchSource, Marker
 from dance.gan.attached.base.role import Progress, Role
-from dance.gan.attached.base.sampler import Sampler, split_arguments
-from dance.gan.attached.base.trees import find_tensors
+from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.d_node.remote_generator import RemoteGenerator
 from dance.gan.attached.protocol.noise_division import LabelReporter
 from dance.gan.attached.protocol.requests import (
     Call,
 )
+from dance.gan.common import trees
+from dance.gan.common.trees import find_tensors, split_arguments
 from dance.gan.noise.labels import needs_more_labels
 
 _T = TypeVar("_T")

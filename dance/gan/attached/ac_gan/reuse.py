@@ -10,8 +10,8 @@ from typing import Generic, TypeVar, cast
 import torch
 from torch import Tensor
 
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.role import Notices
+from dance.gan.common import trees
 
 _T = TypeVar("_T")
 

@@ -9,9 +9,9 @@ from contextlib import suppress
 from torch import nn
 
 from dance.gan.attached.ac_gan.messages import StepReport
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.role import LOG, Notices
 from dance.gan.attached.g_node.forward_guards import list_own_attributes
+from dance.gan.common import trees
 
 STALL_S = 20.0
 _DISAGREEMENTS = 3  # in a row; a single one may be a batch that a site has skipped

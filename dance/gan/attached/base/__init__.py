@@ -6,7 +6,7 @@
     arguments, codec_choice            the checks of `attach`, and the finest codec within a time budget
     model_set, weights, wrappers       the script's networks and optimizers, and their state
     constant_buffers, foreign_memory   buffers that tell nothing of images, and read-only memory
-    forward_stub, modes, trees         a replaced ``forward``, and the settings and arguments of its calls
+    forward_stub, modes                a replaced ``forward``, and the settings of its calls
     loaders, sampler, rng              a rank's batches, their samples, and the random generators
     generator_turn                     the state in which a script trains its generator
     sector_marks, stats                the sectors of a resumed script, and a rank's counters

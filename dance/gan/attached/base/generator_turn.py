@@ -13,7 +13,7 @@ from functools import partial
 
 from torch import Tensor, nn
 
-from dance.gan.attached.base import trees
+from dance.gan.common import trees
 
 
 class GeneratorTurn:

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
-from dance.gan.attached.base.trees import DTYPES, PLAIN_TYPES
+from dance.gan.common.trees import DTYPES, PLAIN_TYPES
 
 Hyperparameters: TypeAlias = list[dict[str, object]]  # an optimizer's `param_groups` without the parameters
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module()))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from dance.gan.attached.base.generator_turn import GeneratorTurn
+from dance.gan.common.trees import split_arguments
 
 
 class Draw(NamedTuple):
@@ -50,28 +51,3 @@ class Sampler:
         args, kwargs = split_arguments(inputs)
         with self.autocast():
             return Draw(inputs, self.generator(*args, **kwargs))
-
-
-def split_arguments(inputs: object) -> tuple[list[object], dict[str, object]]:
-    """Returns the positional and the keyword arguments that a result of ``inputs`` stands for."""
-    if inputs is None:
-        raise ValueError("attach: the function `inputs` has returned None; return the generator's arguments")
-    if isinstance(inputs, Mapping):
-        return [], dict(inputs)
-    if isinstance(inputs, (tuple, list)):
-        return list(inputs), {}
-    return [inputs], {}
-
-
-@contextmanager
-def use_eval_mode(network: nn.Module) -> Iterator[None]:
-    """Restores the modes after the block through ``train``, which layers such as adapters override."""
-    modes = {module: module.training for module in network.modules()}
-    try:
-        network.eval()
-        yield
-    finally:
-        for module, is_training in modes.items():  # parents come before their children
-            if module.training != is_training:
-                module.train(is_training)
-                module.training = is_training

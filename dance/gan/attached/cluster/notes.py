@@ -3,22 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
-from dance.distributed.members import Members
+from dance.distributed.members import Members, NoteStore
 from dance.distributed.torch_internals import PrefixStore, get_store
 from dance.gan.attached.cluster.private_world import find_script_group
-
-
-class NoteStore(Protocol):
-    """The methods raise RuntimeError if the store is gone."""
-
-    def set(self, key: str, text: str | bytes) -> None: ...
-
-    def take(self, key: str) -> bytes | None:
-        """Empties a key and returns its bytes; None if it had none."""
-
-    def get_all(self, keys: Sequence[str]) -> list[str] | None: ...
 
 
 def open_notes(rank: int, members: Members | None) -> NoteStore:

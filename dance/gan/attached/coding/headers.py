@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from dance.distributed.device_packets import coding_device
-from dance.gan.attached.base.trees import DTYPES
+from dance.gan.common.trees import DTYPES
 
 CORE_DTYPES = (torch.float32, torch.float16, torch.bfloat16)  # by their numbers in the core
 MAX_DIMENSIONS = 16

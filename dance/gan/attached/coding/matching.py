@@ -18,7 +18,6 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import COARSEST_NEAREST_STEP, COARSEST_STEP, FINEST_STEP, Tolerance
 from dance.gan.attached.base.role import Notices
 from dance.gan.attached.coding.cosine import CosineCodec
@@ -33,6 +32,7 @@ from dance.gan.attached.coding.images import (
     unify_scales,
 )
 from dance.gan.attached.coding.tensor_codec import find_codec
+from dance.gan.common import trees
 
 AllowanceRow = tuple[Shape, Floats, Floats, float, bool, bool]  # in a message
 MAX_SHAPES = 32

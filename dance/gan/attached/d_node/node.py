@@ -22,7 +22,6 @@ from torch.utils.hooks import RemovableHandle
 from dance.batch_norm import NormState
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Role
@@ -59,6 +58,7 @@ from dance.gan.attached.sharing.donation import Donation
 from dance.gan.attached.sharing.gossip import GossipState
 from dance.gan.attached.sharing.mean import MeanState
 from dance.gan.attached.sharing.shared_discriminator import SharedDiscriminator
+from dance.gan.common import trees
 from dance.gan.noise.sectors import Sectors
 
 # The sites of this process whose loop is running. A script may call `attach` several times, but rank 0 serves

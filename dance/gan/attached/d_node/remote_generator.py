@@ -22,7 +22,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.base.patching import PatchSet
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.modes import CallModes, Hyperparameters, Modes, drop_params, set_hyperparameters
 from dance.gan.attached.base.rng import (
     RandomState,
@@ -41,6 +40,7 @@ from dance.gan.attached.protocol.requests import (
     Inputs,
     RequestQueue,
 )
+from dance.gan.common import trees
 from dance.gan.noise.sectors import Sectors
 
 

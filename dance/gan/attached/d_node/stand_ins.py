@@ -17,9 +17,9 @@ from torch import Tensor, nn
 
 from dance.base.patching import PatchSet
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
-from dance.gan.attached.base.trees import find_leaves
 from dance.gan.attached.d_node.remote_gradients import RemoteGradients
 from dance.gan.attached.protocol.requests import CHANGES
+from dance.gan.common.trees import find_leaves
 
 # These do not read a tensor's values, so they can run on a stand-in.
 _METADATA_OPERATIONS = {

@@ -22,8 +22,8 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from dance.batch_norm.finding import BatchNorm, is_batch_norm
 from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.base.trees import find_tensors
 from dance.gan.attached.diagnostics.isolation import run_isolated
+from dance.gan.common.trees import find_tensors
 
 _ROUNDING_ULPS = 16  # of the largest output
 _NOISE_MARGIN = 8  # times the difference between two equal calls

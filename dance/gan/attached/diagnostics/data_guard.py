@@ -19,9 +19,9 @@ from torch.nn.functional import adaptive_avg_pool2d
 
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import MAIN_RANK, USE_DATA_PARALLEL
-from dance.gan.attached.base.trees import find_leaves
 from dance.gan.attached.diagnostics import resemblance
 from dance.gan.attached.diagnostics.resemblance import Array
+from dance.gan.common.trees import find_leaves
 
 _MIN_SIDE = 3  # of an image
 _MIN_SIGNAL = 32  # the length from which a vector may be a signal, or a flattened image

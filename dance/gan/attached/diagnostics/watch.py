@@ -10,9 +10,9 @@ from contextlib import AbstractContextManager, nullcontext
 from torch.optim import Optimizer
 
 from dance.gan.attached.base.role import Role
-from dance.gan.attached.base.trees import find_tensors
 from dance.gan.attached.diagnostics import habits
 from dance.gan.attached.diagnostics.stalls import CollectiveWatch
+from dance.gan.common.trees import find_tensors
 
 
 def _read_learning_rate(optimizer: Optimizer) -> float:

@@ -15,7 +15,6 @@ import torch
 from torch import Tensor, nn
 
 from dance.distributed.pcie import are_finite, read_scalars
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices, Progress
@@ -32,6 +31,7 @@ from dance.gan.attached.g_node.side_outputs import SideOutputWatch
 from dance.gan.attached.links.wire import MAX_NUMEL
 from dance.gan.attached.protocol.failures import Failures
 from dance.gan.attached.protocol.requests import Call
+from dance.gan.common import trees
 
 _MIN_MAPPED_CALLS = 6  # fewer do not repay the overhead of `torch.vmap` and its checks
 _REPEAT_TOLERANCE = 1e-3  # relative; kernels of a GPU need not be deterministic

@@ -19,7 +19,6 @@ from torch.optim import Optimizer
 
 from dance.base.interrupts import defer_interrupt
 from dance.errors import PeerError
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.modes import check_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.rng import get_random_state
 from dance.gan.attached.g_node.backward import BackwardPasses, Feedback, OutputGrad
@@ -36,6 +35,7 @@ from dance.gan.attached.protocol.requests import (
     Norms,
     Step,
 )
+from dance.gan.common import trees
 
 
 class ServedGenerator:

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TypeVar
 
-from dance.gan.attached.base import trees
 from dance.gan.attached.protocol.requests import Aggregate, Begin, Call, Envelope, Request
+from dance.gan.common import trees
 
 _R = TypeVar("_R", bound=Request)
 

@@ -23,7 +23,6 @@ from torch import Tensor
 
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Progress, Role
 from dance.gan.attached.base.stats import RankStats
@@ -61,6 +60,7 @@ from dance.gan.attached.protocol.requests import (
     encode_receipt,
 )
 from dance.gan.attached.sharing.mean import MeanHub
+from dance.gan.common import trees
 
 # Rank 0 assumes that no other site makes the same call once it has waited `_PATIENCE_S` plus a multiple of
 # the longest of its recent waits.

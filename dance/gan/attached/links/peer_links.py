@@ -28,7 +28,6 @@ from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Traffic
 from dance.errors import PeerError
-from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.stats import LinkStats, RankStats
@@ -41,6 +40,7 @@ from dance.gan.attached.coding.tally import Tally
 from dance.gan.attached.links import wire
 from dance.gan.attached.links.controller import WINDOW_STEPS, Budget
 from dance.gan.attached.links.link_rates import LinkRates
+from dance.gan.common import trees
 
 _SPARE_UNREAD = 5  # messages of a peer that are accepted beyond the window
 _TIMED_STEPS = 9  # the duration of a step is the median of so many

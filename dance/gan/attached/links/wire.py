@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 import torch
 
-from dance.gan.attached.base import trees
 from dance.gan.attached.coding.headers import Arrival, Encoding, Header, allocate, count_elements
 from dance.gan.attached.coding.tensor_codec import find_codec
+from dance.gan.common import trees
 
 MAX_DESCRIPTION_NBYTES = 1 << 20
 MAX_NUMEL = 1 << 28

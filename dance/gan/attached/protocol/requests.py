@@ -9,8 +9,7 @@ Parameters and modules are named by their index in ``generator.parameters()`` an
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import cached_property
@@ -19,15 +18,15 @@ from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 from torch import Tensor
 
 from dance.base.records import Count, NonNegative, convert
-from dance.errors import PeerError
+from dance.errors import blame_sender
 from dance.gan.attached.base.modes import CallModes, Hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.trees import DTYPES, map_tensors
 from dance.gan.attached.links.peer_links import Part
 from dance.gan.attached.protocol.failures import Failure
 from dance.gan.attached.protocol.noise_division import Division
 from dance.gan.attached.protocol.records import to_dict
 from dance.gan.attached.sharing.mean import Mean, WeightChange
+from dance.gan.common.trees import DTYPES, map_tensors
 from dance.gan.noise.labels import LabelCounts
 
 CHANGES = ("mul_", "div_", "clamp_")  # the methods that the G-Node applies to gradients on request
@@ -317,15 +316,6 @@ def decode_answer(answer_type: type[_T], value: object) -> _T:
     """Inverts `encode_answer`. Raises PeerError if ``value`` is not of ``answer_type``."""
     with blame_sender(MAIN_RANK):
         return convert(value, answer_type)
-
-
-@contextmanager
-def blame_sender(node: int) -> Iterator[None]:
-    """Turns a decoding error in the block into a PeerError that names the sender, ``node``."""
-    try:
-        yield
-    except (ValueError, OverflowError) as error:
-        raise PeerError(f"node {node} sent an invalid message: {error!s:.200}") from error
 
 
 def _decode_envelope(description: object, payload: object) -> Envelope:

@@ -34,7 +34,6 @@ from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
-from dance.gan.attached.base.trees import find_leaves
 from dance.gan.attached.base.wrappers import check_wrapper
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
@@ -44,6 +43,7 @@ from dance.gan.attached.saving.resumption import Resumption, Stateful
 from dance.gan.attached.saving.schedule import Pace, Schedule, Snapshot
 from dance.gan.attached.saving.schedules import Schedules
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
+from dance.gan.common.trees import find_leaves
 
 INTERVAL_S = 300.0  # between two saves within an epoch
 

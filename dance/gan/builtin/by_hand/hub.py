@@ -32,7 +32,6 @@ from dance.gan.builtin.by_hand.private import merge_private
 from dance.gan.builtin.config.defaults import with_model_defaults
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
-from dance.gan.builtin.metrics import Evaluation
 from dance.gan.builtin.models.build import count_parameters, generator
 from dance.gan.builtin.nodes.network import HUB, decode_packet
 from dance.gan.builtin.nodes.node_data import make_image_fit
@@ -44,6 +43,7 @@ from dance.gan.builtin.output.trained import export_run
 from dance.gan.builtin.runner.agreement import make_session_id
 from dance.gan.builtin.runner.stopping import Stop
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.scores.evaluator import Evaluation
 
 _DIGEST_LENGTH = 16  # in the names of the copies of files without a plan
 

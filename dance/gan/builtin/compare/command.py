@@ -105,7 +105,7 @@ def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] 
     runs = plan_comparison(config, named)
     _warn_of_unused_settings(runs, config.seeds[0])
     if config.judge:  # fail now rather than after hours of training
-        from dance.gan.common.dinov2 import check_judge
+        from dance.gan.scores.features import check_judge
 
         check_judge()
 

@@ -21,9 +21,6 @@ from dance.gan.builtin.algorithms.base import EvaluatedGenerator
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import PRIVATE, hide_data, make_placeholder
 from dance.gan.builtin.config.process import say
-from dance.gan.builtin.metrics import Evaluation, Evaluator, usefulness
-from dance.gan.builtin.metrics.network import BATCH
-from dance.gan.builtin.metrics.usefulness import MAX_TRAIN_IMAGES, membership
 from dance.gan.builtin.nodes.labels import cycle_labels
 from dance.gan.builtin.nodes.node_data import FOLDERS
 from dance.gan.builtin.output import collapse
@@ -33,6 +30,9 @@ from dance.gan.builtin.output.rows import scores
 from dance.gan.builtin.output.trained import describe_error
 from dance.gan.common.pictures import are_points, beside_png, column_names, columns_for, scatter_png
 from dance.gan.common.torch_defaults import rng, seeded
+from dance.gan.scores.classifier import BATCH
+from dance.gan.scores.evaluator import Evaluation, Evaluator
+from dance.gan.scores.usefulness import MAX_TRAIN_IMAGES, membership, usefulness
 
 _ACCURACY_ROUNDS = 1000  # from which a run ends with a classifier trained on its samples
 _IMAGES = 100  # in samples.png

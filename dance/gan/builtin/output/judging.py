@@ -29,11 +29,11 @@ from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.trained import load_trained
 from dance.gan.common.devices import choose_device
-from dance.gan.common.judge import Judge, Judgement
 from dance.gan.common.pictures import are_points, rows_png
 from dance.gan.common.pretrained import DINOV2
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator
+from dance.gan.scores.judge import Judge, Judgement
 from dance.gan.styled.runs import load_fitted, read_info
 from dance.gan.styled.site_images import find_folders, load_site_images
 

@@ -19,8 +19,8 @@ from dance.base.write_text import format_bytes
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import say
-from dance.gan.builtin.metrics import NOT_MEASURED, Evaluation
 from dance.gan.builtin.nodes.network import HUB
+from dance.gan.scores.evaluator import NOT_MEASURED, Evaluation
 
 # The JSON row that a node reports at an evaluation, one byte per element.
 _ROW_NUMEL = 4096

@@ -24,7 +24,7 @@ from dance.distributed.bypass import bypass
 from dance.distributed.pcie import are_finite
 from dance.distributed.recovery import Recovery
 from dance.distributed.settings_check import gather_directly
-from dance.gan.attached.base import trees, weights
+from dance.gan.attached.base import weights
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import MODEL
 from dance.gan.attached.base.foreign_memory import make_writable
@@ -36,6 +36,7 @@ from dance.gan.attached.methods.local_sgd.drift import DriftCorrection
 from dance.gan.attached.methods.local_sgd.migration import divide_snapshot
 from dance.gan.attached.methods.local_sgd.round_tensors import RoundTensors
 from dance.gan.attached.methods.local_sgd.untrained import UntrainedParameters
+from dance.gan.common import trees
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto
 

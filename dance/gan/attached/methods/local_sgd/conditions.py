@@ -7,8 +7,8 @@ from torch import Tensor, nn
 
 from dance.base.patching import PatchSet
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.base.trees import find_leaves
 from dance.gan.attached.diagnostics.module_hooks import GlobalForwardHook
+from dance.gan.common.trees import find_leaves
 
 _MAX_NOISE_WIDTH = 1024
 

@@ -17,9 +17,9 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d
 
-from dance.gan.builtin.metrics.network import photograph_network
 from dance.gan.builtin.models.gaussians import assign_clusters, k_means
 from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.scores.classifier import photograph_network
 
 CLUSTERS = 32  # of a node, at most
 SUMMARY_SEED = 0  # fixed for all runs and nodes: a summary may be made before its run

@@ -51,6 +51,17 @@ def map_tensors(function: Callable[[Tensor], Tensor], tree: object) -> Any:
     return join(structure, map(function, tensors))
 
 
+def split_arguments(inputs: object) -> tuple[list[object], dict[str, object]]:
+    """Returns the positional and the keyword arguments that a result of ``inputs`` stands for."""
+    if inputs is None:
+        raise ValueError("attach: the function `inputs` has returned None; return the generator's arguments")
+    if isinstance(inputs, Mapping):
+        return [], dict(inputs)
+    if isinstance(inputs, (tuple, list)):
+        return list(inputs), {}
+    return [inputs], {}
+
+
 def find_leaves(value: object, depth: int = 0) -> Iterator[object]:
     """Yields what the mappings, lists, tuples and dataclasses of a batch hold."""
     if isinstance(value, Mapping):

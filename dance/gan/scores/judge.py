@@ -26,13 +26,16 @@ from dance.base.progress import track_progress
 from dance.data.common.download import cache_dir
 from dance.data.common.images import format_count, format_shape
 from dance.errors import DanceError, NonFiniteError
-from dance.gan.common.copies import (
+from dance.gan.common.pretrained import DINOV2, WEIGHTS
+from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.scores.copies import (
     MIN_RELIABLE_IMAGES,
     isolation_in_features,
     isolation_in_pixels,
     share_of_copies,
 )
-from dance.gan.common.dinov2 import (
+from dance.gan.scores.distances import MIN_IMAGES, compare_features
+from dance.gan.scores.features import (
     PATCH_SIDE,
     check_judge,
     choose_side,
@@ -40,9 +43,6 @@ from dance.gan.common.dinov2 import (
     load_dinov2,
     round_to_8_bits,
 )
-from dance.gan.common.pretrained import DINOV2, WEIGHTS
-from dance.gan.common.scores import MIN_IMAGES, compare_features
-from dance.gan.common.torch_defaults import plain_torch
 
 _BATCH_SIZE = 50
 _ENOUGH_REAL_IMAGES = 100  # with fewer, the scores are rough

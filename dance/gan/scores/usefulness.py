@@ -14,7 +14,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 from dance.data import ImageData
-from dance.gan.builtin.metrics.network import (
+from dance.gan.scores.classifier import (
     FeatureNetwork,
     fit,
     hold_out_fifth,

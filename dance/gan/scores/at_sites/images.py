@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
-from dance.gan.attached.base import trees
+from dance.gan.common import trees
 
 _BATCH_SIZE = 25
 _MAX_LABEL_DIMS = 2  # a tensor with more is a source image or a mask

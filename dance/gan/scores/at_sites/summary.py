@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.gan.attached.base.sampler import use_eval_mode
+from dance.gan.common.torch_defaults import use_eval_mode
 
 FeatureFunction = Callable[[Tensor], Tensor]
 _THUMBNAIL_SIDE = 32
@@ -38,13 +38,13 @@ class Dinov2Features:
 
     @cached_property
     def _network(self) -> nn.Module:
-        from dance.gan.common import dinov2  # it loads the readers of datasets
+        from dance.gan.scores import features as dinov2  # it loads the readers of datasets
 
         with torch.random.fork_rng(devices=[]), torch.inference_mode(False):
             return dinov2.load_dinov2(dinov2.check_judge()).to(self._device)
 
     def __call__(self, images: Tensor) -> Tensor:
-        from dance.gan.common import dinov2
+        from dance.gan.scores import features as dinov2
 
         if images.dim() != 4 or images.shape[1] not in (1, 3):
             raise ValueError(

@@ -7,6 +7,7 @@ A peer at a later milestone has gone on, and so is not awaited.
 from __future__ import annotations
 
 import json
+import logging
 import math
 import threading
 import time
@@ -16,9 +17,7 @@ from typing import Any
 
 from dance.base.outbox import note_sent
 from dance.base.packing import pack, unpack
-from dance.distributed.members import Members
-from dance.gan.attached.base.role import LOG
-from dance.gan.attached.cluster.notes import NoteStore
+from dance.distributed.members import Members, NoteStore
 
 _CHUNK_NBYTES = 1 << 16  # a request must end within the store's timeout, also on a slow link
 _MAX_CHUNKS = 1 << 14
@@ -126,7 +125,7 @@ class Board:
                     self._absent_peers.add(peer)
             if awaited and time.monotonic() > reminder_s:
                 reminder_s = math.inf
-                LOG.warning(
+                logging.getLogger("dance.gan").warning(
                     f"dance.gan: {self._caller} waits for nodes {awaited}, "
                     "which are busy or have not called it"
                 )

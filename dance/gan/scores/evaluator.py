@@ -22,9 +22,9 @@ from torch import Tensor, nn
 
 from dance.data import ImageData
 from dance.errors import NonFiniteError
-from dance.gan.builtin.metrics.migration import convert_evaluator
-from dance.gan.builtin.metrics.network import BATCH, cached_network, features_of, is_colour, reproducible
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.scores.classifier import BATCH, cached_network, features_of, is_colour, reproducible
+from dance.gan.scores.migration import convert_evaluator
 
 if TYPE_CHECKING:
     from torchmetrics.image.fid import FrechetInceptionDistance

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from dance.base.write_text import format_rows
-from dance.gan.attached.evaluation.summary import Summary
-from dance.gan.common.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
-from dance.gan.common.scores import measure_coverage, measure_kid
+from dance.gan.scores.at_sites.summary import Summary
+from dance.gan.scores.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
+from dance.gan.scores.distances import measure_coverage, measure_kid
 
 _MAX_KID_IMAGES = 5000  # its memory is quadratic
 _MAX_COVERAGE_IMAGES = 100
