@@ -63,6 +63,7 @@ DDP_BARS = {  # label and colour
     training.INT4: ("int4, stochastic", OURS[3]),
     training.RICE: ("rice, stochastic, error 0.5", OURS[0]),
     training.COARSE_RICE: ("rice, stochastic, error 1", OURS[0]),
+    training.INT4_AHEAD: ("int4, stochastic, look-ahead", OURS[3]),
     training.RICE_AHEAD: ("rice, error 0.5, look-ahead", OURS[0]),
     training.LOW_RANK: ("lowrank, look-ahead", OURS[3]),
 }

@@ -28,13 +28,15 @@ INT8 = "int8"
 INT4 = "int4:rounding=stochastic"
 RICE = "rice:error=0.5,rounding=stochastic"
 COARSE_RICE = "rice:error=1,rounding=stochastic" + WITHOUT_FEEDBACK
+INT4_AHEAD = INT4 + WITH_OPTIMIZER
 RICE_AHEAD = "rice:error=0.5" + WITH_OPTIMIZER
 LOW_RANK = "lowrank:bits=1" + WITH_OPTIMIZER
-RACERS = (FLOAT32, HIVEMIND, INT8, INT4, RICE, COARSE_RICE, RICE_AHEAD, LOW_RANK)
+RACERS = (FLOAT32, HIVEMIND, INT8, INT4, RICE, COARSE_RICE, INT4_AHEAD, RICE_AHEAD, LOW_RANK)
 METHODS = (
     *RACERS,
     "int2:rounding=stochastic",
     *(f"rice:error={error},rounding=stochastic{WITHOUT_FEEDBACK}" for error in (0.125, 0.25, 0.5)),
+    "rice:error=0.125",  # the coarsest step of "auto"
     "rice:error=0.25",
 )
 SEEDS = (1, 2, 3)

@@ -122,7 +122,7 @@ class EncodeBuffer:
                 write_sum(lambda total: coding.reduce(packets, out=total), out)
             return out
         with torch.inference_mode(out.is_inference()):
-            total = _add_in_torch(packets)
+            total = _add_in_torch(packets, out.data if out.dtype == torch.float32 else None)
             if mean:
                 divide_exactly(total, len(packets))
                 total = _repair_overflows(total, packets)
@@ -281,9 +281,9 @@ class ScatteredBuffer(EncodeBuffer):
         self.pieces.scatter(span, result)
 
 
-def _add_in_torch(packets: Sequence[Packet]) -> torch.Tensor:
-    """Returns the sum of ``packets`` in float32."""
-    total: torch.Tensor = coding.decode(packets[0]).float()
+def _add_in_torch(packets: Sequence[Packet], out: torch.Tensor | None = None) -> torch.Tensor:
+    """Returns the sum of ``packets`` in float32, in ``out`` if that is given."""
+    total: torch.Tensor = coding.decode(packets[0], out=out).float()
     for packet in packets[1:]:
         total += coding.decode(packet)
     return total
