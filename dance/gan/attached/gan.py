@@ -1,7 +1,6 @@
 """`AttachedGan`, the object through which a script takes part in a run.
 
-It delegates to a `Role`, which does this rank's communication, a `Loop`, which yields the batches, and a
-`ScriptWatch`, which warns about mistakes.
+It delegates to a `Role`, which does this rank's communication, and a `Loop`, which yields the batches.
 """
 
 from __future__ import annotations
@@ -32,13 +31,8 @@ from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.private_world import find_script_group
-from dance.gan.attached.diagnostics.habits import (
-    refuse_idle_loop,
-    refuse_main_in_body,
-    warn_about_repeated_epochs,
-)
+from dance.gan.attached.diagnostics.habits import refuse_idle_loop, refuse_main_in_body
 from dance.gan.attached.diagnostics.report import Report
-from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
 from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
@@ -55,9 +49,6 @@ from dance.gan.scores.at_sites.evaluator import Evaluation, Evaluator, Moment
 from dance.gan.scores.at_sites.summary import Dinov2Features, Summarizer
 from dance.gan.scores.at_sites.table import Scores
 
-# The errors of a script whose loop had no batch: an unset variable, len(None), None.dataset, the mean of no
-# losses, and the last of them.
-_EMPTY_LOOP_ERRORS = (NameError, TypeError, AttributeError, ZeroDivisionError, IndexError)
 _T = TypeVar("_T")
 
 
@@ -96,7 +87,6 @@ class AttachedGan:
         self._lasting_notes = lasting_notes  # of a run to which sites can return
         self._checkpoints = builder.checkpoints
         self._resumed_batches = resumed_batches  # of the first epoch, before the checkpoint was saved
-        self._must_read_epoch = role.progress.epoch > 0  # or a resumed script would repeat its epochs
         self._is_main = self.rank == MAIN_RANK
         self._is_alone = builder.is_alone
         self._attendance = builder.attendance or Attendance()
@@ -122,13 +112,10 @@ class AttachedGan:
         self._role = role
         self._match = torch.compiler.disable(role.match)  # type: ignore[no-untyped-call]
         self._progress = role.progress
-        self._watch = ScriptWatch(role, owns_default_group=not self._is_alone)
         models = self._generators + self._discriminators
         self._script = ScriptState(role, models, self._checkpoints, self._lasting_notes)
-        self._loop = Loop(
-            role, self._watch, self._script, self._sample_norms, self._checkpoints, self._resumed_batches
-        )
-        self._sizes = LoaderSizes(role, self._loop, self._watch, self._lengths, self._weight)
+        self._loop = Loop(role, self._script, self._sample_norms, self._checkpoints, self._resumed_batches)
+        self._sizes = LoaderSizes(role, self._loop, self._lengths, self._weight)
         is_served = self._layout == "model-parallel"
         joint_models = self._generators if is_served else role.models
         joint_optimizers = () if self._is_alone else joint_models.optimizers
@@ -150,7 +137,6 @@ class AttachedGan:
                 f"attach: rank 0 has a loader in epoch {self._loop.epoch}, but has begun this run without "
                 f"one; pass None in every epoch, or main_has_data=True to attach{self._rescue_generator()}"
             )
-        self._watch.close()
         self._take_role(self._builder.add_main_site(self._role))
 
     def _open_loader(self, loader: Iterable[object] | None) -> int | None:
@@ -187,7 +173,6 @@ class AttachedGan:
     @property
     def epoch(self) -> int:
         """The number of loops over `batches` that have ended; a resumed script starts with this epoch."""
-        self._must_read_epoch = False
         return self._loop.epoch
 
     @property
@@ -196,7 +181,6 @@ class AttachedGan:
 
         It is equal at all ranks, also after a resume or a return. An extra step repeats the last number.
         """
-        self._must_read_epoch = False  # the script may count steps instead
         return self._progress.step
 
     def randn(self, *size: int | Sequence[int], **options: Any) -> Tensor:
@@ -490,8 +474,6 @@ class AttachedGan:
             loader = ()
         elif length == 0 and not (may_serve and isinstance(loader, (list, tuple))):
             self._sizes.name_empty_loader()
-        if self._must_read_epoch:
-            warn_about_repeated_epochs(self.epoch)
         self._role.use_sampler(sampler)
         if self._board is not None:
             self._board.pass_epoch(self._loop.next_epoch)
@@ -649,15 +631,8 @@ class AttachedGan:
         self._close(failed=error is not None and not is_clean_exit)
 
     def _close_at_exit(self) -> None:
-        """Closes the GAN when the interpreter exits, and explains a crash due to a lack of data."""
+        """Closes the GAN when the interpreter exits."""
         error = getattr(sys, "last_value", None)  # which an uncaught exception sets
-        if isinstance(error, _EMPTY_LOOP_ERRORS) and self._progress.epoch > 0 and not self.has_data:
-            LOG.error(
-                f"dance.gan: rank {self.rank} has no data, so it skips the body of the loop over gan.batches "
-                "and lacks the variables that are set there. Print losses inside that loop or under `if "
-                "gan.has_data:`, and draw samples under `if gan.is_main:` from noise that is made "
-                "outside of the loop"
-            )
         try:
             self._close(failed=error is not None)
         except PeerError as failure:
@@ -679,7 +654,6 @@ class AttachedGan:
         try:
             self._loop.close(failed=failed)
         finally:
-            self._watch.close()
             self._sample_norms.remove()
             self._role.close(failed=failed or self._loop.in_epoch)
             self._losses.close()  # after the last updates of a pipeline

@@ -12,7 +12,6 @@ from torch.utils.data import DistributedSampler, RandomSampler, WeightedRandomSa
 
 from dance.gan.attached.base.role import Notices, Role
 from dance.gan.attached.batches import LoaderLengths
-from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.loop import Loop
 from dance.gan.common.trees import find_tensors
 
@@ -20,12 +19,9 @@ from dance.gan.common.trees import find_tensors
 class LoaderSizes:
     """``weight`` is the argument of `attach`."""
 
-    def __init__(
-        self, role: Role, loop: Loop, watch: ScriptWatch, lengths: LoaderLengths | None, weight: float | str
-    ) -> None:
+    def __init__(self, role: Role, loop: Loop, lengths: LoaderLengths | None, weight: float | str) -> None:
         self._role = role
         self._loop = loop
-        self._watch = watch
         self._lengths = lengths
         self._weight = weight
         self._epoch_lengths: dict[tuple[int, int | None], int] = {}  # by the epoch and the loader's length
@@ -47,7 +43,6 @@ class LoaderSizes:
 
         The result is cached for the current epoch.
         """
-        self._watch.knows_epoch_length = True  # no warning that a schedule may assume a shorter epoch
         if length is None:
             raise TypeError("attach: the epoch has no length, because the loader has none")
         if self._lengths is None:

@@ -17,9 +17,10 @@ from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.base.loaders import BatchCounts, BatchSource, EpochReader, Marker
 from dance.gan.attached.base.role import LOG, Position, Role
 from dance.gan.attached.continued_loader import ContinuedLoader
-from dance.gan.attached.diagnostics.habits import COUNT_STEPS
-from dance.gan.attached.diagnostics.watch import ScriptWatch
+from dance.gan.attached.diagnostics.habits import COUNT_STEPS, IdleEpochs
+from dance.gan.attached.diagnostics.stalls import CollectiveWatch
 from dance.gan.attached.saving.script_state import ScriptState
+from dance.gan.common.trees import find_tensors
 
 if TYPE_CHECKING:
     from dance.gan.attached.saving.checkpoints import Checkpoints
@@ -36,7 +37,6 @@ class Loop:
     def __init__(
         self,
         role: Role,
-        watch: ScriptWatch,
         script: ScriptState,
         sample_norms: SampleNorms,
         checkpoints: Checkpoints | None,
@@ -50,7 +50,8 @@ class Loop:
         self.batch_counts = BatchCounts() if checkpoints is None else checkpoints.batch_counts
         self._role = role
         self._progress = role.progress
-        self._watch = watch
+        self._watch = CollectiveWatch(role)
+        self._idle_epochs = IdleEpochs()
         self._sample_norms = sample_norms
         self._script = script
         self._checkpoints = checkpoints
@@ -120,7 +121,7 @@ class Loop:
         remaining_batches = max(1, length - self._resumed_batches) if length else 0
         self._resumed_batches = 0
         if not self._role.is_behind_run:  # a rank that is behind skips epochs on purpose
-            self._watch.idle_epochs.check(self._progress.step)  # raises after many epochs without a step
+            self._idle_epochs.check(self._progress.step)  # raises after many epochs without a step
         first_step = self._progress.step
         try:
             until_step = self._role.begin_epoch(remaining_batches, weight)
@@ -136,7 +137,7 @@ class Loop:
             self.in_epoch = True
             if length and self._role.has_joined:  # the epoch may have begun without this rank
                 self._first_step = min(self._first_step, until_step - length)
-            self._watch.begin_epoch(length, until_step - self._first_step)
+            self._watch.start()
         return until_step
 
     def _explain_skipping(self) -> None:
@@ -202,7 +203,10 @@ class Loop:
         if self._role.guard is not None:
             self._role.guard.set_batch(batch)
         self._script.begin_batch()
-        self._watch.enter_body(batch)
+        self._watch.enter_body()
+        tensor = next(find_tensors(batch), None)
+        if tensor is not None and tensor.dim() > 0:
+            self._role.sectors.shapes.batch_size = len(tensor)
 
     def _leave_body(self) -> None:
         """Records that the script has finished with its batch."""
@@ -268,6 +272,7 @@ class Loop:
             if not is_unfinished:
                 self._save_script_state()
         finally:
+            self._watch.stop()
             if self._checkpoints is not None:
                 self._checkpoints.close()
 

@@ -331,6 +331,4 @@ def test_what_would_resume_wrongly_is_named(tmp_path):
     gan = attach(*(networks := make_counters()), checkpoints=tmp_path)
     with pytest.raises(ValueError, match="got a list"):
         gan.register_for_checkpointing(schedulers=[LinearLR(networks[2])])
-    with pytest.warns(UserWarning, match="gan.epoch"):
-        list(gan.batches([]))
     gan.close()

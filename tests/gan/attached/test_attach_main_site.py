@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import logging
 import logging.handlers
-import warnings
 from copy import deepcopy
 from functools import partial
 
@@ -136,22 +135,6 @@ def validate_after_epoch(rank, layout, main_has_data):
     return lengths, outputs[-1]
 
 
-def schedule_warnings(rank, asks_length):
-    g, d, g_sgd, d_sgd = make_networks()
-    gan = attach(g, d, g_sgd, d_sgd, layout="data-parallel")
-    loader = range(2 if rank == 1 else 4)
-    schedule = torch.optim.lr_scheduler.LinearLR(
-        g_sgd, 1, 0, len(gan.batches(loader) if asks_length else loader)
-    )
-    with warnings.catch_warnings(record=True) as warned:
-        warnings.simplefilter("always")
-        for _ in gan.batches(loader):
-            g_sgd.step()
-            schedule.step()
-    gan.close()
-    return sum("len(gan.batches(loader))" in str(warning.message) for warning in warned)
-
-
 def sectors_with_prefetched_noise(rank):
     """The generator returns its noise, so the samples show the sector."""
     g = nn.Linear(1, 1, bias=False)
@@ -186,8 +169,6 @@ def run_scripts(rank, _):
         results[script.__name__] = script(rank)
     for form in FORMS:
         results[form] = validate_after_epoch(rank, *form)
-    for asks_length in (False, True):
-        results["schedule", asks_length] = schedule_warnings(rank, asks_length)
     results["preview"] = preview_before_barrier(rank)
     return results
 
@@ -246,11 +227,6 @@ def test_ranks_know_the_length_of_the_epoch_and_validate_before_a_collective(for
     lengths, outputs = zip(*results_of(form), strict=True)
     assert lengths == ([4, 4], [4], [4, 4])
     assert all(torch.equal(output, outputs[0]) for output in outputs)
-
-
-def test_a_small_site_is_warned_of_a_schedule_over_its_loader():
-    assert results_of(("schedule", False)) == [0, 1, 0]
-    assert results_of(("schedule", True)) == [0, 0, 0]
 
 
 def collective_without_rank_0(rank, layout):

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import io
 import logging
-import subprocess
-import sys
 import warnings
 from copy import deepcopy
 from functools import partial
 from itertools import count, islice
-from pathlib import Path
 
 import pytest
 import simulated_gpu
 import torch
 import torch.distributed as dist
 from own_gans import BATCH, SCRIPTS, adams, d_loss, descend, mlp, seeded
-from processes import HANGS_S, run_once, run_ranks
+from processes import run_once, run_ranks
 from simulated_ranks import on_gpu
 from torch import nn
 
@@ -411,20 +408,3 @@ def test_on_simulated_gpus_with_nccl_as_the_default_backend():
     for outputs in run_ranks(partial(on_gpu, on_a_gpu), 3):
         for each in outputs:
             assert (each - 1).abs().max() < 0.3  # from about 1 at the start
-
-
-def test_rank_0_says_why_it_lacks_a_variable_of_the_loop(tmp_path):
-    example = Path(__file__).parents[3] / "examples" / "points_sites.py"
-    script = example.read_text().replace("gan.batches(loader)", "gan.batches(loader if gan.rank else None)")
-    (tmp_path / "train.py").write_text(script + "print(fake.mean())")
-    command = [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node=2",
-        "train.py",
-    ]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANGS_S, check=False)
-    assert "NameError" in done.stderr
-    assert "rank 0 has no data, so it skips the body of the loop" in done.stderr

@@ -224,9 +224,6 @@ class Role:
         """
         return is_done
 
-    def notice_batch(self, samples: Tensor | None) -> None:
-        """Takes the first floating-point tensor of the batch that the script is about to train on."""
-
     def average_gradients(self, optimizer: Optimizer) -> None:
         """Gives one of the optimizers the mean gradient of all sites, if the method has such a mean."""
 

@@ -1,4 +1,4 @@
-"""Warnings and refusals for habits of training scripts that would go wrong in silence over sites.
+"""Refusals of habits of training scripts that would go wrong in silence over sites.
 
 Calls of the generator travel to rank 0 in the model parallel layout. A rank without data gets no batches, so
 it never runs the body of the script's training loop.
@@ -7,7 +7,6 @@ it never runs the body of the script's training loop.
 from __future__ import annotations
 
 import time
-import warnings
 from typing import NoReturn
 
 from torch.optim import Optimizer
@@ -72,23 +71,6 @@ def refuse_third_optimizer(optimizer: Optimizer, *, is_served: bool) -> NoReturn
     raise RuntimeError(
         f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters nobody "
         f"shares. Pass attach lists of networks and of their optimizers{remedy}"
-    )
-
-
-def warn_about_schedule(loader_length: int, epoch_length: int) -> None:
-    warnings.warn(
-        f"attach: the learning rate changes within an epoch, which has {epoch_length} steps, while this "
-        f"site's loader has {loader_length}. If the schedule uses len(loader), use len(gan.batches(loader))",
-        stacklevel=6,
-    )
-
-
-def warn_about_repeated_epochs(epoch: int) -> None:
-    warnings.warn(
-        f"attach: the run has resumed in epoch {epoch}, but the script has not read gan.epoch; loop over "
-        "range(gan.epoch, epochs), or it trains all its epochs once more. Under Lightning without ckpt_path, "
-        "subtract gan.epoch from trainer.fit_loop.max_epochs",
-        stacklevel=5,
     )
 
 

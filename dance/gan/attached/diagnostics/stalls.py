@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from dance.distributed.members import Group, interrupt, without_store_logging
 from dance.distributed.torch_internals import count_collectives, get_store
-from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG
+from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, Role
 from dance.gan.attached.cluster.private_world import BACKEND, find_script_group
 
 LIMIT_S = 15.0
@@ -45,44 +45,61 @@ class _Body:
 
 
 class CollectiveWatch:
-    """A thread at a rank with data that turns such a deadlock into an error with an explanation."""
+    """A thread at a rank with data that turns such a deadlock into an error with an explanation.
 
-    def __init__(self, *, main_has_data: bool, skips_steps: bool, is_pipelined: bool = False) -> None:
-        self._is_pipelined = is_pipelined
-        self._skips_steps = skips_steps
-        self._lacks_main = not main_has_data
+    It does nothing until `start`, and so nothing in a process that runs alone.
+    """
+
+    def __init__(self, role: Role) -> None:
+        self._role = role
         self._has_seen_collective = False
         self._body: _Body | None = None
         self._stop_event = threading.Event()
-        self._thread = threading.Thread(target=self._poll, name="dance-gan-collectives", daemon=True)
-        self._thread.start()
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Only the first call has an effect."""
+        if self._thread is None and type(self._role) is not Role:
+            self._thread = threading.Thread(target=self._poll, name="dance-gan-collectives", daemon=True)
+            self._thread.start()
+
+    @property
+    def _skips_steps(self) -> bool:
+        return self._role.skips_steps or self._role.may_be_excused
 
     def enter_body(self) -> None:
         """Starts to watch one execution of the body."""
         # Ending a group counts as an operation too, and in a pipeline that often happens during the body.
-        if self._skips_steps and self._has_seen_collective and not self._is_pipelined:
+        if self._skips_steps and self._has_seen_collective and self._role.choice.pipeline is None:
             raise RuntimeError(f"attach: the loop over gan.batches has a collective, but {_SKIPPED_BATCHES}")
-        self._body = _Body(find_script_group(), _count_operations())
+        if self._thread is not None:
+            self._body = _Body(find_script_group(), _count_operations())
 
     def leave_body(self) -> None:
         """Stops watching until the next batch."""
         if self._body is not None and self._body.has_used_group():
-            self._lacks_main = False  # the operations complete without rank 0, as send and recv do
             self._has_seen_collective = True
         self._body = None
 
     @contextmanager
     def announce_leaving(self) -> Iterator[None]:
         """Tells the other ranks that this one joins no collective of the script within a block."""
-        _publish_exit_count(str(_count_operations()))
+        self._publish_exit_count(str(_count_operations()))
         try:
             yield
         finally:
-            _publish_exit_count("")
+            self._publish_exit_count("")
+
+    def _publish_exit_count(self, text: str) -> None:
+        """Stores the count of operations at which this rank has left, or "" to withdraw it."""
+        if self._thread is not None:
+            with suppress(ValueError, RuntimeError), without_store_logging():
+                get_store(find_script_group()).set(_LEFT_KEY, text)
 
     def stop(self) -> None:
         self._stop_event.set()
-        self._thread.join(_STOP_S)
+        if self._thread is not None:
+            self._thread.join(_STOP_S)
 
     def _poll(self) -> None:
         """Looks for a deadlock whenever a body still runs `LIMIT_S` after it has begun a collective."""
@@ -98,7 +115,8 @@ class CollectiveWatch:
 
     def _interrupt_if_deadlocked(self) -> None:
         """Logs the cause and makes the pending collective fail, if some rank is known never to join it."""
-        if self._lacks_main:
+        # Earlier operations may have completed without rank 0, as send and recv do.
+        if not self._role.is_main_a_site and not self._has_seen_collective:
             cause = f"rank 0 has no data and never runs it. Move it after the loop, or {GIVE_MAIN_DATA}"
         elif self._skips_steps:
             cause = _SKIPPED_BATCHES
@@ -124,12 +142,6 @@ def _has_peer_left() -> bool:
         return False
     peer_count = store.get(_LEFT_KEY)
     return peer_count != b"" and int(peer_count) < _count_operations()
-
-
-def _publish_exit_count(text: str) -> None:
-    """Stores the count of operations at which this rank has left, or "" to withdraw it."""
-    with suppress(ValueError, RuntimeError), without_store_logging():
-        get_store(find_script_group()).set(_LEFT_KEY, text)
 
 
 def _count_operations() -> int:

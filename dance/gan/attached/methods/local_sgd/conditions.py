@@ -5,9 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from dance.base.patching import PatchSet
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.diagnostics.module_hooks import GlobalForwardHook
 from dance.gan.common.trees import find_leaves
 
 _MAX_NOISE_WIDTH = 1024
@@ -20,9 +18,8 @@ class ConditionWatch:
         self._generators = generators.modules
         self._last_inputs: list[Tensor] = []
         self._is_conditional = False
-        self._patches = PatchSet()
         # A hook on the generator itself would be copied and pickled with it.
-        GlobalForwardHook(self._patches, self._record_call)
+        self._hook = nn.modules.module.register_module_forward_hook(self._record_call, with_kwargs=True)
 
     def has_seen_conditions(self) -> bool:
         """Checks the last call. Once a call has had conditions, the answer stays True."""
@@ -32,7 +29,9 @@ class ConditionWatch:
     def close(self) -> None:
         self.has_seen_conditions()
         self._last_inputs = []
-        self._patches.undo()
+        self._hook.remove()
+        # torch's handle leaves this entry behind, and `torch.compile` would take it for a global hook.
+        nn.modules.module._global_forward_hooks_with_kwargs.pop(self._hook.id, None)
 
     def _record_call(self, module: nn.Module, args: object, kwargs: object, _output: object) -> None:
         if module in self._generators:

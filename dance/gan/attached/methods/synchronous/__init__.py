@@ -1,6 +1,7 @@
 """The method "synchronous", which is to a GAN what DDP is to one network.
 
 `site` averages the gradients, and `copied_objects` gives the schedulers to a site that joins.
+`comparisons` and `unseen_steps` refuse discriminators and steps for which that mean would be wrong.
 """
 
 from __future__ import annotations

@@ -25,9 +25,9 @@ from dance.gan.attached.base.rules import Method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.diagnostics import advice
-from dance.gan.attached.diagnostics.comparisons import ComparisonWatch
-from dance.gan.attached.diagnostics.unseen_steps import UnseenSteps
+from dance.gan.attached.methods.synchronous.comparisons import ComparisonCheck
 from dance.gan.attached.methods.synchronous.copied_objects import SharedModule, is_common_state
+from dance.gan.attached.methods.synchronous.unseen_steps import UnseenSteps
 from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
@@ -125,8 +125,7 @@ class SynchronousSite(Role):
         self._state.riders.append(self.norm)
         self._state.kept_equal = self.norm.tracked_layers
         probed_modules = () if "probe" in options.choice.without else discriminators.modules
-        self._comparisons = ComparisonWatch(probed_modules, self._is_first_site)
-        self._state.riders.append(self._comparisons)
+        self._comparisons = ComparisonCheck(probed_modules)
 
     def catch_up(self) -> None:
         """Copies the state of a run in progress while its sites train, before this one enters it."""
@@ -167,12 +166,6 @@ class SynchronousSite(Role):
     def _may_have_newer_modules(self) -> bool:
         """Returns whether the script may have updated a module here alone, under ``if gan.is_main:``."""
         return self._cluster.node == MAIN_RANK and self._has_trained
-
-    def _is_first_site(self) -> bool:
-        return self._cluster.node == min(self._lockstep.team.nodes)
-
-    def notice_batch(self, samples: Tensor | None) -> None:
-        self._comparisons.begin_step(samples)
 
     def average_gradients(self, optimizer: Optimizer) -> None:
         self._lockstep.average_now(self.models.optimizers.index(optimizer))
