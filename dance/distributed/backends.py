@@ -95,8 +95,9 @@ def _start_backend(
 
 
 def _connect_backend(mirror: Store, prefix: str, rank: int, world: int, timeout: timedelta) -> GlooBackend:
-    # The tunnel of a star answers handshakes on this machine.
-    is_lazy = world > _MAX_SERIAL_RANKS and can_overlap_handshakes() and not NETWORK.is_star
+    # The tunnel of a star answers handshakes on this machine, as do the relays of an emulated link.
+    is_relayed = NETWORK.is_star or NETWORK.make_backend is not None
+    is_lazy = world > _MAX_SERIAL_RANKS and can_overlap_handshakes() and not is_relayed
     mirror.set(f"{prefix}/is_lazy/{rank}", str(is_lazy))
     if is_lazy:
         lazy_prefix = f"{prefix}/lazy"
@@ -104,7 +105,8 @@ def _connect_backend(mirror: Store, prefix: str, rank: int, world: int, timeout:
         if all(mirror.get(f"{prefix}/is_lazy/{peer}") == b"True" for peer in range(world)):
             connect_lazy_backend(gloo)
             return GlooBackend(gloo=gloo, store=mirror, prefix=lazy_prefix)
-    gloo = dist.ProcessGroupGloo(PrefixStore(prefix, mirror), rank, world, timeout)
+    make_backend = NETWORK.make_backend or dist.ProcessGroupGloo
+    gloo = make_backend(PrefixStore(prefix, mirror), rank, world, timeout)
     return GlooBackend(gloo=gloo, store=mirror, prefix=prefix)
 
 

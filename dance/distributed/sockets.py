@@ -6,10 +6,16 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Protocol
+from datetime import timedelta
+from typing import TYPE_CHECKING, Protocol
 
 from dance.base.tcp.connection import Address, is_loopback, tcp_sockets, turn_on_keepalive
 from dance.base.tcp.meter import PathEstimate
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroupGloo
+
+    from dance.distributed.torch_internals import Store
 
 
 class Dialer(Protocol):
@@ -35,11 +41,14 @@ class Network:
     ``is_star``: all traffic between machines is relayed by the machine of rank 0, so that others cannot reach
     each other directly. ``tunnel_path`` then returns what the tunnel has measured, for a group of ranks,
     and ``make_tunnel_dialer`` opens connections through it.
+
+    ``make_backend`` stands in for the constructor of gloo while this process has an emulated link.
     """
 
     is_star: bool = False
     tunnel_path: Callable[[Sequence[int] | None], PathEstimate | None] | None = None
     make_tunnel_dialer: Callable[[], Dialer] | None = None
+    make_backend: Callable[[Store, int, int, timedelta], ProcessGroupGloo] | None = None
 
 
 NETWORK = Network()

@@ -259,18 +259,41 @@ def gloo_listeners(group: dist.ProcessGroup) -> set[Address]:
             keys = [f"{prefix}/{device}/{rank}" for rank in range(group.size())]
             if not store.check(keys):
                 break
-            listeners.update(map(_parse_listener, store.multi_get(keys)))
+            listeners.update(map(parse_listener, store.multi_get(keys)))
     return listeners
 
 
-def _parse_listener(record: bytes) -> Address:
+def read_host_name(record: bytes) -> str:
     """gloo's record begins with a host name and a struct sockaddr, each after its length in 8 bytes."""
+    return record[8 : _find_sockaddr(record) - 8].decode(errors="replace")
+
+
+def _find_sockaddr(record: bytes) -> int:
     (name_nbytes,) = struct.unpack_from("Q", record)
-    sockaddr = record[16 + name_nbytes :]
+    return 16 + int(name_nbytes)
+
+
+def parse_listener(record: bytes) -> Address:
+    """Returns the address at which the rank of gloo's ``record`` listens."""
+    sockaddr = record[_find_sockaddr(record) :]
     (family,) = struct.unpack_from("H", sockaddr)
     (port,) = struct.unpack_from("!H", sockaddr, 2)
     host = sockaddr[4:8] if family == socket.AF_INET else sockaddr[8:24]
     return normalize_address(socket.inet_ntop(family, host), port)
+
+
+def replace_listener(record: bytes, address: Address) -> bytes:
+    """Returns gloo's ``record`` with another IPv4 address."""
+    host, port = address
+    sockaddr = struct.pack("H", socket.AF_INET) + struct.pack("!H", port) + socket.inet_aton(host)
+    start = _find_sockaddr(record)
+    return record[:start] + sockaddr + record[start + len(sockaddr) :]
+
+
+def rank_listener(address: Address) -> tuple[bytes, int]:
+    """Returns a key that sorts IPv4 addresses as gloo does, which compares their fields as stored."""
+    host, port = address
+    return socket.inet_aton(host), socket.htons(port)
 
 
 def intercept_new_groups(around: Callable[..., Any]) -> None:

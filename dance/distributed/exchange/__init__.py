@@ -10,6 +10,7 @@ The ``kind`` of a message names its purpose. One process may simulate several no
 
     message, process_group, simulated   the interface `Exchange`, and its two implementations
     channels, frames, endpoint          byte messages of any length over gloo
+    emulated                            a modelled link under the real connections of gloo
     traffic, probes                     the counts of bytes, and the timing of some messages
 """
 
@@ -28,11 +29,17 @@ with needed_by(__name__):
 
 # `gan.attach` needs only `Channels`.
 if TYPE_CHECKING:
+    from dance.distributed.exchange.emulated import EmulatedLink as EmulatedLink
     from dance.distributed.exchange.process_group import ProcessGroupExchange
     from dance.distributed.exchange.simulated import SimulatedExchange
 else:
     __getattr__, __dir__ = offer_lazily(
-        __name__, {"process_group": ["ProcessGroupExchange"], "simulated": ["SimulatedExchange"]}
+        __name__,
+        {
+            "emulated": ["EmulatedLink"],
+            "process_group": ["ProcessGroupExchange"],
+            "simulated": ["SimulatedExchange"],
+        },
     )
 
 __all__ = [

@@ -18,6 +18,7 @@ a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
     batches, loader_sizes, continued_loader   an epoch's iterator, its length, and the data of skipped steps
     launchers, stages, state                  connecting the ranks, attaching again, and a script's own saves
     generator_losses, step_watch              the generator's own losses, and what precedes any optimizer step
+    history                                   the bytes, rate and bits of each step
     untrained_discriminator, rescue           a refused save at a rank 0 without data, and its generator
 
 Each folder imports only those below it:
@@ -61,6 +62,7 @@ from dance.gan.attached.cluster.groups import runs_alone
 from dance.gan.attached.cluster.notes import open_notes
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.launchers import connect_from_environment
+from dance.gan.attached.links.emulation import LinksSetting
 from dance.gan.attached.methods import MethodName, make_spec
 from dance.gan.scores.at_sites.board import Board
 
@@ -77,6 +79,7 @@ def attach(
     pipeline: int | Literal["auto"] | None = None,
     layout: Layout | None = None,
     codec: Setting = "auto",
+    links: LinksSetting | None = None,
     every: int | None = None,
     weight: float | Literal["data"] = 1.0,
     noise_only: bool = False,
@@ -121,6 +124,10 @@ def attach(
             "input", "sample", "image", "feedback", "discriminator" and "model", without that limit.
             The mean of the discriminators is never coarser than "eden:bits=3".
             "synchronous" takes one codec for its gradients, which may also be "lowrank" or "lowrank:bits=1".
+        links: Emulates each rank's access link, for experiments on one machine: "10mbit,5ms" (rate, delay),
+            "10mbit/50mbit" (up, down), "steps:10,0.5@30s" or another text of `dance.bandwidth.parse_links`,
+            a trace's file, or a `dance.bandwidth.Trace`. A trace begins when `attach` returns, and repeats.
+            All messages of the method pass over it, and dance has to measure it.
         every: The batches between two rounds of gossip, or of plain averaging in the data parallel layout.
             By default dance chooses the method and its interval, to suit the networks and their noise.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.
@@ -246,7 +253,7 @@ def attach(
         arguments.check_optimizers_take_hooks(generators + discriminators)
         arguments.check_scripted_generator(choice, generators)
 
-    builder = RoleBuilder(spec, generators, discriminators, options, members)
+    builder = RoleBuilder(spec, generators, discriminators, options, members, links)
     with builder.leave_on_error(), arguments.name_tensors_in_errors(generators, discriminators):
         if checkpoints is not None:
             builder.load_checkpoint(checkpoints)

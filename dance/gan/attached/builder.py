@@ -25,6 +25,7 @@ from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
 from dance.gan.attached.cluster.groups import Cluster, get_rank, runs_alone
 from dance.gan.attached.cluster.start import RankSetup, Start, Status, agree_on_start
 from dance.gan.attached.diagnostics.advice import log_replicas
+from dance.gan.attached.links.emulation import LinksSetting, emulate_link
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.attached.untrained_discriminator import allow_saving
@@ -46,6 +47,7 @@ class RoleBuilder:
         discriminators: ModelSet,
         options: Options,
         members: Members | None,
+        links: LinksSetting | None,
     ) -> None:
         self.is_alone = runs_alone(members)
         self.rank = MAIN_RANK if self.is_alone else get_rank(members)
@@ -61,6 +63,7 @@ class RoleBuilder:
         self._discriminator_backup: ModelState | None = None
         self.spec = spec
         self._progress = Progress()
+        self.link = None if links is None or self.is_alone else emulate_link(links, self.rank, members)
         self._cluster = None if self.is_alone else Cluster(members, self._settings, options, self._progress)
         self.attendance = None if self._cluster is None else self._cluster.attendance
 
@@ -72,6 +75,8 @@ class RoleBuilder:
         except BaseException:
             if self._cluster is not None and self._cluster.recovery is not None:
                 self._cluster.close(finished=False)
+            if self.link is not None:
+                self.link.close(drains=True)  # the peers may need the last message to raise the same error
             raise
 
     def load_checkpoint(self, folder: str | os.PathLike[str]) -> None:

@@ -34,6 +34,7 @@ from dance.gan.attached.cluster.private_world import find_script_group
 from dance.gan.attached.diagnostics.habits import refuse_idle_loop, refuse_main_in_body
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
+from dance.gan.attached.history import History
 from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.rescue import Rescue
@@ -95,6 +96,9 @@ class AttachedGan:
         self._has_trained_here = False
         self._sample_norms = SampleNorms(self._discriminators.modules)
         self._take_role(role)
+        self._history = History(role)
+        if builder.link is not None:
+            builder.link.restart_trace(self._history.start_s)
         g_optimizer = self._generators.optimizers[0] if self._layout == "model-parallel" else None
         self._losses = GeneratorLosses(lambda: self._role.generator_step, g_optimizer)
         self._dinov2 = Dinov2Features(role.models.device)
@@ -123,6 +127,7 @@ class AttachedGan:
 
     def _before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         self._steps.before_step(optimizer, args, kwargs)
+        self._history.record_if_due()  # rank 0 steps its optimizer even if it runs no loop
 
     def _rescue_generator(self) -> str:
         has_unsaved_work = self.rank == MAIN_RANK and self._progress.step > 0 and self._checkpoints is None
@@ -138,6 +143,7 @@ class AttachedGan:
                 f"one; pass None in every epoch, or main_has_data=True to attach{self._rescue_generator()}"
             )
         self._take_role(self._builder.add_main_site(self._role))
+        self._history.role = self._role
 
     def _open_loader(self, loader: Iterable[object] | None) -> int | None:
         """Returns the length of ``loader``, if it has one."""
@@ -585,6 +591,7 @@ class AttachedGan:
         if "generator" in state["role"]:  # which only the state of a site has
             self._become_site()
         restore_state(cast(GanState, state), self._role, self._loop)
+        self._history.restart()
 
     def _ensure_between_epochs(self, name: str) -> None:
         """Completes an epoch that the script has left, or refuses the method ``name`` inside the loop."""
@@ -617,6 +624,18 @@ class AttachedGan:
             **self._role.stats(),
             **link_stats(find_script_group()),
         }
+
+    @property
+    def history(self) -> list[dict[str, float]]:
+        """This rank's steps since `attach`, as rows for ``pandas.DataFrame``. The last is the present one.
+
+        A row has ``step``, the ``seconds`` and the sent ``bytes`` since `attach`, ``mbps`` (the estimated
+        rate of the link; NaN until it is measured) and ``bits`` (that were sent since the last row, for each
+        32 without compression). Where they apply it also has ``lag``, and the bits per value of each kind of
+        tensor, such as ``image_bits``. Long runs keep at most 4,096 evenly spaced rows. Checkpoints have no
+        history: a resumed run continues ``step``, and counts seconds and bytes from 0.
+        """
+        return self._history.read()
 
     def _compute_step_shares(self) -> dict[int, float]:
         role = self._role
@@ -655,7 +674,10 @@ class AttachedGan:
             self._loop.close(failed=failed)
         finally:
             self._sample_norms.remove()
+            self._history.close()
             self._role.close(failed=failed or self._loop.in_epoch)
             self._losses.close()  # after the last updates of a pipeline
+            if self._builder.link is not None:
+                self._builder.link.close(drains=not failed)
         if self._steps.report is not None:
             self._steps.report.log_total()

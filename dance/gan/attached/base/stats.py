@@ -33,7 +33,9 @@ class _CommonStats(TypedDict):
 class RankStats(_CommonStats, total=False):
     """The counters of all layouts, and those that only one layout has."""
 
+    mbps: float | None  # the estimated rate of this rank's link
     # The model parallel layout:
+    bits: dict[str, float]  # per value, for each kind of tensor; the mean over the links
     bytes_received: int
     messages_sent: int
     links: dict[int, LinkStats]

@@ -22,8 +22,11 @@ from dance.distributed.freeing import free_in_background
 from dance.distributed.members import Group, Members, agree_on_interface
 from dance.distributed.meters import add_carrier
 from dance.distributed.recovery import AbortError, Replica, Roster
+from dance.distributed.settings_check import check_same
+from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import (
     PrefixStore,
+    Store,
     batch_address_reads,
     default_group,
     get_store,
@@ -129,11 +132,16 @@ class Cluster:
         """Whether the others have ended the run without this rank."""
         return self.recovery is not None and self.recovery.has_missed_end
 
-    def form_fixed_group(self) -> Group:
-        """Connects all ranks of a run without members."""
+    def form_fixed_group(self, settings: Mapping[str, object]) -> Group:
+        """Connects all ranks of a run without members. Raises ValueError if they differ in ``settings``."""
         check_min_nodes(self._options, dist.get_world_size())
         nodes = tuple(range(dist.get_world_size()))
         message_group = new_gloo_group()
+        is_emulated = NETWORK.make_backend is not None
+        check_same("attach", {**settings, "links": "emulated" if is_emulated else "None"}, message_group)
+        if is_emulated:
+            destroy_group(message_group)
+            message_group = _connect_group(get_store(_require_script_group()))
         add_carrier(default_group(), message_group, nodes)
         self._fixed_group = Group(
             generation=0, nodes=nodes, process_group=_require_script_group(), second_group=message_group
@@ -244,16 +252,21 @@ def new_gloo_group() -> dist.ProcessGroup:
     """Returns a gloo group of all ranks, on the interface that leads to the others. Every rank calls it."""
     world = default_group()
     if isinstance(world, MembersWorld):  # that of an earlier `attach`, which is still open
-        store = get_store(world.require_carrier())
-        name = f"dance/gan/{store.add(f'dance/gan/groups/{world.rank()}', 1)}"
-        timeout = dist.default_pg_timeout
-        return lifetime.make_group(
-            store, name, range(world.size()), world.rank(), connect_s=timeout.total_seconds(), timeout=timeout
-        )
+        return _connect_group(get_store(world.require_carrier()))
     if not is_invited():
         agree_on_interface(get_store(), dist.get_rank(), dist.get_world_size())
     group: dist.ProcessGroup = dist.new_group(backend="gloo")
     return group
+
+
+def _connect_group(store: Store) -> dist.ProcessGroup:
+    """Returns a gloo group of all ranks whose connections dance has made itself."""
+    world = default_group()
+    name = f"dance/gan/{store.add(f'dance/gan/groups/{world.rank()}', 1)}"
+    timeout = dist.default_pg_timeout
+    return lifetime.make_group(
+        store, name, range(world.size()), world.rank(), connect_s=timeout.total_seconds(), timeout=timeout
+    )
 
 
 def destroy_group(group: dist.ProcessGroup) -> None:

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from dance.distributed.members import Group
 from dance.distributed.recovery import transfer
-from dance.distributed.settings_check import GroupGather, check_same, gather_settings
+from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.errors import PeerError
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
@@ -101,8 +101,7 @@ def agree_on_start(setup: RankSetup, status: Status, settings: Mapping[str, obje
     """
     cluster = setup.cluster
     if cluster.recovery is None:
-        group = cluster.form_fixed_group()
-        check_same("attach", settings, group.message_group)  # no rank can continue without the others
+        group = cluster.form_fixed_group(settings)
         return _compare_checkpoints(setup, group, status, settings)
     while True:
         roster = cluster.recovery.enter()

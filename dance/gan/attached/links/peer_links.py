@@ -16,7 +16,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from statistics import median
+from statistics import fmean, median
 from typing import cast
 
 import torch
@@ -344,7 +344,15 @@ class Links:
                 codecs={kind: str(codec) for kind, codec in codecs.items()},
                 coding=dict(self.tallies[peer].by_kind),
             )
+        live_links = {peer: link for peer, link in links.items() if peer in nodes}
+        rates_mbps = {peer: link["mbps"] for peer, link in live_links.items() if link["mbps"]}
+        bits = defaultdict(list)
+        for link in live_links.values():
+            for kind, coding in link["coding"].items():
+                bits[kind].append(coding["bits_per_value"])
         return {
+            "mbps": rates_mbps.get(MAIN_RANK, max(rates_mbps.values(), default=None)),
+            "bits": {kind: fmean(values) for kind, values in bits.items()},
             "bytes_sent": traffic.sent_bytes,
             "bytes_received": traffic.received_bytes,
             "raw_bytes": traffic.raw_sent_bytes,

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.batch_norm import AllSitesNorm, NormState, find_layers_before_head
+from dance.distributed.meters import GroupLink
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import MAIN_RANK, Role
@@ -105,6 +106,7 @@ class SynchronousSite(Role):
         self._tail: Tail | None = None
         self._has_left = False  # the loop, by a break or an exception
         self._has_trained = has_trained
+        self._is_closed = False
 
         self._state = _CheckedState(
             _join_networks(generators, discriminators),
@@ -302,8 +304,10 @@ class SynchronousSite(Role):
             self.norm.load_state_dict(site_state["norm"])
 
     def stats(self) -> RankStats:
+        reading = None if self._is_closed else GroupLink(self._cluster.group.message_group).read()
         team = self._lockstep.team
         return RankStats(
+            mbps=None if reading is None else reading.rate_mbps,
             bytes_sent=team.traffic.bytes_sent,
             raw_bytes=team.traffic.raw_bytes,
             wait_s=team.traffic.wait_s,
@@ -313,6 +317,7 @@ class SynchronousSite(Role):
         )
 
     def close(self, *, failed: bool) -> None:
+        self._is_closed = True
         self._comparisons.close()
         self._lockstep.close()
         self.norm.remove()

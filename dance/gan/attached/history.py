@@ -1,0 +1,74 @@
+"""`History`: the rows of `AttachedGan.history`."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from dance.gan.attached.base.role import Role
+from dance.gan.attached.base.stats import RankStats
+
+MAX_ROWS = 4096
+_RAW_BITS = 32
+
+
+class History:
+    """Has a row for each step of ``role``. Whenever `MAX_ROWS` are reached, it keeps only every second."""
+
+    def __init__(self, role: Role) -> None:
+        self.role = role
+        self.start_s = time.monotonic()
+        self.restart()
+
+    def restart(self) -> None:
+        """Forgets the rows. A loaded state has another step, and may have other counters."""
+        self._rows: list[dict[str, float]] = []
+        self._stride = 1
+        self._first_step = self._last_step = self.role.progress.step
+        self._first_stats = self._last_stats = self.role.stats()
+        self._is_closed = False
+
+    def record_if_due(self) -> None:
+        if self.role.progress.step < self._last_step + self._stride:
+            return
+        if len(self._rows) >= MAX_ROWS:
+            del self._rows[::2]
+            self._stride *= 2
+        else:
+            self._record()
+
+    def read(self) -> list[dict[str, float]]:
+        """Returns copies of the rows, the last of which is of the present step."""
+        rows = [dict(row) for row in self._rows]
+        if self.role.progress.step > self._last_step and not self._is_closed:
+            rows.append(self._make_row(self.role.stats()))
+        return rows
+
+    def close(self) -> None:
+        """Records the last step, while the links still exist."""
+        if self.role.progress.step > self._last_step:
+            self._record()
+        self._is_closed = True
+
+    def _record(self) -> None:
+        stats = self.role.stats()
+        self._rows.append(self._make_row(stats))
+        self._last_step = self.role.progress.step
+        self._last_stats = stats
+
+    def _make_row(self, stats: RankStats) -> dict[str, float]:
+        nbytes = stats["bytes_sent"] - self._last_stats["bytes_sent"]
+        raw_nbytes = stats["raw_bytes"] - self._last_stats["raw_bytes"]
+        last_bits = self._rows[-1]["bits"] if self._rows else math.nan
+        row = {
+            "step": self.role.progress.step,
+            "seconds": time.monotonic() - self.start_s,
+            "bytes": stats["bytes_sent"] - self._first_stats["bytes_sent"],
+            "mbps": stats.get("mbps") or math.nan,
+            "bits": _RAW_BITS * nbytes / raw_nbytes if raw_nbytes > 0 else last_bits,
+        }
+        for kind, bits in stats.get("bits", {}).items():
+            row[f"{kind}_bits"] = bits
+        if "lag" in stats:
+            row["lag"] = stats["lag"]
+        return row
