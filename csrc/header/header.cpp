@@ -68,6 +68,22 @@ void check_lossless(const Header& header, const uint8_t* data) {
   }
 }
 
+// Refuses the header of a codec in Python if it has other parameters than `count`, the checksum of its name, or a
+// payload beyond the limit of dance/codecs/base.py. A payload has at least the byte that ends the options.
+void check_python(const Header& header) {
+  const CodecSpec& codec = header.codec;
+  if ((codec.block | codec.levels | codec.mode | codec.values | codec.scope) != 0 || codec.argument != 0) {
+    refuse_unknown("a codec in Python has no parameter but the checksum of its name");
+  }
+  if (header.numel > kMaxNumel || header.payload_size == 0 || header.payload_size > 8 * header.numel + 1024) {
+    refuse("a codec in Python: " + std::to_string(header.numel) + " elements cannot have a payload of " +
+           std::to_string(header.payload_size) + " bytes");
+  }
+}
+
+// Whether the payload of this codec follows from its parameters, and the codecs' kernels can check it.
+bool has_kernels(uint8_t id) { return id != kLosslessId && id != kPythonId; }
+
 }  // namespace
 
 void write_header(const Header& header, uint8_t out[kHeaderSize]) {
@@ -103,7 +119,7 @@ Header parse_header(const uint8_t* data, std::size_t size) {
                    std::to_string(kHeaderVersion));
   Header header;
   header.codec.id = data[kCodec];
-  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId && header.codec.id != rice::kId) {
+  if (has_kernels(header.codec.id) && !is_codec(header.codec.id) && header.codec.id != rice::kId) {
     refuse_unknown("codec " + std::to_string(header.codec.id) + " is unknown to this build");
   }
   if (data[kDtype] >= kNumDtypes) refuse_unknown("dtype " + std::to_string(data[kDtype]) + " is unknown");
@@ -126,6 +142,10 @@ Header parse_header(const uint8_t* data, std::size_t size) {
     check_lossless(header, data);
     return header;
   }
+  if (header.codec.id == kPythonId) {
+    check_python(header);
+    return header;
+  }
   uint64_t implied_size = 0;
   try {
     implied_size = payload_nbytes(header.codec, header.dtype, header.numel);  // checks the parameters, too
@@ -145,7 +165,7 @@ void check_payload(const Header& header, const uint8_t* payload, std::size_t siz
            std::to_string(size));
   }
   if (crc32c(payload, size) != header.payload_crc) refuse("the payload's checksum does not match its bytes");
-  if (header.codec.id != kLosslessId) check_received(header.codec, header.dtype, payload, size, header.numel);
+  if (has_kernels(header.codec.id)) check_received(header.codec, header.dtype, payload, size, header.numel);
 }
 
 }  // namespace dance

@@ -14,6 +14,8 @@ constexpr uint8_t kHeaderVersion = 1;
 // The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no
 // parameter.
 constexpr uint8_t kLosslessId = 17;
+// All codecs that users write in Python. The core checks only the size and the checksum of their payloads.
+constexpr uint8_t kPythonId = 255;
 
 struct Header {
   CodecSpec codec;
@@ -35,7 +37,7 @@ void write_header(const Header& header, uint8_t out[kHeaderSize]);
 Header parse_header(const uint8_t* data, std::size_t size);
 
 // Throws FrameError unless `payload`, aligned to 4 bytes, is what the header announced and encode could have made. The
-// content of a lossless payload is left to patches::check.
+// content of a lossless payload is left to patches::check, and that of a codec in Python to its decoder.
 void check_payload(const Header& header, const uint8_t* payload, std::size_t size);
 
 }  // namespace dance
