@@ -69,13 +69,14 @@ void check_lossless(const Header& header, const uint8_t* data) {
 }
 
 // Refuses the header of a codec in Python if it has other parameters than `count`, the checksum of its name, or a
-// payload beyond the limit of dance/codecs/base.py. A payload has at least the byte that ends the options.
+// payload beyond the limit of dance/codecs/base.py. Only an empty array has an empty payload.
 void check_python(const Header& header) {
   const CodecSpec& codec = header.codec;
   if ((codec.block | codec.levels | codec.mode | codec.values | codec.scope) != 0 || codec.argument != 0) {
     refuse_unknown("a codec in Python has no parameter but the checksum of its name");
   }
-  if (header.numel > kMaxNumel || header.payload_size == 0 || header.payload_size > 8 * header.numel + 1024) {
+  const bool is_emptiness_right = (header.payload_size == 0) == (header.numel == 0);
+  if (header.numel > kMaxNumel || !is_emptiness_right || header.payload_size > 8 * header.numel + 1024) {
     refuse("a codec in Python: " + std::to_string(header.numel) + " elements cannot have a payload of " +
            std::to_string(header.payload_size) + " bytes");
   }

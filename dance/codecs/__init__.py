@@ -80,9 +80,14 @@ def codec(text: Like) -> Codec:
     if isinstance(text, Codec):
         return text
     if not isinstance(text, str):
+        hint = ""
+        if isinstance(text, type):
+            hint = f"; pass an instance, {text.__name__}()"
+        elif callable(text):
+            hint = "; for a rule, define choose in a subclass of dance.policy.Policy"
         raise ValueError(
             "codec: expected a text such as 'int8:block=256' or a codec, "
-            f"got {type(text).__name__} {reprlib.repr(text)}"
+            f"got {type(text).__name__} {reprlib.repr(text)}{hint}"
         )
     return of_text(text)
 

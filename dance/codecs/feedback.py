@@ -47,7 +47,8 @@ class ErrorFeedback(HasRankState):
     """Error feedback with one residual per key, for messages that accumulate, such as gradients.
 
     Args:
-        codec_or_text: A codec with bounded residuals (`Codec.bounded`), or its string.
+        codec_or_text: A codec with bounded residuals (`Codec.bounded`), or its string. With "auto" or a
+            policy, collectives choose a codec for each call.
         momentum: Momentum correction for sparse codecs: u = momentum * u + x is accumulated instead of x. It
             replaces the optimizer's momentum, so train with plain SGD.
         masking: Also clear u where elements were sent. On CUDA this waits for the kernel.
@@ -68,7 +69,7 @@ class ErrorFeedback(HasRankState):
 
     def __init__(
         self,
-        codec_or_text: Like,
+        codec_or_text: Like | Any = "auto",
         *,
         momentum: float = 0.0,
         masking: bool = True,
@@ -77,8 +78,13 @@ class ErrorFeedback(HasRankState):
         residual_dtype: str = "float32",
         undo: bool = True,
     ) -> None:
-        self.codec = codec(codec_or_text)
-        if not self.codec.bounded:
+        is_chosen = codec_or_text == "auto" or hasattr(codec_or_text, "choose")
+        self.codec: Any = codec_or_text if is_chosen else codec(codec_or_text)
+        if is_chosen and (momentum or warmup):
+            raise ValueError(
+                f"ErrorFeedback: momentum and warmup need a sparse codec such as dgc, got {codec_or_text!r}"
+            )
+        if not is_chosen and not self.codec.bounded:
             raise ValueError(
                 f"ErrorFeedback: the residuals of {self.codec} have no bound; choose a codec with a "
                 "contraction such as int8, sign or topk, or more levels or smaller blocks"
@@ -112,8 +118,8 @@ class ErrorFeedback(HasRankState):
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(convert_pickle(state))
 
-    def codec_of(self, key: str | None = "") -> Codec:
-        """Returns the codec of the next encode of ``key``: `codec`, or one of the warm-up."""
+    def codec_of(self, key: str | None = "") -> Any:
+        """Returns the codec or policy of the next encode of ``key``: `codec`, or one of the warm-up."""
         if not self._warmup:
             return self.codec
         stage = self._steps.get(key, 0) // self._warmup_steps
@@ -158,6 +164,11 @@ class ErrorFeedback(HasRankState):
             _check_library(key, residual, x, kind)
             _check_shape(key, residual, x.shape)
         step_codec = self.codec_of(key)
+        if not isinstance(step_codec, Codec):
+            raise ValueError(
+                f"ErrorFeedback: only collectives can choose a codec by {step_codec!r}; to call encode, name "
+                "one, as in ErrorFeedback('int8')"
+            )
         step = self._steps.get(key, 0)
         if seed is None:
             seed = _derive_step_seed(key, step) if step_codec.stochastic else 0
@@ -372,7 +383,7 @@ class ErrorFeedback(HasRankState):
         state = FeedbackState(
             _copy_arrays(self._residuals, copy), _copy_arrays(self._velocities, copy), self._steps
         )
-        snapshot = state.to_snapshot(str(self.codec))
+        snapshot = state.to_snapshot(str(self.codec) if isinstance(self.codec, Codec) else "auto")
         snapshot["owed"] = tuple(snapshot["residuals"])  # to detect residuals that were lost while saving
         return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
 

@@ -59,7 +59,8 @@ class FeedbackState:
         for name in ("codec", "residuals"):
             if name not in snapshot:
                 raise refused(f"it lacks {name!r}; pass what state_dict gave")
-        to_codec(snapshot["codec"])  # raises if it is invalid
+        if snapshot["codec"] != "auto":
+            to_codec(snapshot["codec"])  # raises if it is invalid
         residuals = _load_arrays(snapshot, "residual", dtype)
         velocities = _load_arrays(snapshot, "velocity", dtype)
         if velocities and not has_momentum:

@@ -63,6 +63,7 @@ from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, may_be_late
 from dance.pace.report import Pace
 from dance.policy import Auto, Policy
+from dance.policy.per_layer import for_tensor
 
 
 class CompressionState(HasRankState):
@@ -227,10 +228,9 @@ class CompressionState(HasRankState):
         """Returns the codec or policy of a parameter that is not sent as factors."""
         sends_factors = isinstance(self.codec, (PowerSGD, LowRankCodec))
         default: Codec | Policy = UNCOMPRESSED if sends_factors else self.codec
-        if hasattr(default, "for_tensor"):
-            default, has_rule = default.for_tensor(name)
-            if has_rule:  # the rules of a `PerLayer` policy come first
-                return default
+        default, has_rule = for_tensor(default, name)
+        if has_rule:  # the rules of a `PerLayer` policy come first
+            return default
         if name in self.fine_names:
             default = refine(self.codec if sends_factors else default)
         return self._rules.choose(name, ndim, default)

@@ -96,8 +96,8 @@ class GroupState:
         self.residuals_in_use: dict[Work, tuple[ErrorFeedback, Sequence[str | None]]] = {}
         self.repeats: dict[Hashable, Any] = {}  # the decisions of earlier calls, for the module `repeats`
         self.auto: dict[bool, Any] = {}  # the policy of codec="auto", without and with feedback
-        # For each policy, the `Agreement` through which the ranks share its measurements.
-        self.agreements: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+        # By the id of each policy, the `Agreement` through which the ranks share its measurements.
+        self.agreements: dict[int, Any] = {}
 
     @property
     def wire(self) -> Wire:

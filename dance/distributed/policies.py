@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -25,6 +25,8 @@ from dance.distributed.timeouts import describe_failure
 from dance.errors import PeerError
 from dance.plan import plan
 from dance.policy import Auto, Outcome, Policy, Send
+from dance.policy.base import ask as ask_policy
+from dance.policy.estimator import Estimator, make_estimator
 from dance.policy.per_layer import for_tensor
 
 _EARLY_CALLS = 3  # whose measurements reach the policy without delay
@@ -36,9 +38,11 @@ _SLOW_FACTOR = 2.0
 
 def resolve(policy: str | Policy, key: str, state: GroupState, *, feedback: bool) -> Codec | Policy:
     """Returns the policy that ``policy`` names or is, or the codec that its rules have for ``key``."""
-    if not isinstance(policy, str):
+    if isinstance(policy, Policy):
         codec_or_policy, _ = for_tensor(policy, key)
         return codec_or_policy
+    if not isinstance(policy, str):
+        raise ValueError(f"codec: expected an instance of a subclass of dance.policy.Policy, got {policy!r}")
     if policy.strip() != "auto":
         raise ValueError(
             f"codec {policy!r}: did you mean 'auto'? It takes no options as a text; with options pass a "
@@ -104,24 +108,22 @@ def _choose_codec(
     policy: Policy, bundle: Bundle, request: Request, state: GroupState, num_shares: int
 ) -> Choice:
     """Describes the transfer of ``bundle`` to ``policy``, and returns the codec that it chooses."""
-    if policy not in state.agreements:
-        state.agreements[policy] = Agreement(policy)
-    call_number = state.agreements[policy].begin()
-    send = _describe_send(bundle, request, state, num_shares, call_number)
-    codec = policy.choose(send)
-    request.check_codec(codec)
-    return Choice(policy, send, codec, state.path())
+    send = _describe_send(bundle, request, state, num_shares)
+    if id(policy) not in state.agreements:  # a user's policy need not be hashable
+        state.agreements[id(policy)] = Agreement(policy, send)
+    choice = state.agreements[id(policy)].choose(send)
+    choice.path = state.path()
+    request.check_codec(choice.codec)
+    return choice
 
 
-def _describe_send(
-    bundle: Bundle, request: Request, state: GroupState, num_shares: int, call_number: int
-) -> Send:
+def _describe_send(bundle: Bundle, request: Request, state: GroupState, num_shares: int) -> Send:
     # The choice must be the same at all ranks, so it assumes the device on which all of them can encode.
     backend = state.choose_backend(request.first_tensor.device)
     return Send(
         kind=request.collective,
         target=bundle.keys[0] or "",  # the key of an unnamed tensor is None
-        round=call_number,
+        round=0,  # `Agreement.choose` counts
         numel=math.ceil(bundle.numel / num_shares),
         world=state.world,
         dtype=format_dtype(request.first_tensor.dtype),
@@ -148,12 +150,12 @@ def _compute_byte_shares(
 
 @dataclass
 class Choice:
-    """The ``codec`` that ``policy`` chose for ``send``, which causes ``share`` of the call's cost."""
+    """The ``codec`` that a policy chose for ``send``, which causes ``share`` of the call's cost."""
 
-    policy: Policy
+    agreement: Agreement
     send: Send
     codec: Codec
-    path: PathEstimate | None  # the kernel's measurements of the TCP connections
+    path: PathEstimate | None = None  # the kernel's measurements of the TCP connections
     share: float = 1.0
 
     def report(self, stats: CallStats) -> None:
@@ -167,12 +169,12 @@ class Choice:
                 wire_s=None if stats.wire_s is None else self.share * stats.wire_s,
                 path=self.path,
             )
-            self.policy.observe(self.send, self.codec, outcome)
+            self.agreement.observe(self.send, self.codec, outcome)
 
     def sync_policy_stats(self, group: dist.ProcessGroup, state: GroupState) -> None:
         """Starts the all-reduce of the policy's measurements, if it is due."""
         over_gloo = state.has_gloo and self.send.device == "cpu"
-        if state.agreements[self.policy].share(group, state.device, over_gloo=over_gloo):
+        if self.agreement.share(group, state.device, over_gloo=over_gloo):
             state.totals.count_agreement()
 
 
@@ -184,8 +186,8 @@ class RepeatedChoice:
 
     def __init__(self, policy: Auto, request: Request, state: GroupState) -> None:
         self._policy = policy
-        self._agreement: Agreement = state.agreements[policy]
-        self._send = _describe_send(request.inputs[0], request, state, num_shares=1, call_number=0)
+        self._agreement: Agreement = state.agreements[id(policy)]
+        self._send = _describe_send(request.inputs[0], request, state, num_shares=1)
         self._measured_s = math.inf
         self._num_slow_calls = 0
         self.must_measure = True
@@ -193,9 +195,9 @@ class RepeatedChoice:
 
     def choose(self) -> Choice:
         send = self._send.with_round(self._agreement.begin())
-        codec = self._policy.choose(send)
+        codec = ask_policy(self._policy, send)
         self.must_measure = self._policy.shares(send.round) or self._num_slow_calls >= _SLOW_CALLS
-        return Choice(self._policy, send, codec, path=None)
+        return Choice(self._agreement, send, codec)
 
     def report(self, choice: Choice, stats: CallStats) -> None:
         """Keeps the cost of a call for the next exchange of measurements."""
@@ -235,18 +237,31 @@ class Agreement:
     9 to 16 calls later, in batches. A lost peer shows here first: `begin` and `share` raise PeerError.
     """
 
-    def __init__(self, policy: Policy) -> None:
-        self._policy = policy
+    def __init__(self, policy: Policy, first_send: Send) -> None:
+        self.policy = policy
+        self.estimator = make_estimator(policy, first_send)
         self._pending: deque[_PendingExchange] = deque()
         self._calls = 0
-        self._round = 0
         self.unreported: list[tuple[Choice, CallStats]] = []
         """Repeated calls since the last exchange. Reporting them together is several times faster."""
 
+    def choose(self, send: Send) -> Choice:
+        """Asks the policy about its next call, which it sees with its number and the agreed link."""
+        number = self.begin()
+        link = None if self.estimator is None else self.estimator.link_estimate()
+        send = replace(send, round=number, links=() if link is None else (link,))
+        codec = ask_policy(self.policy, send)
+        if isinstance(self.estimator, Estimator):
+            self.estimator.follow(send, codec)
+        return Choice(self, send, codec)
+
+    def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
+        self.policy.observe(send, codec, outcome)
+        if isinstance(self.estimator, Estimator):
+            self.estimator.observe(send, codec, outcome)
+
     def begin(self) -> int:
-        """Passes due measurements to the policy; returns the number of this call, based on the policy's own
-        ``round`` if it has one, so that a resumed run keeps counting.
-        """
+        """Passes on the measurements that are due; returns this call's number, counted across resumes."""
         self._calls += 1
         due_exchanges = []
         while self._pending and self._pending[0].due_call <= self._calls:
@@ -255,22 +270,22 @@ class Agreement:
             exchange.wait()
         for exchange in due_exchanges:
             rows = exchange.measurements.wait().numpy()
-            self._policy.agree(rows.max(axis=0))
-        self._round = getattr(self._policy, "round", self._round) + 1
-        return self._round
+            assert self.estimator is not None
+            self.estimator.agree(rows.max(axis=0))
+        return self.policy.round + 1
 
     def share(self, group: dist.ProcessGroup, device: torch.device, *, over_gloo: bool) -> bool:
         """Starts sharing this rank's measurements if the policy asks for it; returns whether it did.
 
         Only calls ``over_gloo`` show their deliveries to the meters.
         """
-        if not self._policy.shares(self._round):
+        estimator = self.estimator
+        if estimator is None or not estimator.shares(self.policy.round):
             return False
         if self.unreported:
             self._report_repeated_calls(get_state(group).path())
-        if isinstance(self._policy, Policy):  # any object with its other methods may serve as one
-            self._policy.observe_link(GroupLink(group).read() if over_gloo else None)
-        host_measurements = np.array(self._policy.figures(), dtype=np.float64)
+        estimator.observe_link(GroupLink(group).read() if over_gloo else None)
+        host_measurements = np.array(estimator.figures(), dtype=np.float64)
         measurements = upload(torch.from_numpy(host_measurements), device)
         with _as_peer_error():
             work, rows = _start_exchange(measurements, group)

@@ -1,13 +1,16 @@
-"""Policies choose the codec of each send: fixed, replayed from a log, or from measurements of the link.
+"""Policies choose the codec of each send: fixed, replayed, from measurements, or by a rule of your own.
 
 For a point-to-point packet the sender decides, but the receiver measures the link. It may report a
 `LinkEstimate`, which a `Send` accepts in place of a meter (as in dance.gan.builtin.nodes.network). The
 sender's own meter of the reverse direction is valid only for symmetric links. For collectives, all ranks of a
-group make the same decision, from measurements that they have agreed on (`Policy`).
+group make the same decision, from measurements that they have agreed on: after a call for which a
+policy `shares`, its `figures` are reduced to their maximum over the ranks, and passed to `agree`. All methods
+but `observe` are called on one thread, in the same order at all ranks. dance calls `choose` through `ask`.
 
     base, candidates, log           the base class, the codecs that a send may use, and the log of times
     auto, fixed, table, per_layer   the policies
     consensus, model                what ranks agree on, and the predicted time of a collective
+    estimator                       the agreed link for a user's policy
     normal                          the errors and sizes of codecs on normal values
     migration                       the states of earlier releases
 

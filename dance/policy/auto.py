@@ -126,7 +126,7 @@ class Auto(ConsensusPolicy):
             f"max_error={self.candidates.max_error}; {self.round} collectives{link_text})"
         )
 
-    def _decide(self, send: Send) -> Codec:
+    def choose(self, send: Send) -> Codec:
         """Returns the codec for ``send``; a collective's is selected anew only after new measurements.
 
         `_record_choice` of the base class decides whether the ranks exchange measurements after the call.

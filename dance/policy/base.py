@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth import LinkEstimate, LinkInfo, LinkMeter
 from dance.bandwidth.reading import Reading
+from dance.base.read_text import add_error_context
 from dance.base.tcp.meter import PathEstimate
 from dance.base.write_text import format_seconds
-from dance.codecs import Codec
+from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeed
 from dance.plan import COLLECTIVES, Plan, plan
@@ -21,6 +23,7 @@ from dance.policy.migration import convert_policy
 from dance.policy.normal import size_share
 
 Figures: TypeAlias = "npt.NDArray[np.float64]"
+P = TypeVar("P", bound="Policy")
 
 # The reason reported for a send that `is_alone`, which is not compressed.
 ALONE = "one rank sends nothing; say how many there are: Send(..., world=4)"
@@ -33,11 +36,11 @@ class Send:
     """A packet or collective that needs a codec.
 
     Args:
-        kind: What a packet carries ("gossip", "image"), or the collective's name ("all_reduce").
-        round: The round of a packet, or the number of a collective, counted from 1 and across resumes.
+        kind: What a packet carries ("image", "feedback"), or the collective's name ("all_reduce").
+        round: The step of a packet, or the number of a collective, counted from 1 and across resumes.
         numel: Number of elements, of ``dtype``.
         target: The receiver of a packet, if decisions differ by receiver, or the key of a collective.
-        links: The links that a packet takes; the slowest counts.
+        links: The links that it takes; `link` is the estimate of the slowest.
         budget_s: Seconds that it may take.
         world: Ranks of a collective.
         feedback: Whether it has error feedback.
@@ -76,6 +79,17 @@ class Send:
         send = object.__new__(Send)
         vars(send).update(vars(self), round=number)
         return send
+
+    @property
+    def link(self) -> LinkEstimate | None:
+        """The estimate of the slowest link; None until all are measured."""
+        return min(estimate_links(self), key=lambda estimate: estimate.rate_mbps, default=None)
+
+    @property
+    def rate_mbps(self) -> float:
+        """The rate of `link` in Mbit/s. It is 0 until measured, so a rule begins as on a slow link."""
+        link = self.link
+        return 0.0 if link is None else link.rate_mbps
 
     @property
     def is_collective(self) -> bool:
@@ -179,11 +193,11 @@ def estimate_links(send: Send) -> list[LinkEstimate]:
 
 
 def link_cost(send: Send, codec: Codec, speed: CodecSpeed = NO_TIME) -> Cost | None:
-    """Returns the cost of a packet on its slowest link, None if one of its links is not measured yet."""
+    """Returns the cost of a send on its slowest link, None if one of its links is not measured yet."""
     estimates = estimate_links(send)
     if not estimates:
         return None
-    wire_s = max(estimate.predict_s(packet_nbytes(codec, send)) for estimate in estimates)
+    wire_s = max(estimate.predict_s(sent_nbytes(codec, send)) for estimate in estimates)
     encode_s = speed.encode_s * send.numel
     decode_s = speed.decode_s * send.numel
     return Cost(encode_s=encode_s, wire_s=wire_s, decode_s=decode_s, total_s=encode_s + wire_s + decode_s)
@@ -279,85 +293,95 @@ class Decision:
 
 
 class Policy:
-    """Chooses a codec for each send. This base class logs decisions and learns nothing.
+    """Chooses the codec of each send. To write a rule of your own, derive from it and define `choose`.
 
-    `log` holds changes: the first decision for a kind and target, and each later switch of codec. `explain`
-    previews the decision of `choose`, without side effects.
+    Pass an instance in place of a codec, to collectives, DDP, FSDP2, local SGD or `dance.gan.attach`.
 
-    All ranks of a group must choose the same codec, so an adaptive policy uses only shared measurements:
-    after a call for which `shares` is True (at all ranks), the `figures` (measurements) of all ranks are
-    reduced to their elementwise maximum, which is passed to `agree` before the next `choose`. All methods but
-    `observe` are called on one thread, in the same order at all ranks.
+    Attributes:
+        log: The first decision for each kind and target, and each later change of its codec.
+        round: The number of the last collective. It is saved, so that a resumed run continues the count.
+
+    Example:
+        >>> class Rule(dance.policy.Policy):
+        ...     def choose(self, send):
+        ...         return "sign" if send.round > 100 and send.rate_mbps < 5 else "int8"
     """
 
     log: list[Decision]
+    round: int
+    _latest: dict[tuple[str, str], Codec]  # the codec in use, by kind and target
 
-    def __init__(self) -> None:
-        self.log = []
-        self.round = 0
-        """Number of the last collective; saved, so that a resumed run continues the count."""
-        self._latest: dict[tuple[str, str], Codec] = {}  # the codec in use, by kind and target
+    def __new__(cls: type[P], *args: Any, **kwargs: Any) -> P:
+        if (args or kwargs) and cls.__init__ is object.__init__:
+            raise TypeError(f"{cls.__name__}() takes no arguments")
+        policy = super().__new__(cls)
+        vars(policy).update(log=[], round=0, _latest={})  # here, so that no `__init__` has to call ours
+        return policy
 
-    def _decide(self, send: Send) -> Codec:
-        """Returns the codec for ``send``; subclasses implement it, and `choose` does the logging."""
-        raise NotImplementedError
+    def choose(self, send: Send) -> Like:
+        """Returns the codec for ``send``, or its text.
 
-    def _cost(self, send: Send, codec: Codec) -> Cost | None:
-        """Returns the predicted cost that is logged with a decision."""
-        return link_cost(send, codec)
-
-    def choose(self, send: Send) -> Codec:
-        """Returns the codec for ``send`` and logs the decision if it is a change."""
-        codec = self._decide(send)
-        if send.is_collective:
-            self.round = send.round
-        previous_codec = self._latest.get((send.kind, send.target))
-        if previous_codec is not codec and previous_codec != codec:  # the first test is the faster one
-            cost = self._cost(send, codec)
-            self._latest[send.kind, send.target] = codec
-            self.log.append(
-                Decision(
-                    kind=send.kind,
-                    target=send.target,
-                    round=send.round,
-                    codec=str(codec),
-                    num_bytes=sent_nbytes(codec, send),
-                    predicted_s=None if cost is None else cost.total_s,
-                    budget_s=send.budget_s,
-                )
-            )
-        return codec
+        In a collective all ranks get the same `Send`, with the estimate of the link that they have agreed on.
+        They must return the same codec, so do not decide by the rank, a clock or chance.
+        """
+        raise NotImplementedError(
+            f"{type(self).__name__}: implement choose(self, send), which returns a codec"
+        )
 
     def explain(self, send: Send) -> Explanation:
-        """Returns what `choose` would choose for ``send`` now, with the cost of every candidate."""
-        raise NotImplementedError
-
-    def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
-        """Returns the codec or policy of the tensor ``target``, and whether a `PerLayer` rule matched."""
-        return self, False
+        """Returns what a built-in policy would choose for ``send`` now, with the cost of every candidate."""
+        raise NotImplementedError(f"{type(self).__name__} has no candidates to explain; read its log instead")
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
-        """Learns from a call's measurements at this rank; may be called on any thread."""
+        """Receives a collective's times, on any thread. They differ by rank, so do not choose by them."""
 
     def observe_link(self, reading: Reading | None) -> None:
-        """Receives this rank's reading of `dance.distributed.links`, before each call of `figures`."""
-
-    def shares(self, call: int) -> bool:
-        """Returns whether ranks exchange measurements after ``call``, the latest one passed to `choose`."""
-        return False
-
-    def figures(self) -> Figures:
-        """Returns this rank's measurements: finite float64, of the same length at all ranks."""
-        return np.zeros(0)
-
-    def agree(self, figures: Figures) -> None:
-        """Learns from the elementwise maximum of the `figures` of all ranks."""
+        """Receives the reading of the slowest link whenever the ranks of a collective have agreed on it."""
 
     def state_dict(self) -> dict[str, Any]:
         return {"log": [asdict(decision) for decision in self.log], "round": self.round}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         state = convert_policy(state)
-        self.log = [Decision(**entry) for entry in state["log"]]
-        self.round = int(state["round"])
-        self._latest = {(decision.kind, decision.target): to_codec(decision.codec) for decision in self.log}
+        log = [Decision(**entry) for entry in state["log"]]
+        latest = {(decision.kind, decision.target): to_codec(decision.codec) for decision in log}
+        vars(self).update(log=log, round=int(state["round"]), _latest=latest)
+
+    def _cost(self, send: Send, codec: Codec) -> Cost | None:
+        """Returns the predicted cost that is logged with a decision."""
+        return link_cost(send, codec)
+
+    def _for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
+        """Returns the codec or policy of the tensor ``target``, and whether a `PerLayer` rule matched."""
+        return self, False
+
+    def _get_inner(self, send: Send) -> Policy:
+        """Returns the policy that decides about ``send``: this one, unless it passes sends on."""
+        return self
+
+
+def ask(policy: Policy, send: Send) -> Codec:
+    """Returns the codec that ``policy`` chooses for ``send``; counts the round, and logs a change."""
+    codec = policy.choose(send)
+    if not isinstance(codec, Codec):
+        with add_error_context(f"{type(policy).__name__}.choose returned {reprlib.repr(codec)}: "):
+            codec = to_codec(codec)
+    policy = policy._get_inner(send)
+    if send.is_collective:
+        vars(policy)["round"] = send.round  # also of a frozen dataclass
+    previous_codec = policy._latest.get((send.kind, send.target))
+    if previous_codec is not codec and previous_codec != codec:  # the first test is the faster one
+        cost = policy._cost(send, codec)
+        policy._latest[send.kind, send.target] = codec
+        policy.log.append(
+            Decision(
+                kind=send.kind,
+                target=send.target,
+                round=send.round,
+                codec=str(codec),
+                num_bytes=sent_nbytes(codec, send),
+                predicted_s=None if cost is None else cost.total_s,
+                budget_s=send.budget_s,
+            )
+        )
+    return codec

@@ -24,13 +24,12 @@ class Fixed(Policy):
     """
 
     def __init__(self, codec: Like) -> None:
-        super().__init__()
         self.codec = to_codec(codec)
 
     def __repr__(self) -> str:
         return f"Fixed({str(self.codec)!r})"
 
-    def _decide(self, send: Send) -> Codec:
+    def choose(self, send: Send) -> Codec:
         return self.codec
 
     def explain(self, send: Send) -> Explanation:
@@ -52,7 +51,6 @@ class Schedule(Policy):
     """
 
     def __init__(self, decisions: Iterable[Decision]) -> None:
-        super().__init__()
         self._codecs: dict[tuple[str, str], list[tuple[int, Codec]]] = {}
         for decision in sorted(decisions, key=lambda decision: decision.round):
             entries = self._codecs.setdefault((decision.kind, decision.target), [])
@@ -78,7 +76,7 @@ class Schedule(Policy):
             )
         return earlier_entries[-1]
 
-    def _decide(self, send: Send) -> Codec:
+    def choose(self, send: Send) -> Codec:
         _, codec = self._find_entry(send)
         return codec
 

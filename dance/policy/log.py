@@ -17,7 +17,7 @@ from dance.bandwidth.reading import Reading
 from dance.base.files import explain_write_errors, to_json_value
 from dance.base.snapshot import Copyable
 from dance.codecs import Codec
-from dance.policy.base import Decision, Explanation, Figures, Outcome, Policy, Send
+from dance.policy.base import Decision, Explanation, Outcome, Policy, Send, ask, sent_nbytes
 from dance.policy.per_layer import for_tensor
 
 _UNFINISHED_CALLS = 256  # most unfinished calls whose predictions are kept
@@ -61,7 +61,7 @@ class CallLog(Policy, Copyable):
         """Number of the policy's last collective."""
         return self.policy.round
 
-    def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
+    def _for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
         """Returns the codec or logging policy of a tensor, and whether a `PerLayer` rule matched."""
         codec_or_policy, has_rule = for_tensor(self.policy, target)
         return self._wrap(codec_or_policy), has_rule
@@ -76,18 +76,17 @@ class CallLog(Policy, Copyable):
             self._nested_logs[id(codec_or_policy)] = CallLog(codec_or_policy, self.path)
         return self._nested_logs[id(codec_or_policy)]
 
+    def _get_inner(self, send: Send) -> Policy:
+        return self.policy._get_inner(send)
+
     def choose(self, send: Send) -> Codec:
         """Returns the wrapped policy's codec, and keeps its prediction until the call is observed."""
-        explanation = self.policy.explain(send)
-        codec = self.policy.choose(send)
-        # The explanation has a row of predictions for each candidate. The policy may try another codec than
-        # the row ``chosen``, in order to measure it.
-        rows_by_codec = {row.codec: row for row in explanation.rows}
-        row = rows_by_codec.get(str(codec), explanation.chosen)
-        cost = {} if row.cost is None else asdict(row.cost)
+        codec = ask(self.policy, send)
+        predicted = self._get_inner(send)._cost(send, codec)
+        cost = {} if predicted is None else asdict(predicted)
         prediction = {
-            "num_bytes": row.num_bytes,
-            "predicted_s": row.predicted_s,
+            "num_bytes": sent_nbytes(codec, send),
+            "predicted_s": cost.get("total_s"),
             "predicted_encode_s": cost.get("encode_s"),
             "predicted_wire_s": cost.get("wire_s"),
             "predicted_decode_s": cost.get("decode_s"),
@@ -121,17 +120,6 @@ class CallLog(Policy, Copyable):
 
     def observe_link(self, reading: Reading | None) -> None:
         self.policy.observe_link(reading)
-
-    def shares(self, call: int) -> bool:
-        """Returns whether the ranks exchange their measurements (`figures`) after ``call``."""
-        return self.policy.shares(call)
-
-    def figures(self) -> Figures:
-        return self.policy.figures()
-
-    def agree(self, figures: Figures) -> None:
-        """Gives the policy the elementwise maximum of all ranks' measurements."""
-        self.policy.agree(figures)
 
     def state_dict(self) -> dict[str, Any]:
         return self.policy.state_dict()

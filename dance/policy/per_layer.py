@@ -6,11 +6,8 @@ from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
-import numpy as np
-
-from dance.bandwidth.reading import Reading
 from dance.codecs import Codec, Like
-from dance.policy.base import Decision, Explanation, Figures, Outcome, Policy, Send
+from dance.policy.base import Decision, Explanation, Policy, Send
 from dance.policy.fixed import Fixed
 
 
@@ -20,7 +17,7 @@ def for_tensor(codec_or_policy: Codec | Policy, target: str) -> tuple[Codec | Po
     That is ``codec_or_policy`` itself unless it is a policy with rules.
     """
     if isinstance(codec_or_policy, Policy):
-        return codec_or_policy.for_tensor(target)
+        return codec_or_policy._for_tensor(target)
     return codec_or_policy, False
 
 
@@ -45,17 +42,15 @@ class PerLayer(Policy):
     def __init__(self, rules: Mapping[str, Like | Policy], default: Like | Policy) -> None:
         self._rules = [(pattern, _as_policy(codec_or_policy)) for pattern, codec_or_policy in rules.items()]
         self._default = _as_policy(default)
-        self._latest_asked = self._default
         # One policy may serve several patterns.
         rule_policies = [policy for _, policy in self._rules]
-        self._policies = list(dict.fromkeys([*rule_policies, self._default]))
-        self._lengths = [0] * len(self._policies)  # of their measurements, in the last call of `figures`
+        self._policies = list({id(each): each for each in [*rule_policies, self._default]}.values())
 
     def __repr__(self) -> str:
         rules = ", ".join(f"{pattern!r}: {_format_policy(policy)}" for pattern, policy in self._rules)
         return f"PerLayer({{{rules}}}, {_format_policy(self._default)})"
 
-    def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
+    def _for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
         """Returns the innermost codec or policy of the tensor ``target``, and whether a rule matched."""
         rule = self._match_rule(target)
         outer_choice = _unwrap_fixed(self._default if rule is None else rule)
@@ -79,36 +74,14 @@ class PerLayer(Policy):
         policy = self._match_rule(send.target)
         return self._default if policy is None else policy
 
-    def choose(self, send: Send) -> Codec:
-        self._latest_asked = self._get_policy(send)
-        return self._latest_asked.choose(send)
+    def _get_inner(self, send: Send) -> Policy:
+        return self._get_policy(send)._get_inner(send)
+
+    def choose(self, send: Send) -> Like:
+        return self._get_policy(send).choose(send)
 
     def explain(self, send: Send) -> Explanation:
         return self._get_policy(send).explain(send)
-
-    def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
-        self._get_policy(send).observe(send, codec, outcome)
-
-    def observe_link(self, reading: Reading | None) -> None:
-        for policy in self._policies:
-            policy.observe_link(reading)
-
-    def shares(self, call: int) -> bool:
-        """Returns whether the policy that chose for ``call`` wants the ranks to exchange figures now."""
-        return self._latest_asked.shares(call)
-
-    def figures(self) -> Figures:
-        """Returns the concatenated measurements of all nested policies."""
-        figures = [policy.figures() for policy in self._policies]
-        self._lengths = [vector.size for vector in figures]
-        return np.concatenate(figures)
-
-    def agree(self, figures: Figures) -> None:
-        """Passes each nested policy its part of the reduced figures."""
-        boundaries = np.cumsum(self._lengths)[:-1]
-        parts = np.split(figures, boundaries)
-        for policy, part in zip(self._policies, parts, strict=True):
-            policy.agree(part)
 
     def state_dict(self) -> dict[str, Any]:
         return {"policies": [policy.state_dict() for policy in self._policies]}

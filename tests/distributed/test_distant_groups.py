@@ -112,7 +112,7 @@ def an_absent_peer_raises(rank: int, group: Any) -> None:
 def policies_get_the_largest_figures(rank: int, group: Any) -> None:
     agreed = []
 
-    class Sharing(dance.policy.Fixed):
+    class Sharing(dance.policy.Auto):
         def shares(self, call: int) -> bool:
             return True
 
@@ -122,7 +122,7 @@ def policies_get_the_largest_figures(rank: int, group: Any) -> None:
         def agree(self, figures: Any) -> None:
             agreed.append(figures.tolist())
 
-    policy = Sharing("int8")
+    policy = Sharing(["int8"])
     for _ in range(2):
         dd.all_reduce(torch.ones(30_000), group=group, codec=policy)
     assert agreed == [[group.size() - 1, 0]]

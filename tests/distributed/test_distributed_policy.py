@@ -18,16 +18,18 @@ import dance.distributed as dd
 from dance.distributed.call_stats import DirectCallTimer
 from dance.distributed.work import Work
 from dance.policy import Decision, Fixed, Outcome, Schedule, Send
+from dance.policy.consensus import ConsensusPolicy
 
 pytestmark = pytest.mark.processes
 
 
-class Ladder:
+class Ladder(ConsensusPolicy):
     """Takes the next codec when the agreed number of outcomes has grown by two."""
 
     codecs = ("int8", "none", "topk:ratio=0.1", "bf16")
 
     def __init__(self, rank: int) -> None:
+        super().__init__("ladder")
         self.rank = rank
         self.sends: list[Send] = []
         self.outcomes: list[tuple[Send, str, Outcome]] = []
@@ -121,10 +123,7 @@ def test_fixed_and_auto() -> None:
 
 
 class Forgetful(Fixed):
-    """Shares after every call, and cannot take in an outcome."""
-
-    def shares(self, call: int) -> bool:
-        return True
+    """Cannot take in an outcome."""
 
     def observe(self, send: Send, codec: Any, outcome: Outcome) -> None:
         raise RuntimeError(f"cannot observe call {send.round}")

@@ -13,7 +13,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -25,7 +24,7 @@ from dance.codecs import Uncompressed, coding
 from dance.distributed.gloo.messages import Arena, Outgoing, PacketSpec, get_layout
 from dance.distributed.group import get_state
 from dance.errors import FrameError, NonFiniteError, PeerError
-from dance.policy import Auto, Fixed
+from dance.policy import Auto
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -148,18 +147,15 @@ def test_every_collective_refuses_what_a_peer_should_not_send_and_goes_on() -> N
     run_ranks(_every_collective, 2)
 
 
-class Sharing(Fixed):
+class Sharing(Auto):
     """Shares figures after every call."""
 
     def shares(self, call: int) -> bool:
         return True
 
-    def figures(self) -> np.ndarray:
-        return np.zeros(1)
-
 
 def _absent(rank: int) -> None:
-    deciding, policy = impatient_group(3), Sharing("int8")
+    deciding, policy = impatient_group(3), Sharing(["int8"])
     dd.all_reduce(torch.ones(NUMEL), codec=policy, group=deciding)
     if rank == 0:
         for _ in range(3):  # the first one's figures do not get through either

@@ -17,8 +17,10 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.errors import DanceError
 from dance.gan.builtin.output.report import read_metrics
 from dance.policy import Auto, Fixed, PerLayer, Policy, Schedule, Send
+from dance.policy.base import ask
 from dance.policy.log import CallLog
 from dance.policy.normal import relative_error
+from dance.policy.per_layer import for_tensor
 
 NUMEL = 1_000_000
 CANDIDATES = ("none", "bf16", "int8:block=256", "sign:block=256", "topk:ratio=0.01")
@@ -43,7 +45,7 @@ def send(round_: int = 0, *rates: float, budget_s: float | None = 1.0, kind: str
 def test_auto_takes_the_least_lossy_that_is_in_time(rate_mbps: float, expected: str) -> None:
     # 1M elements: none 32 Mbit, bf16 16, int8 8.1, sign 1.1, top-1 % 0.64; budget 1 s.
     policy = Auto(CANDIDATES)
-    assert str(policy.choose(send(0, rate_mbps))) == expected
+    assert str(ask(policy, send(0, rate_mbps))) == expected
 
 
 @pytest.mark.parametrize("mbps", [2.0, 3.3, 5.0, 10.0])
@@ -66,14 +68,14 @@ def test_none_when_nothing_presses_and_smallest_when_nothing_is_known_or_fits() 
 
 def test_auto_goes_down_at_once_and_up_with_patience() -> None:
     policy = Auto(CANDIDATES, dwell_rounds=20, headroom=0.8)
-    assert str(policy.choose(send(0))) == "topk:ratio=0.01"  # unmeasured: the smallest
-    assert str(policy.choose(send(1, 100.0))) == "none"  # the first measurement counts at once
-    assert str(policy.choose(send(2, 20.0))) == "bf16"
-    assert str(policy.choose(send(3, 100.0))) == "bf16"
-    assert str(policy.choose(send(21, 100.0))) == "bf16"
-    assert str(policy.choose(send(22, 33.0))) == "bf16"  # none fits, but without room to spare
-    assert str(policy.choose(send(23, 100.0))) == "none"
-    assert str(policy.choose(send(24, 2.0))) == "sign:block=256"
+    assert str(ask(policy, send(0))) == "topk:ratio=0.01"  # unmeasured: the smallest
+    assert str(ask(policy, send(1, 100.0))) == "none"  # the first measurement counts at once
+    assert str(ask(policy, send(2, 20.0))) == "bf16"
+    assert str(ask(policy, send(3, 100.0))) == "bf16"
+    assert str(ask(policy, send(21, 100.0))) == "bf16"
+    assert str(ask(policy, send(22, 33.0))) == "bf16"  # none fits, but without room to spare
+    assert str(ask(policy, send(23, 100.0))) == "none"
+    assert str(ask(policy, send(24, 2.0))) == "sign:block=256"
 
 
 @pytest.mark.parametrize(
@@ -92,7 +94,7 @@ def test_noise_and_latency_do_not_confuse_it(
     policy = Auto(("none", "fp16", "int8", "sign"), budget_s=budget_s)
     late, names = 0, []
     for k in range(300):
-        chosen = policy.choose(Send(kind="gossip", round=k, numel=NUMEL, links=[link]))
+        chosen = ask(policy, Send(kind="gossip", round=k, numel=NUMEL, links=[link]))
         num_bytes = chosen.packet_nbytes(NUMEL)
         seconds = (latency_s + num_bytes * 8e-6 / mbps) * np.exp(noise * random.standard_normal())
         link.observe(num_bytes, seconds)
@@ -108,7 +110,7 @@ def test_a_codec_taken_in_vain_waits_longer_each_time() -> None:
     for k in range(500):
         # Fast whenever fp16 is in use, slow as soon as none is.
         held = policy.log[-1].codec if policy.log else "none"
-        chosen = policy.choose(send(k, 20.0 if held == "none" else 100.0, budget_s=None))
+        chosen = ask(policy, send(k, 20.0 if held == "none" else 100.0, budget_s=None))
         if chosen.name == "none" and held != "none":
             ups.append(k)
     waits = np.diff(ups).tolist()
@@ -118,8 +120,8 @@ def test_a_codec_taken_in_vain_waits_longer_each_time() -> None:
 
 def test_candidates_by_kind() -> None:
     policy = Auto({"image": ("none", "int8"), "": ("sign",)})
-    assert str(policy.choose(send(0, 1.0, kind="image"))) == "int8:block=256"
-    assert str(policy.choose(send(0, 1000.0, kind="gossip"))) == "sign:block=256"
+    assert str(ask(policy, send(0, 1.0, kind="image"))) == "int8:block=256"
+    assert str(ask(policy, send(0, 1000.0, kind="gossip"))) == "sign:block=256"
     with pytest.raises(ValueError, match="no candidates for kind 'gossip'; known kinds: image"):
         Auto({"image": ("none",)}).choose(send())
 
@@ -142,10 +144,10 @@ def test_explain_is_a_table_and_decides_nothing() -> None:
 def test_a_log_can_be_replayed() -> None:
     policy: Policy = Auto(CANDIDATES)
     rates = [None, 100.0, 20.0, 2.0, 2.0, 1000.0]
-    chosen = [policy.choose(send(k, *([] if rate is None else [rate]))) for k, rate in enumerate(rates)]
+    chosen = [ask(policy, send(k, *([] if rate is None else [rate]))) for k, rate in enumerate(rates)]
     replay = Schedule(policy.log)
-    assert [replay.choose(send(k)) for k in range(6)] == chosen
-    assert replay.choose(send(99)) == chosen[-1]
+    assert [ask(replay, send(k)) for k in range(6)] == chosen
+    assert ask(replay, send(99)) == chosen[-1]
     # A log holds changes only; a replay logs what it replays.
     assert [(decision.round, decision.codec) for decision in policy.log] == [
         (0, "topk:ratio=0.01"),
@@ -157,7 +159,7 @@ def test_a_log_can_be_replayed() -> None:
         (each.round, each.codec) for each in policy.log
     ]
     with pytest.raises(ValueError, match="no decision for 'image' up to round 3; known kinds: 'gossip'"):
-        replay.choose(send(3, kind="image"))
+        ask(replay, send(3, kind="image"))
 
 
 def test_a_log_of_several_links_is_replayed_link_by_link() -> None:
@@ -169,7 +171,7 @@ def test_a_log_of_several_links_is_replayed_link_by_link() -> None:
 
     for k in range(60):
         for target, rate in (("1", 1000.0), ("2", 20.0 if k < 30 else 500.0), ("3,4", 2.0)):
-            chosen[k, target] = policy.choose(to(target, k, rate))
+            chosen[k, target] = ask(policy, to(target, k, rate))
     assert [str(chosen[59, target]) for target in ("1", "2", "3,4")] == ["none", "none", "sign:block=256"]
     assert str(chosen[0, "2"]) == "bf16"
     assert len(policy.log) == 4
@@ -179,21 +181,21 @@ def test_a_log_of_several_links_is_replayed_link_by_link() -> None:
     assert again.state_dict() == policy.state_dict()
     replay = Schedule(again.log)
     for (k, target), taken in chosen.items():
-        assert replay.choose(to(target, k)) == taken
+        assert ask(replay, to(target, k)) == taken
     with pytest.raises(ValueError, match=r"no decision for 'gossip' to 5 up to round 0; .*'gossip' to 3,4"):
-        replay.choose(to("5", 0))
+        ask(replay, to("5", 0))
 
 
 def test_policy_memory_is_resumed() -> None:
     one, two = Auto(), Auto()
     for k, rate in enumerate((100.0, 2.0)):
-        one.choose(send(k, rate))
+        ask(one, send(k, rate))
     two.load_state_dict(one.state_dict())
     for k in range(2, 40):
-        assert one.choose(send(k, 100.0)) == two.choose(send(k, 100.0))
+        assert ask(one, send(k, 100.0)) == ask(two, send(k, 100.0))
     assert one.log == two.log
     fixed = Fixed("int8")
-    assert fixed.choose(send()) == codec("int8")
+    assert ask(fixed, send()) == codec("int8")
     assert len(fixed.explain(send()).rows) == 1
 
 
@@ -236,8 +238,8 @@ def test_a_log_of_calls_has_predicted_beside_measured(tmp_path: Path) -> None:
 
 def test_a_log_keeps_the_rules_for_names(tmp_path: Path) -> None:
     log = CallLog(PerLayer({"*.bias": "bf16"}, default=Auto()), tmp_path / "calls.jsonl")
-    assert log.for_tensor("conv.bias") == (codec("bf16"), True)
-    default, has_rule = log.for_tensor("conv.weight")
+    assert for_tensor(log, "conv.bias") == (codec("bf16"), True)
+    default, has_rule = for_tensor(log, "conv.weight")
     assert isinstance(default, CallLog)  # whose calls go to the same file
     assert not has_rule
 
@@ -267,7 +269,7 @@ def test_a_collective_without_a_world_is_told_to_be_of_one_rank() -> None:
         explanation = policy.explain(alone)
         assert [row.codec for row in explanation.rows] == ["none"]
         assert "one rank sends nothing; say how many there are: Send(..., world=4)" in str(explanation)
-        assert policy.choose(alone).name == "none"
+        assert ask(policy, alone).name == "none"
     assert "one rank" not in str(Auto().explain(replace(alone, world=2)))
     assert "one rank" not in str(Auto().explain(replace(alone, kind="gossip")))
 

@@ -13,7 +13,9 @@ from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeed
 from dance.policy import Auto, Fixed, Outcome, PerLayer, Policy, Send
+from dance.policy.base import ask
 from dance.policy.consensus import CallHistory
+from dance.policy.estimator import make_estimator
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -46,7 +48,6 @@ call = st.tuples(
 MAKERS = {
     "auto": Auto,
     "auto within a budget": lambda: Auto(budget_s=0.01),
-    "per layer": lambda: PerLayer({"*.bias": Auto(max_error=1.0), "c": "fp16"}, default=Auto()),
 }
 
 
@@ -63,7 +64,7 @@ def test_ranks_choose_alike_whatever_they_measure(maker: str, calls: Sequence[tu
                 policy.agree(pending[0][1])
             pending.pop(0)
         send = Send(kind="all_reduce", target=target, round=number, numel=numel, world=3, feedback=feedback)
-        codecs = [policy.choose(send) for policy in policies]
+        codecs = [ask(policy, send) for policy in policies]
         assert codecs == [codecs[0]] * 3
         assert {str(policy.explain(send)) for policy in policies}  # explaining changes nothing
         for rank, (total_s, encode_s, decode_s, wire_s) in enumerate(measured):
@@ -99,7 +100,7 @@ def test_ranks_with_other_arguments_are_told(other: object) -> None:
     policies = [Auto(), other()]  # type: ignore[operator]
     send = Send(kind="all_reduce", round=1, numel=1000, world=2)
     for policy in policies:
-        policy.choose(send)
+        ask(policy, send)
     agreed = np.max([policy.figures() for policy in policies], axis=0)
     for policy in policies:
         with pytest.raises(ValueError, match="ranks of this group have decided differently; give all"):
@@ -108,8 +109,8 @@ def test_ranks_with_other_arguments_are_told(other: object) -> None:
 
 def test_ranks_in_different_calls_are_told() -> None:
     policies = [Auto(), Auto()]
-    policies[0].choose(Send(kind="all_reduce", round=1, numel=1000, world=2))
-    policies[1].choose(Send(kind="all_reduce", round=1, numel=1001, world=2))
+    ask(policies[0], Send(kind="all_reduce", round=1, numel=1000, world=2))
+    ask(policies[1], Send(kind="all_reduce", round=1, numel=1001, world=2))
     agreed = np.max([policy.figures() for policy in policies], axis=0)
     with pytest.raises(ValueError, match="same calls in the same order"):
         policies[0].agree(agreed)
@@ -123,7 +124,7 @@ def test_a_late_rank_makes_nobody_slow(text: str) -> None:
     for number in range(1, 80):
         send = Send(kind="all_reduce", round=number, numel=1 << 18, world=2)
         for policy, waited_s in zip(policies, (0.05, 0.0), strict=True):
-            codec = policy.choose(send)
+            codec = ask(policy, send)
             direct = codec.name == "none"
             wire_s = 0.0016 if waited_s else 1e-5
             told = Outcome(
@@ -144,10 +145,7 @@ def test_a_late_rank_makes_nobody_slow(text: str) -> None:
 
 def test_policies_that_measure_nothing_share_nothing() -> None:
     for policy in (Fixed("int8"), PerLayer({"*.bias": "bf16"}, default="int8")):
-        policy.choose(Send(kind="all_reduce", round=1, numel=10, world=2))
-        assert not policy.shares(1)
-        assert policy.figures().size == 0
-        policy.agree(policy.figures())
+        assert make_estimator(policy, Send(kind="all_reduce", round=1, numel=10, world=2)) is None
 
 
 def test_too_many_candidates() -> None:
@@ -206,7 +204,7 @@ def test_ranks_may_name_candidates_in_another_order_of_kinds() -> None:
     lists = {"all_reduce": ["none", "int8"], "": ["none", "fp16"]}
     policies = [Auto(lists), Auto(dict(reversed(lists.items())))]
     send = Send(kind="all_reduce", round=1, numel=1 << 16, world=2)
-    assert len({policy.choose(send) for policy in policies}) == 1
+    assert len({ask(policy, send) for policy in policies}) == 1
     figures = np.max([policy.figures() for policy in policies], axis=0)
     for policy in policies:
         policy.agree(figures)

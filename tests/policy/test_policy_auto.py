@@ -18,6 +18,7 @@ from dance.bandwidth.trace import cellular, markov, walk
 from dance.codecs import Codec
 from dance.codecs.speed import CodecSpeed
 from dance.policy import Auto, Fixed, Outcome, Policy, Send
+from dance.policy.base import ask
 from dance.policy.candidates import MAX_GRADIENT_ERROR
 
 
@@ -242,7 +243,7 @@ def test_a_snapshot_of_version_0_2_opens() -> None:
     policy, again = Auto(dwell_rounds=1), Auto()
     for number, mbps in enumerate((1.0, 1e5, 1e5, 1e5)):
         links = [LinkEstimate(rate_mbps=mbps, latency_s=0.0)]
-        policy.choose(Send(kind="gossip", round=number, numel=1 << 20, links=links, budget_s=1.0))
+        ask(policy, Send(kind="gossip", round=number, numel=1 << 20, links=links, budget_s=1.0))
     state = policy.state_dict()
     old = json.loads(json.dumps(state).replace("switched_to_finer", "rose"))
     assert old["courses"][0][1]["rose"]
@@ -254,7 +255,7 @@ def drive_one(policy: Auto, world: World, rounds: range) -> list[Codec]:
     chosen = []
     for number in rounds:
         send = Send(kind="all_reduce", round=number, numel=1 << 20, world=2)
-        chosen.append(policy.choose(send))
+        chosen.append(ask(policy, send))
         policy.observe(send, chosen[-1], world.call(send, chosen[-1])[0])
         if policy.shares(number):
             policy.agree(policy.figures())
@@ -307,7 +308,7 @@ def test_late_outcomes_count_in_a_later_exchange() -> None:
     waiting: list[tuple[Send, Codec, Outcome]] = []
     for number in range(1, 30):
         send = Send(kind="all_reduce", round=number, numel=1 << 20, world=2)
-        codec = policy.choose(send)
+        codec = ask(policy, send)
         waiting.append((send, codec, world.call(send, codec)[0]))
         if len(waiting) > 4:  # four calls are under way
             policy.observe(*waiting.pop(0))

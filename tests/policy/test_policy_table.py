@@ -14,6 +14,8 @@ from policy_world import World, drive, steady, steps
 from dance import codec
 from dance.bandwidth import LinkMeter
 from dance.policy import Auto, Calibration, Fixed, PerLayer, Send, Table, read_calibration
+from dance.policy.base import ask
+from dance.policy.per_layer import for_tensor
 
 NUMELS, MBPS, DEVIATIONS = (1 << 16, 1 << 20), (10.0, 1000.0, 1e5), (0.0, 0.5)
 CODECS = tuple(codec(text) for text in ("none", "bf16", "int8"))
@@ -127,8 +129,8 @@ def test_a_table_serves_packets_to_peers() -> None:
 
     table = Table(bent())
     send = Send(kind="gossip", round=0, numel=1 << 20, links=[meter(1e5), meter(20.0)])
-    assert str(table.choose(send)) == "int8:block=256"
-    assert str(table.choose(replace(send, links=[meter(1e5)]))) == "none"
+    assert str(ask(table, send)) == "int8:block=256"
+    assert str(ask(table, replace(send, links=[meter(1e5)]))) == "none"
     assert str(Table(bent()).choose(replace(send, links=[LinkMeter()]))) == "int8:block=256"
     with pytest.raises(ValueError, match="calibrated for all_reduce over 4 ranks"):
         Table(calibration(world=4)).choose(send)
@@ -147,25 +149,25 @@ def test_a_table_explains_and_keeps_to_its_bound() -> None:
     expected = seconds(1 << 20, 100.0, min(link.deviation, DEVIATIONS[-1]))[1]
     assert explanation.chosen.predicted_s == pytest.approx(expected, rel=0.02)
     with pytest.raises(ValueError, match="asked for broadcast over 2; calibrate that"):
-        table.choose(replace(send, kind="broadcast"))
+        ask(table, replace(send, kind="broadcast"))
     state = json.loads(json.dumps(table.state_dict()))
     again = Table(calibration(), max_error=0.005)
     again.load_state_dict(state)
     assert again.state_dict() == table.state_dict()
-    assert again.choose(send) == table.choose(send)
+    assert ask(again, send) == ask(table, send)
 
 
 def test_per_layer_asks_the_first_pattern_that_matches() -> None:
     policy = PerLayer({"*.bias": "bf16", "head.*": "none", "head.weight": "int4"}, default="int8")
 
     def chosen(target: str) -> str:
-        return policy.choose(Send(kind="all_reduce", target=target, round=1, numel=1000, world=2)).name
+        return ask(policy, Send(kind="all_reduce", target=target, round=1, numel=1000, world=2)).name
 
     names = ("conv.bias", "head.weight", "head.bias", "conv.weight", "")
     assert [chosen(name) for name in names] == ["bf16", "none", "bf16", "int8", "int8"]
     assert sorted(decision.target for decision in policy.log) == sorted(names)
-    assert policy.for_tensor("conv.bias") == (codec("bf16"), True)
-    assert policy.for_tensor("conv.weight") == (codec("int8"), False)
+    assert for_tensor(policy, "conv.bias") == (codec("bf16"), True)
+    assert for_tensor(policy, "conv.weight") == (codec("int8"), False)
     assert policy.explain(Send(kind="all_reduce", target="x.bias", round=2, numel=9)).chosen.codec == "bf16"
 
 
@@ -183,7 +185,7 @@ def test_per_layer_policies_learn_each_from_their_own_calls() -> None:
 
 def test_per_layer_state() -> None:
     policy = PerLayer({"*.bias": Auto()}, default="int8")
-    policy.choose(Send(kind="all_reduce", target="a.bias", round=1, numel=1000, world=2))
+    ask(policy, Send(kind="all_reduce", target="a.bias", round=1, numel=1000, world=2))
     again = PerLayer({"*.bias": Auto()}, default="int8")
     again.load_state_dict(json.loads(json.dumps(policy.state_dict())))
     assert again.state_dict() == policy.state_dict()
@@ -202,17 +204,17 @@ def test_sizes_of_a_collective_do_not_hold_each_others_codec() -> None:
         policy.believe(rate_mbps=100.0)  # something new is known: what was settled is decided again
         numel = NUMELS[number % 2]
         send = Send(kind="all_reduce", target="w", round=number, numel=numel, world=2)
-        chosen.append(policy.choose(send).name)
+        chosen.append(ask(policy, send).name)
     assert chosen == ["int8", "none"] * 4
     again = Table(calibration(seconds=table))
     again.load_state_dict(json.loads(json.dumps(policy.state_dict())))
-    assert again.choose(send) == policy.choose(send)
+    assert ask(again, send) == ask(policy, send)
 
 
 def test_a_table_takes_none_for_one_rank() -> None:
     policy = Table(calibration())
     send = Send(kind="all_reduce", round=1, numel=1 << 20)
-    assert policy.choose(send).name == "none"
+    assert ask(policy, send).name == "none"
     assert [row.codec for row in policy.explain(send).rows] == ["none"]
 
 
@@ -220,13 +222,13 @@ def test_a_codec_that_needs_feedback_is_not_reused_without_it() -> None:
     table = Table(calibration(codecs=(codec("none"), codec("int8"), codec("int4"))))
     send = Send(kind="all_reduce", round=1, numel=1 << 20, world=2, feedback=True)
     table.believe(rate_mbps=10.0)
-    assert table.choose(send) == codec("int4")
-    assert table.choose(replace(send, round=2, feedback=False)) == codec("int8")
+    assert ask(table, send) == codec("int4")
+    assert ask(table, replace(send, round=2, feedback=False)) == codec("int8")
 
 
 def test_the_fastest_codec_is_explained_as_such_while_it_is_in_use() -> None:
     table = Table(calibration())
     table.believe(rate_mbps=10.0)
     send = Send(kind="all_reduce", round=1, numel=1 << 20, world=2)
-    table.choose(send)
+    ask(table, send)
     assert table.explain(send).reason.startswith("the least time")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import numpy as np
 
@@ -17,7 +18,9 @@ from dance.bandwidth.reading import read_slowest
 from dance.codecs import Codec
 from dance.codecs.speed import CodecSpeed
 from dance.policy import Outcome, Policy, Send
-from dance.policy.base import Figures, plan_of
+from dance.policy.base import Figures, ask, plan_of
+from dance.policy.estimator import make_estimator
+from dance.policy.per_layer import for_tensor
 
 # Seconds per element to encode and decode, similar to one core of 2026.
 SPEEDS = {
@@ -148,7 +151,7 @@ def drive(
     turns = [(sends, "")] if isinstance(sends, int) else list(sends)
     policies = [make() for _ in range(world.world)]
     done = Drive()
-    pending: dict[int, Figures] = {}  # by the call before which policies get them
+    pending: dict[int, tuple[list[Any], Figures]] = {}  # by the call before which estimators get them
     for number in range(1, calls + 1):
         numel, key = turns[(number - 1) % len(turns)]
         send = Send(
@@ -161,20 +164,23 @@ def drive(
             needs_size=not world.is_gloo,
         )
         if number in pending:
-            for policy in policies:
-                policy.agree(pending[number])
-        chosen = {policy.choose(send) for policy in policies}
+            receivers, figures = pending[number]
+            for estimator in receivers:
+                estimator.agree(figures)
+        chosen = {ask(policy, send) for policy in policies}
         assert len(chosen) == 1, f"ranks chose differently in call {number}: {chosen}"
         codec = chosen.pop()
         for policy, outcome in zip(policies, world.call(send, codec), strict=True):
-            policy.observe(send, codec, outcome)
-        shares = {policy.shares(number) for policy in policies}
+            asked, _ = for_tensor(policy, key)
+            (asked if isinstance(asked, Policy) else policy).observe(send, codec, outcome)
+        estimators = [make_estimator(policy, send) for policy in policies]
+        shares = {estimator is not None and estimator.shares(number) for estimator in estimators}
         assert len(shares) == 1
         if shares.pop():
-            for policy in policies:
-                policy.observe_link(read_slowest([world.meter], world.world - 1))
+            for estimator in estimators:
+                estimator.observe_link(read_slowest([world.meter], world.world - 1))
             due = number + (1 if number <= 3 else 2)
-            pending[due] = np.max([policy.figures() for policy in policies], axis=0)
+            pending[due] = estimators, np.max([estimator.figures() for estimator in estimators], axis=0)
             world.share(hidden=number > 3)
             done.shared_after.append(number)
         done.codecs.append(codec)

@@ -23,6 +23,7 @@ from torch.optim.swa_utils import AveragedModel
 import dance
 from dance.codecs import CODECS
 from dance.local_sgd import LocalSGD
+from dance.policy.per_layer import for_tensor
 
 pytestmark = pytest.mark.processes
 
@@ -163,7 +164,7 @@ def test_every_error_is_copied_and_made_of_its_message() -> None:
 def test_policies_are_copied_with_what_they_know() -> None:
     send = dance.policy.Send(kind="all_reduce", round=1, numel=1 << 20, world=4)
     policy = dance.policy.PerLayer({"*.bias": "bf16"}, dance.policy.Auto(max_error=0.01))
-    policy.for_tensor("")[0].believe(rate_mbps=100.0)
+    for_tensor(policy, "")[0].believe(rate_mbps=100.0)
     policy.explain(send)  # measures the codecs
     for way in WAYS:
         again = way(policy)

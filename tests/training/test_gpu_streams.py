@@ -108,7 +108,7 @@ def host_waits(rank: int, group: Any) -> None:
     """
 
     class Fickle(dance.policy.Fixed):
-        def _decide(self, send: Any) -> Any:
+        def choose(self, send: Any) -> Any:
             return dance.codec(("none", "int8", "none", "int4", "bf16")[send.round % 5])
 
     x = torch.ones(4, 60, device=GPU)

@@ -31,6 +31,7 @@ from dance.gan.builtin.config import POINT_NUMEL, RunConfig
 from dance.gan.builtin.config.image_blocks import codec_text
 from dance.gan.builtin.config.process import node_device
 from dance.policy import Auto, Send
+from dance.policy.base import ask
 
 Edge = tuple[int, int]  # (source, target)
 
@@ -215,7 +216,7 @@ class Network:
                 links=[self._estimate_link(source, target) for target in targets],
                 budget_s=self.budget_s * every,
             )
-            codec = self.policies[source].choose(send)
+            codec = ask(self.policies[source], send)
         self.last_codecs[source][kind] = str(codec)
         return codec
 
