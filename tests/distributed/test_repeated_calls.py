@@ -23,7 +23,7 @@ from dance.distributed.gloo.messages import Outgoing
 from dance.distributed.group import get_group_and_state
 from dance.distributed.pieces import copy_each
 from dance.errors import FrameError, NonFiniteError, PeerError
-from dance.policy import Auto, Policy
+from dance.policy import Auto, Fixed
 
 pytestmark = pytest.mark.processes
 NUMEL = 20000
@@ -37,7 +37,7 @@ def _results(rank: int, world: int) -> None:
     """The calls of such a policy are never remembered, and never sent whole."""
     for codec in ("int8", "int4:rounding=stochastic", "topk:ratio=0.1", "none"):
         short, long = _group(), _group()
-        other = codec if codec == "none" else _Always(codec)
+        other = codec if codec == "none" else Fixed(codec)
         for step in range(20):
             x = torch.randn(100, 200, generator=torch.Generator().manual_seed(world * step + rank))
             y, options = x.clone(), {"op": dist.ReduceOp.AVG, "seed": 3, "key": "w"}
@@ -166,15 +166,6 @@ def test_permuted_tensors_are_copied_like_torch_does(shape: tuple[int, ...], dty
         assert torch.equal(memory[..., 1], between)
 
 
-class _Always(Policy):
-    def __init__(self, codec: str) -> None:
-        super().__init__()
-        self._codec = dance.codec(codec)
-
-    def choose(self, send: Any) -> dance.Codec:
-        return self._codec
-
-
 def _mismatches(rank: int, world: int) -> None:
     def reduce(*sizes: int, codecs: tuple[str, ...] = ("int8", "bf16")) -> Callable[[Any], object]:
         if len(sizes) == 1:
@@ -297,7 +288,7 @@ def _mixed_paths(rank: int, world: int) -> None:
 
     for _ in range(3):  # only rank 0 is eager, because a policy's payloads wait
         x = torch.ones(1 << 20)
-        dd.all_reduce(x, codec=_Always("bf16") if rank else "bf16")
+        dd.all_reduce(x, codec=Fixed("bf16") if rank else "bf16")
         assert torch.equal(x, torch.full_like(x, 2))
 
     group, mark_whole = _group(), Outgoing.mark_whole
