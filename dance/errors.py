@@ -81,7 +81,6 @@ PACKAGES = {
     "rich": ("rich", ""),
     "shtab": ("shtab", ""),
     "torch": ("torch", "torch"),
-    "torchmetrics": ("torchmetrics", "gan"),
     "sklearn": ("scikit-learn", "gan"),
     "scipy": ("scipy", "gan"),
     "safetensors": ("safetensors", "gan"),

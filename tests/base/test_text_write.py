@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 pytest.importorskip("torch")
-pytest.importorskip("torchmetrics")
+pytest.importorskip("sklearn")
 pytest.importorskip("markdown_it")
 
 from markdown_it import MarkdownIt

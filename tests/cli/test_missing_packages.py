@@ -133,8 +133,8 @@ print(remedy("this", ImportError(name="timm")))
 """
     packages = " ".join(package for package, extra in errors.PACKAGES.values() if extra == "gan")
     assert "scikit-learn" in packages
-    assert python(WITHOUT.format("torchmetrics") + code, tmp_path)[0].splitlines()[-3:] == [
-        f"dance.gan.run needs torchmetrics: pip install {packages}",
+    assert python(WITHOUT.format("safetensors") + code, tmp_path)[0].splitlines()[-3:] == [
+        f"dance.gan.run needs safetensors: pip install {packages}",
         f"this needs pillow: pip install {packages}",
         "None",
     ]

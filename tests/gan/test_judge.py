@@ -22,7 +22,7 @@ from torchmetrics.image.kid import poly_mmd
 from dance.cli import main
 from dance.errors import DanceError, NonFiniteError, UnavailableError
 from dance.gan import evaluate, load_generator
-from dance.gan.scores.copies import find_copies
+from dance.gan.scores.copies import drop_repeats, find_copies
 from dance.gan.scores.judge import Judge, compare_features
 
 pytestmark = [pytest.mark.usefixtures("dino", "one_thread"), pytest.mark.slow]
@@ -133,6 +133,21 @@ def test_near_repeats_hide_no_copies_from_the_scores_of_a_site(num_repeats: int)
     repeats += 0.02 * torch.randn(repeats.shape, generator=torch.Generator().manual_seed(0))
     are_copies = find_copies(torch.cat([repeats[:5], photos(10, 1)]), torch.cat([train, repeats[5:]]))
     assert are_copies.tolist() == [True] * 5 + [False] * 10
+
+
+@pytest.mark.parametrize("num_repeats", [15, 60])
+def test_near_repeats_hide_no_copies_from_the_judge(num_repeats: int) -> None:
+    train = photos(80, 0)
+    repeats = train[:1].repeat(num_repeats + 20, 1, 1, 1)
+    repeats += 0.02 * torch.randn(repeats.shape, generator=torch.Generator().manual_seed(0))
+    found = Judge(torch.cat([train, repeats[20:]]), photos(120, 1)).evaluate(repeats[:20])
+    assert found.copies == found.feature_copies == 1
+
+
+def test_the_repeats_of_a_large_set_are_dropped_without_all_pairs() -> None:
+    images = torch.randn(20_000, 1, 4, 4, generator=torch.Generator().manual_seed(0))
+    images[100:200] = images[7] + 0.01 * images[100:200]
+    assert torch.equal(drop_repeats(images), torch.cat([images[:100], images[200:]]))
 
 
 def test_duplicates_among_real_images_hide_no_copies() -> None:

@@ -8,7 +8,6 @@ from functools import cached_property
 from statistics import fmean
 
 import torch
-import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 from torch.utils.data import DataLoader
 
@@ -16,14 +15,19 @@ from dance.gan.fitting.findings import ClassCopies, are_shares
 from dance.gan.fitting.questions import check_images
 from dance.gan.fitting.site import Site
 from dance.gan.scores.at_sites.table import SiteScores
-from dance.gan.scores.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
+from dance.gan.scores.copies import (
+    MIN_RELIABLE_IMAGES,
+    THUMBNAIL_SIDE,
+    estimate_share_error,
+    find_copies,
+    make_thumbnails,
+)
 from dance.gan.styled import Generator
 from dance.gan.styled.runs import RunInfo, SiteInfo, draw_for_site
-from dance.gan.styled.students import from_bytes, to_bytes
+from dance.gan.styled.students import from_bytes
 
 _SAMPLES = 150
 _MIN_CLASS_SAMPLES = 10
-_THUMBNAIL_SIDE = 32
 _BATCH_SIZE = 100
 
 
@@ -31,9 +35,7 @@ def draw_thumbnails(average: Generator, info: RunInfo, rank: int) -> Tensor:
     """At the hub, returns the question for a site: samples of each of its classes in turn."""
     site = info.sites[rank - 1]
     count = _count_class_samples(site) * len(site.class_names)
-    return torch.cat(
-        [_make_thumbnails(images) for images, _ in draw_for_site(average, info, rank - 1, count)]
-    )
+    return torch.cat([make_thumbnails(images) for images, _ in draw_for_site(average, info, rank - 1, count)])
 
 
 class CopyTest:
@@ -46,13 +48,13 @@ class CopyTest:
     @cached_property
     def _train_thumbnails(self) -> Tensor:
         batches = DataLoader(self._site.copy_sources, _BATCH_SIZE)
-        return from_bytes(torch.cat([_make_thumbnails(images) for images, _ in batches]))
+        return from_bytes(torch.cat([make_thumbnails(images) for images, _ in batches]))
 
     def measure(self, question: object) -> list[float] | None:
         """Returns the share of copies in each class. Raises QuestionError."""
         num_classes = len(self._site_info.class_names)
         count = num_classes * _count_class_samples(self._site_info)
-        thumbnails = check_images(question, (count, 1, _THUMBNAIL_SIDE, _THUMBNAIL_SIDE))
+        thumbnails = check_images(question, (count, 1, THUMBNAIL_SIDE, THUMBNAIL_SIDE))
         if self._site.held_out is None or len(self._site.copy_sources) < MIN_RELIABLE_IMAGES:
             return None
         are_copies = find_copies(from_bytes(thumbnails), self._train_thumbnails)
@@ -81,7 +83,3 @@ def add_copies(scores: SiteScores, site: SiteInfo, all_rows: list[ClassCopies]) 
 
 def _count_class_samples(site: SiteInfo) -> int:
     return max(_MIN_CLASS_SAMPLES, _SAMPLES // len(site.class_names))
-
-
-def _make_thumbnails(images: Tensor) -> Tensor:
-    return to_bytes(F.adaptive_avg_pool2d(images.cpu().mean(1, keepdim=True), _THUMBNAIL_SIDE))

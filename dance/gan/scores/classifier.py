@@ -26,7 +26,7 @@ from dance.base.threads import use_torch_threads
 from dance.data import ImageData
 from dance.data.common.download import cache_dir
 from dance.errors import DanceError
-from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.common.torch_defaults import plain_torch, seeded
 
 # Part of the cache key: increase it whenever network or training change, and retrain the shipped networks.
 _VERSION = 1
@@ -130,9 +130,8 @@ def photograph_network() -> ColourNetwork:
 
 @contextmanager
 def reproducible(seed: int) -> Iterator[None]:
-    """Runs the block on one thread, without gradients and with a seed for torchmetrics' shuffle."""
-    with use_torch_threads(1), plain_torch(), torch.random.fork_rng(devices=[]), torch.no_grad():
-        torch.default_generator.manual_seed(seed)  # torch.manual_seed would also reseed the GPUs
+    """Runs the block on one thread, without gradients and with a seed."""
+    with use_torch_threads(1), plain_torch(), seeded(seed), torch.no_grad():
         yield
 
 

@@ -17,8 +17,8 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 _NEIGHBOURS = 10
-_MAX_SIDE = 32  # pixels; larger images are pooled before they are compared
-_THUMBNAIL_SIDE = 8
+THUMBNAIL_SIDE = 32  # pixels; larger images are pooled before they are compared
+_SHORTLIST_SIDE = 8
 _SHORTLIST_LENGTH = 40
 _MIN_STD = 0.02  # a standard deviation of pixels that is mere noise, and is not amplified further
 # An isolation below this marks a copy, even if held-out images duplicate training images.
@@ -30,6 +30,7 @@ _MARGIN = 1.7  # relative to the quantile, for a single value; it shrinks with t
 MIN_RELIABLE_IMAGES = 20
 _MIN_REPEATS = 5  # fewer hide little
 _REPEAT_GAP = 0.4
+_MAX_PAIRS = 25_000_000  # in the search for repeats
 # Relative to a row's norm. The rounding error of cdist is up to half of this.
 _ROUNDING_TOLERANCE = 2e-3
 
@@ -42,23 +43,36 @@ class Nearest(NamedTuple):
     turns: Tensor
 
 
+def make_thumbnails(images: Tensor, side: int = THUMBNAIL_SIDE) -> Tensor:
+    """Returns images in [-1, 1] as grey squares of bytes, which are all that the test needs."""
+    grey = images.cpu().clamp(-1, 1).mean(1, keepdim=True).nan_to_num()
+    return (127.5 * (F.adaptive_avg_pool2d(grey, side) + 1)).round().byte()
+
+
 def find_copies(images: Tensor, train_images: Tensor) -> Tensor:
     """Returns whether each image is a copy, by its pixels. Training images stand in for unseen ones."""
-    train_images = _drop_repeats(train_images)
+    train_images = drop_repeats(train_images)
     order = torch.randperm(len(train_images), generator=torch.Generator().manual_seed(0))
     indices = order[:_MANY_IMAGES]
     baseline = isolation_in_pixels(train_images[indices], train_images, indices, turns=True)
     return _mark_copies(isolation_in_pixels(images, train_images, turns=True), baseline, len(train_images))
 
 
-def _drop_repeats(images: Tensor) -> Tensor:
-    """Repeats, which are far nearer to an image than the next one is, would hide its copies' isolation."""
+def drop_repeats(images: Tensor) -> Tensor:
+    """Keeps the first of each group of repeats, which would hide the isolation of their copies.
+
+    *Repeats* are far nearer to an image than the next one is. Of over 5,000 images, only some are searched.
+    """
+    if len(images) <= MIN_RELIABLE_IMAGES:
+        return images
     pixels = _standardize(images).flatten(1)
-    distances = torch.cdist(pixels, pixels)
-    ranked = distances.sort().values[:, _MIN_REPEATS - 1 : max(len(images) // 2, _MIN_REPEATS + 1)]
+    distances = torch.cdist(pixels[:: math.ceil(len(images) ** 2 / _MAX_PAIRS)], pixels)
+    ranked = distances.sort().values[:, _MIN_REPEATS - 1 : len(images) // 2]
     reach = ranked[:, :-1].where(ranked[:, :-1] < _REPEAT_GAP * ranked[:, 1:], -1).amax(1, keepdim=True)
-    distinct = images[~(distances <= reach).tril(-1).any(1)]
-    return distinct if len(distinct) >= MIN_RELIABLE_IMAGES else images
+    groups = distances <= reach
+    groups[torch.arange(len(groups)), groups.byte().argmax(1)] = False
+    are_distinct = ~groups.any(0)
+    return images[are_distinct] if MIN_RELIABLE_IMAGES <= are_distinct.sum() < len(images) else images
 
 
 def list_turns(images: Tensor) -> list[Tensor]:
@@ -128,9 +142,8 @@ def find_nearest(
     contrast do not count, or every smooth image would single out the palest photograph of its colour.
     With `turns`, square images are also tried turned by right angles. More `shifts` miss fewer candidates.
     """
-    pool_size = math.ceil(min(train_images.shape[2:]) / _MAX_SIDE)
-    images = _standardize(F.avg_pool2d(images, pool_size))
-    train_images = _standardize(F.avg_pool2d(train_images, pool_size))
+    images = _standardize(images)
+    train_images = _standardize(train_images)
     height, width = train_images.shape[2:]
     margin = min(height, width) // 8
     views = list_turns(images) if turns else [images, images.flip(3)]
@@ -152,7 +165,8 @@ def find_nearest(
 
 
 def _standardize(images: Tensor) -> Tensor:
-    """Gives each channel a mean of 0, and each image a standard deviation of 1 unless it is nearly flat."""
+    """Returns small images with a mean of 0 in each channel, and a deviation of 1 unless they are flat."""
+    images = F.avg_pool2d(images, math.ceil(min(images.shape[2:]) / THUMBNAIL_SIDE))
     images = images - images.mean((2, 3), keepdim=True)
     std = images.std((1, 2, 3), correction=0, keepdim=True)
     return images.div_(std.clamp(min=_MIN_STD))
@@ -177,7 +191,7 @@ def _find_shortlists(
 
     def crop_thumbnails(batch: Tensor, top: int, left: int) -> Tensor:
         crops = batch[:, :, top : top + height, left : left + width]
-        return F.adaptive_avg_pool2d(crops, _THUMBNAIL_SIDE).flatten(1)
+        return F.adaptive_avg_pool2d(crops, _SHORTLIST_SIDE).flatten(1)
 
     offsets = {step * count for count in range(shifts)}  # tiny images have a step of 0
     variants = [crop_thumbnails(view, top, left) for view, top, left in product(views, offsets, offsets)]

@@ -3,40 +3,27 @@
 Published scores and FIDs use another network; these numbers compare only with each other, on the same data.
 Point data, for which `data.centres` is set, is a toy mixture of Gaussians in the plane. Its modes serve as
 classes and its points as features, so it needs no network.
-
-torchmetrics is imported where it is used, because importing it takes seconds.
 """
 
 from __future__ import annotations
 
 import math
-import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from dance.data import ImageData
 from dance.errors import NonFiniteError
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.scores.classifier import BATCH, cached_network, features_of, is_colour, reproducible
+from dance.gan.scores.distances import estimate_kid, measure_fid, measure_inception_score
 from dance.gan.scores.migration import convert_evaluator
-
-if TYPE_CHECKING:
-    from torchmetrics.image.fid import FrechetInceptionDistance
 
 _DRAWN_SHARE = 0.02  # a mode counts as covered above this share of the samples
 _MODE_RADIUS = 4.0  # the largest distance of a point from its mode, in deviations
-# KID is a mean over random subsets (Binkowski et al. 2018, section 4), of all images where there are fewer.
-_KID_SUBSET_SIZE = 1000
-_KID_SUBSETS = 20
-# The inception score is a mean over splits of the images.
-_MAX_SCORE_SPLITS = 10
-_MIN_SPLIT_SIZE = 100
 _MIN_IMAGES_FOR_FID = 500  # with fewer images the covariance of 64 features is mostly noise
 _MIN_PHOTOGRAPHS = 5000  # with fewer, a classifier learns little more than colours
 
@@ -68,17 +55,6 @@ class Evaluation:
 
 
 NOT_MEASURED = Evaluation(score=None, fid=None, class_histogram=None, entropy=None, num_images=0, num_real=0)
-
-
-class _Identity(nn.Module):
-    """The feature network given to torchmetrics: ours has run already, once for all metrics."""
-
-    def __init__(self, num_features: int) -> None:
-        super().__init__()
-        self.num_features = num_features
-
-    def forward(self, values: Tensor) -> Tensor:
-        return values
 
 
 class Evaluator:
@@ -130,8 +106,6 @@ class Evaluator:
         with reproducible(seed):
             batches = torch.split(data.test_images, BATCH)
             self._real_features = torch.cat([self._extract_features(batch) for batch in batches])
-            self._fid = _build_fid_metric(self._real_features.shape[1])
-            self._fid.update(self._real_features, real=True)
         self.num_real = len(data.test_images)
 
     def __setstate__(self, state: dict[str, object]) -> None:
@@ -176,10 +150,7 @@ class Evaluator:
             return None
         with reproducible(self._seed):
             order = torch.randperm(len(self._real_features))
-            metric = _build_fid_metric(self._real_features.shape[1])
-            metric.update(self._real_features[order[:half]], real=True)
-            metric.update(self._real_features[order[half:]], real=False)
-            return max(0.0, float(metric.compute()))
+        return measure_fid(self._real_features[order[:half]], self._real_features[order[half:]])
 
     def doubt(self, evaluation: Evaluation) -> str | None:
         """Returns why the FID of an evaluation cannot be trusted; None if no reason is known."""
@@ -221,10 +192,6 @@ class Evaluator:
 
     def _measure(self, features: Tensor) -> Evaluation:
         """Computes all scores that the data allows from the features of the samples."""
-        self._fid.reset()  # keeps the real images' statistics
-        self._fid.update(features, real=False)
-        fid = max(0.0, float(self._fid.compute()))
-
         score = None
         classes = None
         num_modes = None
@@ -237,7 +204,7 @@ class Evaluator:
             num_modes = int((counts > _DRAWN_SHARE * len(features)).sum())
         elif self._data.test_labels is not None:
             logits = self._network.output(features)
-            score = _inception_score(logits)
+            score = measure_inception_score(logits)
             classes = logits.argmax(1)
 
         shares = None
@@ -248,59 +215,12 @@ class Evaluator:
             entropy = sum(share * math.log(1 / share) for share in shares if share > 0)
         return Evaluation(
             score=score,
-            fid=fid,
+            fid=measure_fid(self._real_features, features),
             class_histogram=shares,
             entropy=entropy,
             num_images=len(features),
             num_real=self.num_real,
-            kid=_kernel_distance(self._real_features, features),
+            kid=estimate_kid(self._real_features, features),
             modes=num_modes,
             near=near_share,
         )
-
-
-def _build_fid_metric(num_features: int) -> FrechetInceptionDistance:
-    # torchmetrics.image exports it only where torch-fidelity is installed, which we do not need.
-    from torchmetrics.image.fid import FrechetInceptionDistance
-
-    # Under torch.distributed a metric would wait for all ranks, and only the generator's rank evaluates.
-    return FrechetInceptionDistance(
-        feature=_Identity(num_features), reset_real_features=False, sync_on_compute=False
-    )
-
-
-def _kernel_distance(real_features: Tensor, fake_features: Tensor) -> float:
-    """Returns the KID between two sets of features, (n, d) and (m, d)."""
-    from torchmetrics.image.kid import KernelInceptionDistance
-
-    with _ignore_metric_warnings():
-        metric = KernelInceptionDistance(
-            feature=_Identity(real_features.shape[1]),
-            subsets=_KID_SUBSETS,
-            subset_size=min(_KID_SUBSET_SIZE, len(real_features), len(fake_features)),
-            sync_on_compute=False,
-        )
-        metric.update(real_features, real=True)
-        metric.update(fake_features, real=False)
-        mean, _std = metric.compute()
-    return float(mean)
-
-
-def _inception_score(logits: Tensor) -> float:
-    """Returns the inception score of the samples that got these logits, (n, classes)."""
-    from torchmetrics.image.inception import InceptionScore
-
-    splits = min(_MAX_SCORE_SPLITS, max(1, len(logits) // _MIN_SPLIT_SIZE))
-    with _ignore_metric_warnings():
-        metric = InceptionScore(feature=_Identity(logits.shape[1]), splits=splits, sync_on_compute=False)
-        metric.update(logits)
-        mean, _std = metric.compute()
-    return float(mean)
-
-
-@contextmanager
-def _ignore_metric_warnings() -> Iterator[None]:
-    """Hides the warnings of torchmetrics about storing all features, and about the std of a single split."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)
-        yield

@@ -6,6 +6,8 @@ transformers is optional, and is imported where it is needed.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
+from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
 from typing import cast
@@ -14,10 +16,12 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
+from dance.base.progress import track_progress
 from dance.errors import UnavailableError, remedy
 from dance.gan.common.pretrained import DINOV2, WEIGHTS, locate, normalize_for_imagenet
 
 _FILES = ("config.json", WEIGHTS)
+_BATCH_SIZE = 25
 # Sides in pixels. Images up to MNIST's size get 4 x 4 patches, and others from 5 x 5 to 16 x 16.
 PATCH_SIDE = 14
 _MNIST_SIDE = 28
@@ -31,6 +35,29 @@ def check_judge(network: str | Path = DINOV2) -> Path:
     if find_spec("transformers") is None:
         raise UnavailableError(remedy("evaluating with DINOv2", ImportError(name="transformers")))
     return locate(network, _FILES)
+
+
+class Dinov2:
+    """The network on ``device``. It is found and loaded when it is first needed."""
+
+    def __init__(self, device: torch.device | str, name: str | Path = DINOV2) -> None:
+        self._device = torch.device(device)
+        self._name = name
+
+    @cached_property
+    def _network(self) -> nn.Module:
+        with torch.random.fork_rng(devices=[]), torch.inference_mode(False):
+            return load_dinov2(check_judge(self._name)).to(self._device)
+
+    def extract(self, images: Tensor, side: int, *, shows_progress: bool = False) -> Tensor:
+        """Is `extract_features` for any number of images."""
+        network = self._network  # loaded before the progress bar appears
+        batches: Iterable[Tensor] = torch.split(images, _BATCH_SIZE)
+        if shows_progress:
+            num_batches = math.ceil(len(images) / _BATCH_SIZE)
+            batches = track_progress(batches, num_batches, f"DINOv2 looks at {len(images):,} images")
+        with torch.autocast(self._device.type, enabled=False):
+            return torch.cat([extract_features(network, batch, side) for batch in batches])
 
 
 def load_dinov2(folder: Path) -> nn.Module:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -19,10 +20,9 @@ from pathlib import Path
 from typing import ClassVar
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from dance.base.files import write_atomic
-from dance.base.progress import track_progress
 from dance.data.common.download import cache_dir
 from dance.data.common.images import format_count, format_shape
 from dance.errors import DanceError, NonFiniteError
@@ -30,6 +30,7 @@ from dance.gan.common.pretrained import DINOV2, WEIGHTS
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.scores.copies import (
     MIN_RELIABLE_IMAGES,
+    drop_repeats,
     isolation_in_features,
     isolation_in_pixels,
     share_of_copies,
@@ -37,14 +38,12 @@ from dance.gan.scores.copies import (
 from dance.gan.scores.distances import MIN_IMAGES, compare_features
 from dance.gan.scores.features import (
     PATCH_SIDE,
+    Dinov2,
     check_judge,
     choose_side,
-    extract_features,
-    load_dinov2,
     round_to_8_bits,
 )
 
-_BATCH_SIZE = 50
 _ENOUGH_REAL_IMAGES = 100  # with fewer, the scores are rough
 
 # Numbers of images in the tests for copies.
@@ -52,14 +51,6 @@ _PIXEL_TEST_SAMPLES = 500
 _MIN_FEATURE_TEST_SAMPLES = 200
 _MIN_TRAIN_IMAGES = 3
 _MAX_FEATURE_TEST_TRAIN_IMAGES = 2500
-
-
-@dataclass(frozen=True)
-class _Isolations:
-    """The isolation of each of some images in the two tests for copies; None for a test that does not run."""
-
-    pixels: Tensor | None = None
-    features: Tensor | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,6 +113,7 @@ class Judge:
         print(judge.evaluate(generator.sample(judge.num_images)).kid, judge.evaluate_real().kid)
     """
 
+    @plain_torch()
     def __init__(
         self,
         train: Tensor | None,
@@ -148,13 +140,11 @@ class Judge:
         self.num_images = max(self.count, _PIXEL_TEST_SAMPLES)
         self.side = choose_side(max(self.shape[1:])) if side is None else side
 
-        num_train = 0 if train is None else len(train)
-        self._num_train = num_train
-        self._tests_pixels = num_train >= _MIN_TRAIN_IMAGES
-        self._tests_features = self._tests_pixels and num_train <= _MAX_FEATURE_TEST_TRAIN_IMAGES
+        self._originals = torch.empty(0) if self._train is None else drop_repeats(self._train)
+        self._tests_features = _MIN_TRAIN_IMAGES <= len(self._originals) <= _MAX_FEATURE_TEST_TRAIN_IMAGES
         self.notes = (*notes, *self._describe_limitations())
-        self._folder = check_judge(network)
-        self._device = device
+        self._weights = (check_judge(network) / WEIGHTS).resolve()
+        self._network = Dinov2(device, network)
 
     def _choose_real_sets(self, count: int) -> list[str]:
         """Sets the reference and the control set, of at most `count` images each. Returns notes on them."""
@@ -195,10 +185,10 @@ class Judge:
             notes.append(f"with only {self.count} real images to compare with, all figures are rough")
         if len(self._control) < self.count:
             notes.append(f"the row of real images has only {len(self._control)}, which lowers its coverage")
-        if not self._tests_pixels:
+        if len(self._originals) < _MIN_TRAIN_IMAGES:
             notes.append("copies are not measured: the training images are not here")
-        elif self._num_train < MIN_RELIABLE_IMAGES:
-            notes.append(f"{self._num_train} training images are too few for a reliable test for copies")
+        elif len(self._originals) < MIN_RELIABLE_IMAGES:
+            notes.append(f"{len(self._originals)} training images are too few for a reliable test for copies")
         elif not self._tests_features:
             notes.append(
                 f"copies in features are sought only among up to {_MAX_FEATURE_TEST_TRAIN_IMAGES:,} images"
@@ -224,116 +214,90 @@ class Judge:
             )
         indices = _shuffle_indices(images)[: self.num_images]
         images = _check_and_convert(images[indices])
-        baseline = self._unseen_isolations
         num_samples = max(self.count, _MIN_FEATURE_TEST_SAMPLES) if self._tests_features else self.count
-        features = self._extract_features(images[:num_samples])
-
-        copies = None
-        if self._train is not None and baseline.pixels is not None:
-            isolation = isolation_in_pixels(round_to_8_bits(images[:_PIXEL_TEST_SAMPLES]), self._train)
-            copies = share_of_copies(isolation, baseline.pixels, self._num_train)
-        feature_copies = None
-        if baseline.features is not None:
-            feature_copies = share_of_copies(
-                self._measure_isolation(features), baseline.features, self._num_train
-            )
-        return self._score(features[: self.count], copies, feature_copies)
+        features = self._network.extract(images[:num_samples], self.side, shows_progress=True)
+        isolations = self._measure_isolations(round_to_8_bits(images[:_PIXEL_TEST_SAMPLES]), features)
+        return self._score(features[: self.count], isolations)
 
     @plain_torch()
     @torch.no_grad()
     def evaluate_real(self) -> Judgement:
         """Returns the best scores to expect: those of the control set, and for copies of unseen images."""
-        baseline = self._unseen_isolations
-        copies = (
-            None
-            if baseline.pixels is None
-            else share_of_copies(baseline.pixels, baseline.pixels, self._num_train)
-        )
-        feature_copies = (
-            None
-            if baseline.features is None
-            else share_of_copies(baseline.features, baseline.features, self._num_train)
-        )
-        return self._score(self._cached_features(self._control), copies, feature_copies)
+        return self._score(self._cached_features(self._control), self._unseen_isolations)
 
-    def _score(self, features: Tensor, copies: float | None, feature_copies: float | None) -> Judgement:
+    def _score(self, features: Tensor, isolations: Mapping[str, Tensor]) -> Judgement:
         """Compares features with those of the reference set, and adds the shares of copies."""
-        scores = compare_features(self._reference_features, features)
-        return Judgement(**scores, copies=copies, feature_copies=feature_copies, num_images=len(features))
+        shares = {
+            test: share_of_copies(isolation, self._unseen_isolations[test], len(self._originals))
+            for test, isolation in isolations.items()
+        }
+        return Judgement(
+            **compare_features(self._reference_features, features),
+            copies=shares.get("pixels"),
+            feature_copies=shares.get("features"),
+            num_images=len(features),
+        )
+
+    def _measure_isolations(
+        self, images: Tensor, features: Tensor | None = None, train_indices: Tensor | None = None
+    ) -> dict[str, Tensor]:
+        """Returns them for each test that runs. Real images need no `features`."""
+        isolations = {}
+        if len(self._originals) >= _MIN_TRAIN_IMAGES:
+            isolations["pixels"] = isolation_in_pixels(images, self._originals, train_indices)
+        if self._tests_features:
+            train_features, mirror_features = self._train_features
+            if features is None:
+                features = (
+                    self._cached_features(images) if train_indices is None else train_features[train_indices]
+                )
+            isolations["features"] = isolation_in_features(
+                features, train_features, mirror_features, train_indices
+            )
+        return isolations
 
     @cached_property
-    def _unseen_isolations(self) -> _Isolations:
+    def _unseen_isolations(self) -> dict[str, Tensor]:
         """The isolation of real images that were not trained on, which sets the thresholds for copies.
 
         If few are held out, training images stand in for them, each compared with all others.
         """
-        train = self._train
-        held_out = self._held_out
-        if train is None or not self._tests_pixels:
-            return _Isolations()
-        pixel_isolations = []
-        feature_isolations = []
-        if held_out is not None and len(held_out) > 0:
-            indices = _shuffle_indices(held_out)[-_PIXEL_TEST_SAMPLES:]
-            images = held_out[indices]
-            pixel_isolations.append(isolation_in_pixels(images, train))
-            if self._tests_features:
-                feature_isolations.append(self._measure_isolation(self._cached_features(images)))
-        if held_out is None or len(held_out) < _ENOUGH_REAL_IMAGES:
-            indices = _shuffle_indices(train)[:_PIXEL_TEST_SAMPLES]
-            pixel_isolations.append(isolation_in_pixels(train[indices], train, indices))
-            if self._tests_features:
-                feature_isolations.append(self._measure_isolation(self._train_features[indices], indices))
-        return _Isolations(
-            pixels=torch.cat(pixel_isolations),
-            features=torch.cat(feature_isolations) if feature_isolations else None,
-        )
-
-    def _measure_isolation(self, features: Tensor, train_indices: Tensor | None = None) -> Tensor:
-        """Returns the isolation of features. Those of training images need their `train_indices`."""
-        return isolation_in_features(features, self._train_features, self._mirror_features, train_indices)
+        held_out = torch.empty(0) if self._held_out is None else self._held_out
+        parts = []
+        if len(held_out) > 0:
+            parts.append(
+                self._measure_isolations(held_out[_shuffle_indices(held_out)[-_PIXEL_TEST_SAMPLES:]])
+            )
+        if len(held_out) < _ENOUGH_REAL_IMAGES:
+            indices = _shuffle_indices(self._originals)[:_PIXEL_TEST_SAMPLES]
+            parts.append(self._measure_isolations(self._originals[indices], train_indices=indices))
+        return {test: torch.cat([part[test] for part in parts]) for test in parts[0]}
 
     @cached_property
     def _reference_features(self) -> Tensor:
         return self._cached_features(self._reference)
 
     @cached_property
-    def _train_features(self) -> Tensor:
-        assert self._train is not None
-        return self._cached_features(self._train)
-
-    @cached_property
-    def _mirror_features(self) -> Tensor:
-        assert self._train is not None
-        return self._cached_features(self._train.flip(3))
+    def _train_features(self) -> tuple[Tensor, Tensor]:
+        """Those of the training images, and of their mirror images."""
+        return self._cached_features(self._originals), self._cached_features(self._originals.flip(3))
 
     def _cached_features(self, images: Tensor) -> Tensor:
         """Returns the features of real images, from the cache if they are there."""
         from safetensors import SafetensorError
         from safetensors.torch import load_file, save
 
-        weights = (self._folder / WEIGHTS).resolve()
+        weights = self._weights
         digest = hashlib.sha256(f"{weights} {weights.stat().st_mtime_ns} {self.side} {images.shape}".encode())
         digest.update(round_to_8_bits(images).numpy().data)
         file = cache_dir() / "features" / f"{digest.hexdigest()[:32]}.safetensors"
         with suppress(OSError, SafetensorError, KeyError):
             return load_file(file)["features"]
-        features = self._extract_features(images)
+        features = self._network.extract(images, self.side, shows_progress=True)
         with suppress(OSError, DanceError):  # they are then computed again next time
             file.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(file, save({"features": features}))
         return features
-
-    def _extract_features(self, images: Tensor) -> Tensor:
-        """Returns DINOv2's pooled features of images, (n, d), on the CPU."""
-        network = self._network  # loaded before the progress bar appears
-        batches = torch.split(images, _BATCH_SIZE)
-        tracked = track_progress(batches, len(batches), f"DINOv2 looks at {len(images):,} images")
-        return torch.cat([extract_features(network, batch, self.side) for batch in tracked])
-
-    @cached_property
-    def _network(self) -> nn.Module:
-        return load_dinov2(self._folder).to(self._device)
 
 
 def _check_and_convert(images: Tensor) -> Tensor:

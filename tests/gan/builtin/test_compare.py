@@ -24,7 +24,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 
 pytest.importorskip("torch")
-pytest.importorskip("torchmetrics")
+pytest.importorskip("sklearn")
 
 from processes import HANGS_S, wait_for
 

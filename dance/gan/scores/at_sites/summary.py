@@ -5,20 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import cached_property
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
 from dance.gan.common.torch_defaults import use_eval_mode
+from dance.gan.scores.copies import THUMBNAIL_SIDE, make_thumbnails
+
+if TYPE_CHECKING:
+    from dance.gan.scores.features import Dinov2
 
 FeatureFunction = Callable[[Tensor], Tensor]
-_THUMBNAIL_SIDE = 32
 _MAX_THUMBNAILS = 500
 _MAX_DINOV2_SIDE = 112
-_DINOV2_BATCH_SIZE = 25
 _RANGE_MARGIN = 0.25  # resizing and noise may overshoot a little
 
 
@@ -35,26 +36,18 @@ class Dinov2Features:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-
-    @cached_property
-    def _network(self) -> nn.Module:
-        from dance.gan.scores import features as dinov2  # it loads the readers of datasets
-
-        with torch.random.fork_rng(devices=[]), torch.inference_mode(False):
-            return dinov2.load_dinov2(dinov2.check_judge()).to(self._device)
+        self._network: Dinov2 | None = None
 
     def __call__(self, images: Tensor) -> Tensor:
-        from dance.gan.scores import features as dinov2
+        from dance.gan.scores.features import Dinov2, choose_side  # it loads the readers of datasets
 
         if images.dim() != 4 or images.shape[1] not in (1, 3):
             raise ValueError(
                 f"attach: DINOv2 takes images (n, 1 or 3, height, width), got {tuple(images.shape)}; pass "
                 "gan.evaluate a function or a network as `features`"
             )
-        side = min(dinov2.choose_side(max(images.shape[2:])), _MAX_DINOV2_SIDE)
-        batches = torch.split(images, _DINOV2_BATCH_SIZE)
-        with torch.autocast(self._device.type, enabled=False):
-            features = torch.cat([dinov2.extract_features(self._network, batch, side) for batch in batches])
+        self._network = self._network or Dinov2(self._device)
+        features = self._network.extract(images, min(choose_side(max(images.shape[2:])), _MAX_DINOV2_SIDE))
         return F.normalize(features, dim=1) * math.sqrt(features.shape[1])
 
 
@@ -86,10 +79,7 @@ class Summarizer:
         return Summary(torch.cat(features), torch.cat(colours), torch.cat(thumbnails)[:_MAX_THUMBNAILS])
 
     def make_thumbnails(self, images: Tensor) -> Tensor:
-        """Returns small grey squares of bytes."""
-        side = min(_THUMBNAIL_SIDE, *images.shape[2:])
-        grey = self._scale(images).clamp(-1, 1).mean(1, keepdim=True).nan_to_num()
-        return (127.5 * (F.adaptive_avg_pool2d(grey, side) + 1)).round().byte()
+        return make_thumbnails(self._scale(images), min(THUMBNAIL_SIDE, *images.shape[2:]))
 
     def check_real(self, images: Tensor) -> None:
         """Raises ValueError for real images that clipping would spoil."""

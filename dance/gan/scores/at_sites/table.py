@@ -13,11 +13,9 @@ from torch import Tensor
 from dance.base.write_text import format_rows
 from dance.gan.scores.at_sites.summary import Summary
 from dance.gan.scores.copies import MIN_RELIABLE_IMAGES, estimate_share_error, find_copies
-from dance.gan.scores.distances import measure_coverage, measure_kid
+from dance.gan.scores.distances import measure_colour_gap, measure_equal_coverage, measure_kid
 
 _MAX_KID_IMAGES = 5000  # its memory is quadratic
-_MAX_COVERAGE_IMAGES = 100
-_COLOUR_QUANTILES = 19
 
 
 @dataclass(frozen=True)
@@ -118,10 +116,10 @@ def score_site(real: Summary, fake: Summary, train_thumbnails: Tensor | None) ->
     reals = _choose_rows(real.features, _MAX_KID_IMAGES).double()
     fakes = _choose_rows(fake.features, _MAX_KID_IMAGES).double()
     kid, kid_error = measure_kid(reals, fakes)
-    coverage = _cover_with_equal_sets(reals, fakes)
+    coverage = measure_equal_coverage(reals, fakes)
     colour = None
     if real.colours is not None and fake.colours is not None:
-        colour = _compare_colours(real.colours, fake.colours)
+        colour = measure_colour_gap(real.colours, fake.colours)
     copies = None
     copies_error = None
     if fake.thumbnails is not None and train_thumbnails is not None:
@@ -134,23 +132,6 @@ def score_site(real: Summary, fake: Summary, train_thumbnails: Tensor | None) ->
 def _choose_rows(rows: Tensor, count: int) -> Tensor:
     """Returns up to ``count`` rows in a fixed random order, as images often come sorted by class."""
     return rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[:count]]
-
-
-def _cover_with_equal_sets(reals: Tensor, fakes: Tensor) -> float:
-    """Many samples would cover the few images of a small site, however poor they are."""
-    size = min(len(reals), len(fakes), _MAX_COVERAGE_IMAGES)
-    coverages = []
-    for start in range(0, max(len(reals), len(fakes)), size):
-        rows = torch.arange(start, start + size)
-        coverages.append(measure_coverage(reals[rows % len(reals)], fakes[rows % len(fakes)]))
-    return fmean(coverages)
-
-
-def _compare_colours(reals: Tensor, fakes: Tensor) -> float:
-    """Returns the Wasserstein distance in the column that differs most."""
-    levels = torch.linspace(0.05, 0.95, _COLOUR_QUANTILES)
-    gaps = reals.quantile(levels, dim=0) - fakes.quantile(levels, dim=0)
-    return float(gaps.abs().mean(0).max()) / 2
 
 
 def _measure_copies(thumbnails: Tensor, train_thumbnails: Tensor) -> float | None:
