@@ -5,6 +5,7 @@
     coding, checks                         the public operations, and the checks of their arguments
     encoding, decoding, reducing, mixing   one operation each
     recoding, outer_step                   ``lossless`` packets, and the fused passes of local SGD
+    python, python_packets                 the methods of a user's codec, and its packets
     feedback, momentum                     error feedback, and its momentum correction
     feedback_snapshot, undo_log            its saved state, and the undoing of a step
     _native, arrays, gpu, fallback         the core, the memory that it gets, and a warning without kernels
@@ -29,11 +30,11 @@ Terms:
 from __future__ import annotations
 
 import reprlib
-from functools import lru_cache
 from typing import TypeAlias
 
 from dance.codecs import _native, dense, sparse
-from dance.codecs.base import Codec, Layout, parse
+from dance.codecs.base import CLASSES, PYTHON_ID, Codec, Layout, hash_name
+from dance.codecs.base import of_text as of_text
 from dance.codecs.dense import *  # noqa: F403
 from dance.codecs.dense import DENSE
 from dance.codecs.lossless import Lossless
@@ -56,7 +57,7 @@ Like: TypeAlias = "Codec | str"  # every codec argument takes the value or its t
 
 CODECS: tuple[type[Codec], ...] = (*DENSE, *SPARSE, Rice)  # those of csrc/codec_api.h: all but Lossless
 _ALL: tuple[type[Codec], ...] = (*CODECS, Lossless)
-_BY_NAME: dict[str, type[Codec]] = {codec_class.name: codec_class for codec_class in _ALL}
+CLASSES.update({codec_class.name: codec_class for codec_class in _ALL})
 _BY_ID: dict[int, type[Codec]] = {codec_class.id: codec_class for codec_class in _ALL}
 
 
@@ -92,21 +93,6 @@ def codec(text: Like) -> Codec:
     return of_text(text)
 
 
-@lru_cache(maxsize=256)
-def of_text(text: str) -> Codec:
-    """Like `codec`, but faster: a cache hit runs no Python code.
-
-    Args:
-        text: A codec string, not a `Codec`.
-    """
-    name, _, _ = text.strip().partition(":")
-    if name == "auto":
-        raise ValueError("codec 'auto' is a policy, not a codec; only collectives and training accept it")
-    if name == "powersgd":
-        raise ValueError(f"codec {text!r} is an algorithm for gradients; only dance.ddp accepts it")
-    return parse(text, _BY_NAME)
-
-
 def from_header(spec: _native.Spec, numel: int) -> Codec:
     """Returns the codec that a wire header describes; FrameError if there is none.
 
@@ -114,12 +100,24 @@ def from_header(spec: _native.Spec, numel: int) -> Codec:
         spec: The codec's parameters in the header.
         numel: The packet's number of elements.
     """
-    codec_class = _BY_ID.get(spec.id)
+    codec_class = _find_python_class(spec.count) if spec.id == PYTHON_ID else _BY_ID.get(spec.id)
     if codec_class is None:
         raise FrameError(
-            f"header: unknown codec {spec.id}; this version knows {', '.join(_BY_NAME)}; upgrade dance"
+            f"header: unknown codec {spec.id}; this version knows {', '.join(CLASSES)}; upgrade dance"
         )
     try:
         return codec_class.from_spec(spec, numel)
     except ValueError as error:
         raise FrameError(f"header: {error}; if a later version has made it, upgrade dance") from None
+
+
+def _find_python_class(name_hash: int) -> type[Codec]:
+    """Returns one of the classes that this process has defined; nothing is imported for a packet."""
+    classes = {hash_name(name): each for name, each in CLASSES.items() if each.is_python}
+    if name_hash not in classes:
+        names = ", ".join(each.name for each in classes.values()) or "none"
+        raise FrameError(
+            f"header: the sender uses a codec in Python that this process lacks (it has {names}); no code "
+            "travels, so define or import the same subclass of dance.Codec at every rank"
+        )
+    return classes[name_hash]

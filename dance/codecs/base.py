@@ -2,6 +2,8 @@
 
 The text form is ``name:option=value,...``, where the options are the fields of the dataclass. ``main_option``
 is the one that ``str(codec)`` shows even if it has its default.
+
+The defaults of `Codec` are those of a codec in Python; the built-in ones have a number and kernels.
 """
 
 from __future__ import annotations
@@ -9,16 +11,25 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
 from difflib import get_close_matches
+from functools import lru_cache
 from operator import index
 from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
+from zlib import crc32
 
 import numpy as np
 
-from dance.codecs import _native
+from dance.codecs import _native, python
 
 HEADER_NBYTES = 64
 DTYPES = ("float32", "float16", "bfloat16")  # position = number in the wire header
 _MAX_LAYOUTS = 1024  # layouts that a codec caches per dtype
+# As in csrc/header/header.cpp: the number of all codecs in Python, and the limit of their payloads.
+PYTHON_ID = 255
+_PYTHON_ELEMENT_NBYTES = 8
+_PYTHON_EXTRA_NBYTES = 1024
+_RESERVED_NAMES = ("auto", "lowrank", "powersgd")
+
+CLASSES: dict[str, type[Codec]] = {}  # by name: the built-in codecs, and those that this process has defined
 
 # For N elements: the parameters for the core, the maximum payload bytes, and whether that size is exact.
 Layout: TypeAlias = "tuple[_native.Spec, int, bool]"
@@ -42,10 +53,28 @@ def _new_layout_cache() -> tuple[dict[int, Layout], ...]:
 
 @dataclass(frozen=True, kw_only=True)
 class Codec:
-    """Base class of all codecs; use the subclasses or `codec`."""
+    """Base class of all codecs. To write one in Python, derive from it and define `encode` and `decode`.
+
+    Such a codec is accepted wherever a built-in one is, and so is its text: the name of the class, and its
+    options. Every rank must define the class, because no code travels. Options are the int, float or str
+    fields of a ``@dataclass(frozen=True)``, with defaults; they travel with each packet.
+
+    Error feedback and gossip need the codec's `contraction`, which dance measures on flat arrays unless the
+    class sets it.
+
+    Example:
+        >>> class Halves(dance.Codec):
+        ...     def encode(self, x):
+        ...         return x.astype("float16").tobytes()
+        ...
+        ...     def decode(self, data, shape):
+        ...         return np.frombuffer(data, "float16").reshape(shape)
+        >>> x = dance.decode(dance.encode(torch.randn(1024), Halves()))
+    """
 
     name: ClassVar[str]
-    id: ClassVar[int]
+    id: ClassVar[int] = PYTHON_ID
+    is_python: ClassVar[bool] = False  # whether `encode` and `decode` take the place of the core's kernels
     main_option: ClassVar[str | None] = None  # the option that str(codec) always shows
     examples: ClassVar[tuple[str, ...]]  # strings that together show every option; tests iterate over them
 
@@ -56,18 +85,52 @@ class Codec:
         default_factory=_new_layout_cache, init=False, repr=False, compare=False
     )
 
+    def __init_subclass__(cls) -> None:
+        if cls.__module__.startswith("dance.codecs."):
+            return
+        if cls.id != PYTHON_ID:
+            raise TypeError(f"{cls.__name__}: the codec {cls.name} is compiled; derive from dance.Codec")
+        python.check_methods(cls, Codec)
+        cls.name = vars(cls).get("name", cls.__name__)
+        cls.examples = (cls.name,)
+        cls.is_python = True
+        is_built_in = cls.name in CLASSES and not CLASSES[cls.name].is_python
+        if is_built_in or cls.name in _RESERVED_NAMES or not cls.name.isidentifier():
+            raise TypeError(f"{cls.__name__}: expected a name that dance does not use, got {cls.name!r}")
+        CLASSES[cls.name] = cls  # replaces an earlier definition, as in a notebook
+        of_text.cache_clear()
+
+    def encode(self, x: python.Floats) -> bytes:
+        """Returns at most 8 bytes per element, and about 1000 more; defined by codecs in Python.
+
+        Args:
+            x: A finite float32 NumPy array, not empty. Collectives and gossip pass flat parts of a tensor.
+        """
+        raise NotImplementedError(f"{self} is compiled; call dance.encode(x, codec)")
+
+    def decode(self, data: bytes, shape: tuple[int, ...]) -> Any:
+        """Returns a finite array of floats; defined by codecs in Python. It must not draw random numbers.
+
+        Args:
+            data: What `encode` returned at a peer, which is not trusted: never unpickle it.
+            shape: That of the encoded array, and of the result.
+        """
+        raise NotImplementedError(f"{self} is compiled; call dance.decode(packet)")
+
     @property
     def contraction(self) -> float | None:
         """w with ``||C(x) - x||^2 <= (1 - w) ||x||^2`` for all float32 x of normal range, or None.
 
         For stochastic codecs it holds in expectation over seeds (Koloskova et al. 2019, assumption 1).
+        That of a codec in Python is only measured, and None if it is random, since ranks would then differ.
         """
-        raise NotImplementedError
+        contraction, is_random = python.measure_contraction(self)
+        return None if is_random or contraction <= 0.0 else contraction
 
     @property
     def bounded(self) -> bool:
         """True if residuals of error feedback stay bounded: by contraction, or by an absolute bound."""
-        return self.contraction is not None
+        return self.contraction is not None or (self.is_python and python.measure_contraction(self)[0] > 0.0)
 
     @property
     def wants_feedback(self) -> bool:
@@ -77,7 +140,7 @@ class Codec:
     @property
     def fixed_size(self) -> bool:
         """True if the size of a packet follows from the number of its elements."""
-        return True
+        return not self.is_python
 
     @property
     def unbiased(self) -> bool:
@@ -91,7 +154,7 @@ class Codec:
 
     def spec(self, numel: int) -> _native.Spec:
         """Returns the parameters that the header of a packet of ``numel`` elements carries."""
-        return _native.Spec(id=self.id)
+        return _native.Spec(id=self.id, count=hash_name(self.name) if self.is_python else 0)
 
     @classmethod
     def from_spec(cls: type[C], spec: _native.Spec, numel: int) -> C:
@@ -111,7 +174,11 @@ class Codec:
         if not 0 <= numel < 1 << 62:
             raise ValueError(f"{self}: expected a number of elements in [0, 2^62), got {numel}")
         spec = self.spec(numel)
-        layout = (spec, _native.payload_bound(spec, dtype, numel), self.fixed_size)
+        if self.is_python:
+            max_nbytes = _PYTHON_ELEMENT_NBYTES * numel + _PYTHON_EXTRA_NBYTES if numel else 0
+        else:
+            max_nbytes = _native.payload_bound(spec, dtype, numel)
+        layout = (spec, max_nbytes, self.fixed_size)
         cache = self._layouts[dtype]
         if len(cache) >= _MAX_LAYOUTS:
             cache.clear()
@@ -139,6 +206,26 @@ class Codec:
     def __reduce__(self) -> tuple[Callable[..., Codec], tuple[type[Codec], dict[str, Any]]]:
         options = {option.name: getattr(self, option.name) for option in list_options(type(self))}
         return _rebuilt, (type(self), options)
+
+
+def hash_name(name: str) -> int:
+    """Returns the number by which a header names a codec in Python."""
+    return crc32(name.encode())
+
+
+def check_text_form(codec: Codec) -> None:
+    """Raises ValueError unless receivers can make the same codec in Python from its text."""
+    if CLASSES.get(codec.name) is not type(codec):
+        raise ValueError(f"{codec}: a later class has taken its name; rename one, or use only the later one")
+    try:
+        of_text(codec.name)  # which needs the defaults
+        is_restored = of_text(str(codec)) == codec
+    except ValueError:
+        is_restored = False
+    if not is_restored or "\n" in str(codec):
+        raise ValueError(
+            f"{codec}: expected options of type int, float or str (a single word), each with a default"
+        )
 
 
 def _rebuilt(codec_class: type[Codec], options: dict[str, Any]) -> Codec:
@@ -181,6 +268,17 @@ def dtype_number(who: str, dtype: object) -> int:
     if text not in DTYPES:
         raise ValueError(f"{who}: expected dtype {', '.join(DTYPES)}, got {text}; cast first")
     return DTYPES.index(text)
+
+
+@lru_cache(maxsize=256)
+def of_text(text: str) -> Codec:
+    """Like `dance.codec` for a string, but faster: a cache hit runs no Python code."""
+    name, _, _ = text.strip().partition(":")
+    if name == "auto":
+        raise ValueError("codec 'auto' is a policy, not a codec; only collectives and training accept it")
+    if name == "powersgd":
+        raise ValueError(f"codec {text!r} is an algorithm for gradients; only dance.ddp accepts it")
+    return parse(text, CLASSES)
 
 
 def parse(text: str, classes: Mapping[str, type[P]]) -> P:
@@ -247,13 +345,14 @@ def _suggest_semicolon(values: str, key: str, item: str, classes: Mapping[str, t
 
 def _parse_value(text: str, option: Field[Any], value: str) -> int | float | str:
     """Converts ``value`` to the type of ``option``; ``text`` is the whole codec, for the error."""
+    is_integer = option.type in (int, "int")
     try:
-        if option.type == "int":
+        if is_integer:
             return int(value)
-        if option.type in ("float", "float | None"):
+        if option.type in (float, "float", "float | None"):
             return float(value)
     except ValueError:
-        expected = "an integer" if option.type == "int" else "a number"
+        expected = "an integer" if is_integer else "a number"
         raise ValueError(f"codec {text!r}: expected {expected} for {option.name}, got {value!r}") from None
     return value
 

@@ -15,10 +15,7 @@ from dance.codecs.checks import (
 )
 from dance.codecs.gpu import new_scratch
 from dance.codecs.packet import Packet
-from dance.codecs.recoding import (
-    expand_lossless,
-    read_lossless,
-)
+from dance.codecs.recoding import expand, read_lossless
 
 
 def decode(p: Packet, *, out: Array = None, add: bool = False, weight: float = 1.0) -> Array:
@@ -65,11 +62,11 @@ def decode(p: Packet, *, out: Array = None, add: bool = False, weight: float = 1
         check_size_and_device("out", out_memory, packet.numel, device)
     out_address, _, _, out_owner, out_dtype = out_memory
 
-    if is_lossless:
-        if not add and weight == 1.0 and out_dtype == packet._dtype:
-            read_lossless(packet, out_address, kind)
-            return kind.result(out_owner) if out is None else out
-        packet = expand_lossless(packet)  # only the general kernel can add, scale and cast
+    if is_lossless and not add and weight == 1.0 and out_dtype == packet._dtype:
+        read_lossless(packet, out_address, kind)
+        return kind.result(out_owner) if out is None else out
+    if is_lossless or packet.codec.is_python:
+        packet = expand(packet)  # only the general kernel can add, scale and cast
 
     stream_address = scratch_address = 0
     if device != CPU:

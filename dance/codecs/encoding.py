@@ -23,6 +23,7 @@ from dance.codecs.checks import (
 )
 from dance.codecs.gpu import new_scratch, prepare_gpu_encode
 from dance.codecs.packet import Packet, nonfinite_error
+from dance.codecs.python_packets import recode_python
 from dance.codecs.recoding import (
     UNCOMPRESSED,
     recode_lossless,
@@ -199,6 +200,11 @@ def _encode(
             return write_lossless(packet, address)
         encode_uncompressed = partial(_encode, operation, x, state, UNCOMPRESSED, seed, nonfinite, None)
         return recode_lossless(packet, encode_uncompressed)
+    if not has_fixed_size and codec.is_python:
+        encode_uncompressed = partial(
+            _encode, operation, x, codec_like=UNCOMPRESSED, seed=seed, nonfinite=nonfinite, out=None
+        )
+        return recode_python(packet, encode_uncompressed, state, is_reference=operation == _DIFFERENCE)
 
     # Run the kernel.
     stream_address = flags_address = scratch_address = 0

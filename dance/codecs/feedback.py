@@ -383,7 +383,8 @@ class ErrorFeedback(HasRankState):
         state = FeedbackState(
             _copy_arrays(self._residuals, copy), _copy_arrays(self._velocities, copy), self._steps
         )
-        snapshot = state.to_snapshot(str(self.codec) if isinstance(self.codec, Codec) else "auto")
+        is_built_in = isinstance(self.codec, Codec) and not self.codec.is_python  # a reader may lack others
+        snapshot = state.to_snapshot(str(self.codec) if is_built_in else "auto")
         snapshot["owed"] = tuple(snapshot["residuals"])  # to detect residuals that were lost while saving
         return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
 

@@ -12,6 +12,8 @@ call down. Other packages use the functions at the end of this file.
 
 from __future__ import annotations
 
+import math
+import re
 from hashlib import blake2b
 from operator import index
 from typing import TYPE_CHECKING, Any
@@ -21,15 +23,17 @@ import numpy as np
 from dance.codecs import Codec, Layout, Lossless, _native, lossless
 from dance.codecs.arrays import CPU, Array, Kind, Memory, kind_of
 from dance.codecs.arrays.kind import ALL_FINITE, FLOAT32, NO_INDEX, HostBytes, Stream
-from dance.codecs.base import DTYPES, HEADER_NBYTES
+from dance.codecs.base import DTYPES, HEADER_NBYTES, parse
 from dance.codecs.header import Expect, Header, parse_header
-from dance.errors import NonFiniteError
+from dance.errors import FrameError, NonFiniteError
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray  # takes longer to import than all of this package
 
 
 _PAYLOAD_ALIGNMENT = 4  # the kernels read words of 4 bytes
+# The first line of a payload of a codec in Python: the shape unless it is flat, and the options.
+_PREAMBLE = re.compile(rb"(\d{1,13}(?:x\d{1,13}){1,31})?(:[^\n]{1,1000})?\n")
 
 
 class Packet:
@@ -257,6 +261,10 @@ class Packet:
         packet.seed = fields.seed
         packet.round = fields.round
         packet.sender = fields.sender
+        if codec.is_python and fields.numel:
+            packet.codec, _, _ = split_python_payload(packet)  # the header lacks the options
+            if codec is not fields.codec and packet.codec != codec:
+                raise FrameError(f"payload: expected codec {codec}, got {packet.codec}")
         return packet
 
     def _reuse(
@@ -366,6 +374,31 @@ class Packet:
         is_size_known = self._flags is None or self.codec.fixed_size  # printing must not wait for a GPU
         size = f", nbytes={self.nbytes}" if is_size_known else ""
         return f"Packet({str(self.codec)!r}, shape={self.shape}, dtype={self.dtype}{size}, seed={self.seed})"
+
+
+def join_python_payload(packet: Packet, data: bytes) -> bytes:
+    """Returns the payload for ``data``, which the packet's codec in Python has returned."""
+    shape = "x".join(map(str, packet.shape)) if len(packet.shape) > 1 else ""
+    options = str(packet.codec).removeprefix(packet.codec.name)
+    return f"{shape}{options}\n".encode() + data
+
+
+def split_python_payload(packet: Packet) -> tuple[Codec, bytes, tuple[int, ...]]:
+    """Returns the codec, the data and the shape in an untrusted payload; FrameError if it is invalid."""
+    payload = packet._to_host().tobytes()
+    name = packet.codec.name
+    preamble = _PREAMBLE.match(payload)
+    if preamble is None:
+        raise FrameError(f"{name}: the payload does not begin with a line of shape and options")
+    sizes, options = preamble.groups(b"")
+    shape = tuple(map(int, sizes.split(b"x"))) if sizes else (packet.numel,)
+    if math.prod(shape) != packet.numel:
+        raise FrameError(f"{name}: the payload has the shape {shape}, but the header {packet.numel} elements")
+    try:
+        codec = parse(name + options.decode(), {name: type(packet.codec)})
+    except Exception as error:  # the user's `__post_init__` may raise anything
+        raise FrameError(f"{error}; define the same class at every rank") from error
+    return codec, payload[preamble.end() :], shape
 
 
 def wrap_payload(codec: Codec, numel: int, dtype: int, payload: Array) -> Packet:

@@ -1,6 +1,7 @@
 """Encodes and decodes ``lossless`` packets, and converts them to and from uncompressed (``none``) ones.
 
-On a GPU nothing here waits: the kernel leaves the size of a payload in the packet's flags.
+On a GPU the kernel leaves the size of a payload in the packet's flags, so nothing waits. Packets of codecs in
+Python are expanded here as well, through the host.
 
 The core can also return digests of the arrays, which only `dance.patches` needs.
 """
@@ -9,13 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+import numpy as np
+
+from dance.base.eager import run_eagerly
 from dance.codecs import Lossless, Uncompressed, _native, lossless
-from dance.codecs.arrays import CPU, Kind
+from dance.codecs.arrays import CPU, Kind, kind_of
+from dance.codecs.arrays.kind import FLOAT32, HostBytes
 from dance.codecs.checks import ELEMENT_NBYTES, ranges_overlap
-from dance.codecs.packet import Packet, nonfinite_error
+from dance.codecs.packet import Packet, nonfinite_error, split_python_payload
+from dance.codecs.python import call_decode
 from dance.errors import NonFiniteError
 
 UNCOMPRESSED = Uncompressed()
+_UNCOMPRESSED_SPEC = UNCOMPRESSED.spec(numel=0)  # its parameters are the same for every size
 _SIZE_FLAG_OFFSET = 8  # the second int64 of the flags
 
 
@@ -81,8 +88,41 @@ def sum_in_slices(
     return _native.lossless_sum(addends, numel, weight, address, dtype, is_lossless)
 
 
-def expand_lossless(packet: Packet) -> Packet:
-    """Returns an uncompressed packet with the same values."""
+def expand(packet: Packet) -> Packet:
+    """Returns ``packet`` if the general kernels can read it, or else an uncompressed one of its values."""
+    if type(packet.codec) is Lossless:
+        return _expand_lossless(packet)
+    return _expand_python(packet) if packet.codec.is_python else packet
+
+
+@run_eagerly
+def _expand_python(packet: Packet) -> Packet:
+    values = call_decode(*split_python_payload(packet)) if packet.numel else np.empty(0, np.float32)
+    payload = cast_on_host(values.reshape(-1).view(np.uint8), FLOAT32, packet._dtype)
+    return wrap_uncompressed(packet, payload, packet._dtype)
+
+
+def cast_on_host(source: HostBytes, dtype: int, new_dtype: int) -> HostBytes:
+    """Returns a copy of finite elements in another dtype; the core also knows bfloat16, and saturates."""
+    numel = source.size // ELEMENT_NBYTES[dtype]
+    result, address = _native.new_bytes(numel * ELEMENT_NBYTES[new_dtype])
+    packet = (_UNCOMPRESSED_SPEC, dtype, 0, _native.address(source), source.size)  # 0 is the seed
+    _native.decode(*packet, address, new_dtype, numel, False, 1.0, CPU, 0, 0)  # no stream and no scratch
+    return result
+
+
+def wrap_uncompressed(like: Packet, elements: HostBytes, dtype: int) -> Packet:
+    """Returns an uncompressed packet of ``elements``, with the shape, library and device of ``like``."""
+    payload = elements if like._device == CPU else like._kind.from_host(elements, like._device)
+    memory = kind_of(payload, "payload").payload(payload, "payload")
+    packet = Packet(UNCOMPRESSED, like.shape, _UNCOMPRESSED_SPEC, like._kind, memory, like.numel)
+    packet._dtype = dtype
+    if like._device != CPU:
+        packet._stream, _ = like._kind.stream(like._device)
+    return packet
+
+
+def _expand_lossless(packet: Packet) -> Packet:
     kind = packet._kind
     device = packet._device
     nbytes = ELEMENT_NBYTES[packet._dtype] * packet.numel
@@ -92,8 +132,7 @@ def expand_lossless(packet: Packet) -> Packet:
         payload, address = kind.new_payload(nbytes, device)
     read_lossless(packet, address, kind)
     memory = (address, nbytes, device, payload, 0)  # the last field is a dtype, which is 0 for payloads
-    spec = UNCOMPRESSED.spec(numel=0)  # this codec's parameters are the same for every size
-    uncompressed = Packet(UNCOMPRESSED, packet.shape, spec, kind, memory, packet.numel)
+    uncompressed = Packet(UNCOMPRESSED, packet.shape, _UNCOMPRESSED_SPEC, kind, memory, packet.numel)
     uncompressed._dtype = packet._dtype
     if device != CPU:
         uncompressed._stream, _ = kind.stream(device)

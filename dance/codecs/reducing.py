@@ -27,10 +27,11 @@ from dance.codecs.checks import (
 )
 from dance.codecs.gpu import new_scratch, prepare_gpu_encode
 from dance.codecs.packet import Packet, nonfinite_error
+from dance.codecs.python_packets import recode_python
 from dance.codecs.recoding import (
     UNCOMPRESSED,
     can_sum_in_slices,
-    expand_lossless,
+    expand,
     recode_lossless,
     sum_in_slices,
 )
@@ -79,7 +80,7 @@ def reduce(
         raise ValueError("reduce: without codec the sum is an array, but out is a Packet; pass codec, too")
     reduction = None
     if not can_sum_in_slices(packets):
-        packets = _expand_lossless(packets)
+        packets = list(map(expand, packets))
         reduction = _prepare_reduction(packets, weight, is_encoded=False)
     first_packet = packets[0]
     kind = first_packet._kind  # its stream and scratch memory serve for an `out` of any library
@@ -113,7 +114,7 @@ def encode_weighted_sum(
         raise make_out_error("reduce: with codec", out)
     is_sliced = isinstance(codec, Lossless) and residual is None and can_sum_in_slices(packets)
     if not is_sliced or any(out is packet for packet in packets):
-        packets = _expand_lossless(packets)
+        packets = list(map(expand, packets))
         reduction = _prepare_reduction(packets, weight, is_encoded=True)
         return _encode_sum(reduction, packets, codec, residual, seed, nonfinite, out)
     packet = _prepare_packet(packets, codec, seed, out)
@@ -143,11 +144,6 @@ def _prepare_packet(packets: Sequence[Packet], codec: Codec, seed: int, out: Pac
     packet.seed = seed
     packet._dtype = first_packet._dtype
     return packet
-
-
-def _expand_lossless(packets: Sequence[Packet]) -> list[Packet]:
-    """The kernel cannot read lossless packets, so it gets uncompressed copies of them."""
-    return [expand_lossless(packet) if type(packet.codec) is Lossless else packet for packet in packets]
 
 
 def _prepare_reduction(packets: Sequence[Packet], weight: float, *, is_encoded: bool) -> _native.Reduction:
@@ -220,6 +216,11 @@ def _encode_sum(
             _encode_sum, reduction, packets, UNCOMPRESSED, residual, seed, nonfinite, None
         )
         return recode_lossless(packet, encode_uncompressed)
+    if codec.is_python:
+        encode_sum = partial(
+            _encode_sum, reduction, packets, UNCOMPRESSED, seed=seed, nonfinite=nonfinite, out=None
+        )
+        return recode_python(packet, encode_sum, residual)
     flags_address = 0
     if device != CPU:
         # The flags are GPU memory in which the kernel reports non-finite values and the payload's size.

@@ -20,7 +20,6 @@ Training methods pass a `Request` to `execution.submit`, or start an `Execution`
 The other modules, by subject:
 
     arguments, codec_choice                a call's checks and codecs
-    eager                                  keeps torch.compile out of the calls
     pieces, residuals, temporaries         tensors and residuals as vectors, and reused memory
     sliced, headroom, hierarchy            two wrappers of transports, and the sites of a group
     overflow, spikes                       overflows of float16, and the detection of spikes

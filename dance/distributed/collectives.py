@@ -8,9 +8,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.base.eager import run_eagerly
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_op, check_tensors
-from dance.distributed.eager import run_eagerly
 from dance.distributed.group import get_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.repeats import Call

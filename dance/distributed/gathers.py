@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
+from dance.base.eager import run_eagerly
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
-from dance.distributed.eager import run_eagerly
 from dance.distributed.group import get_group_and_state, get_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.repeats import Call

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import torch
 
+from dance.base.eager import run_eagerly
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
-from dance.distributed.eager import run_eagerly
 from dance.distributed.group import get_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.repeats import Call

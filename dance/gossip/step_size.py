@@ -115,7 +115,7 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
     if contraction is None:
         raise ValueError(
             f"{codec}: gossip needs a codec of known contraction; use a smaller block or another codec, "
-            "such as rice with an error below 1"
+            "such as rice with an error below 1. A codec in Python may set it in its class: contraction = 0.5"
         )
     if topology is not None and topology.num_nodes > 1 and topology.spectral_gap() == 0.0:
         raise ValueError(

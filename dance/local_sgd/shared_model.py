@@ -452,7 +452,8 @@ class SharedModel:
     def is_exact(self) -> bool:
         """Returns whether one round moves all ranks to their mean, with at least the precision of int8."""
         codec = self.options.codec
-        has_byte_per_element = isinstance(codec, Codec) and codec.packet_nbytes(CHUNK_NUMEL) >= CHUNK_NUMEL
+        is_built_in = isinstance(codec, Codec) and not codec.is_python  # the size of others is only a bound
+        has_byte_per_element = is_built_in and codec.packet_nbytes(CHUNK_NUMEL) >= CHUNK_NUMEL
         return has_byte_per_element and not self.options.low_rank and not self._has_momentum()
 
     def is_far_from_start(self) -> bool:

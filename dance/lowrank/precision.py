@@ -15,7 +15,7 @@ _COMPARED_NUMEL = 1 << 20
 
 def is_fine(method: object) -> bool:
     """Returns whether ``method`` is a dense codec with at least a byte per element."""
-    if not isinstance(method, Codec) or isinstance(method, SPARSE):
+    if not isinstance(method, Codec) or isinstance(method, SPARSE) or method.is_python:
         return False
     return method.packet_nbytes(_COMPARED_NUMEL) >= _COMPARED_NUMEL
 

@@ -38,6 +38,6 @@ def size_share(codec: Codec, dtype: str) -> float:
     """Returns the size of packets of normal values, as a share of the bound that plans and layouts state."""
     if isinstance(codec, Lossless):
         return _LOSSLESS_SHARES[dtype]
-    if codec.fixed_size or not isinstance(codec, Rice):
+    if codec.fixed_size or not (isinstance(codec, Rice) or codec.is_python):
         return 1.0
     return encode(_list_quantiles(), codec).nbytes / codec.packet_nbytes(_NUMEL)

@@ -44,6 +44,8 @@ def plan_whole_call(
     """Returns a `WholeCall` for CPU buffers like ``buffers``; None if they need the whole protocol."""
     if wire.is_distant or wire.waiters.is_interruptible or may_be_eager(wire, request, buffers):
         return None
+    if any(each.codec.is_python for each in buffers):  # the core cannot call it
+        return None
     copy = Copy()
     if request.op is None:
         rows, copy = plan_gather(wire, request, buffers[0])

@@ -1,4 +1,4 @@
-"""Keeps torch.compile from tracing into the public collectives, which it cannot follow."""
+"""Keeps torch.compile from tracing into code that it cannot follow: collectives, and users' codecs."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ import sys
 from collections.abc import Callable
 from functools import wraps
 from typing import ParamSpec, TypeVar
-
-import torch
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -23,7 +21,7 @@ def run_eagerly(function: Callable[_P, _T]) -> Callable[_P, _T]:
         if "torch._dynamo" not in sys.modules:
             return function(*args, **kwargs)
         if untraced is None:
-            untraced = torch.compiler.disable(function)  # type: ignore[no-untyped-call]
+            untraced = sys.modules["torch"].compiler.disable(function)
         return untraced(*args, **kwargs)
 
     return call
