@@ -25,6 +25,7 @@ Each folder imports only those below it:
 
     methods               one file or folder for each value of ``method``, and their registry
     ac_gan                the nodes of AC-GAN with its pipeline
+    data_parallel         the sites that hold both networks
     main_site             a rank 0 that is both kinds of node
     g_node, d_node        the rank with the generator, and a site with data and a discriminator
     protocol              what these two say to each other

@@ -23,7 +23,7 @@ from torch.nn import functional
 
 from dance.distributed.members import Members
 from dance.gan import attach
-from dance.gan.attached.methods.local_sgd import weight_parts
+from dance.gan.attached.data_parallel import weight_parts
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SITES = 3

@@ -20,9 +20,9 @@ from dance.gan.attached.cluster.groups import PipelineStatus
 from dance.gan.attached.cluster.start import Status
 from dance.gan.attached.coding import headers
 from dance.gan.attached.coding.matching import Allowance
+from dance.gan.attached.data_parallel.round_tensors import Row
 from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.links.link_report import LinkReport
-from dance.gan.attached.methods.local_sgd.round_tensors import Row
 from dance.gan.attached.protocol import requests
 from dance.gan.scores.at_sites.evaluator import SampleOrder
 from dance.gan.styled.runs import SiteInfo

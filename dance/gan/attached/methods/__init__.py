@@ -10,7 +10,7 @@ name           layout           the sites share
 Their modules:
 
     pipelined_ac_gan, ac_gan       "ac-gan" with and without ``pipeline``
-    auto, local_sgd, synchronous   "auto", its data parallel layout, and "synchronous"
+    auto, synchronous              "auto" and "synchronous"
     spec, model_parallel           `MethodSpec`, and the nodes of the methods whose sites wait
 """
 

@@ -99,7 +99,7 @@ class Auto(MethodSpec):
             from dance.gan.attached.methods.model_parallel import make_node
 
             return make_node(setup, LateGossip)
-        from dance.gan.attached.methods.local_sgd.worker import Worker  # it loads local SGD
+        from dance.gan.attached.data_parallel.worker import Worker  # it loads local SGD
 
         return Worker(setup)
 

@@ -25,10 +25,10 @@ from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import Method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.data_parallel.comparisons import ComparisonCheck
+from dance.gan.attached.data_parallel.copied_objects import SharedModule, is_common_state
+from dance.gan.attached.data_parallel.unseen_steps import UnseenSteps
 from dance.gan.attached.diagnostics import advice
-from dance.gan.attached.methods.synchronous.comparisons import ComparisonCheck
-from dance.gan.attached.methods.synchronous.copied_objects import SharedModule, is_common_state
-from dance.gan.attached.methods.synchronous.unseen_steps import UnseenSteps
 from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up

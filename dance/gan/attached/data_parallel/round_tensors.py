@@ -18,11 +18,11 @@ from torch import Tensor, nn
 
 from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.base import weights
+from dance.gan.attached.data_parallel.frozen_spans import FrozenSpans
+from dance.gan.attached.data_parallel.summary_table import SummaryTable
+from dance.gan.attached.data_parallel.untrained import UntrainedParameters
+from dance.gan.attached.data_parallel.weight_parts import WeightParts
 from dance.gan.attached.diagnostics.skew_meter import SkewMeter
-from dance.gan.attached.methods.local_sgd.frozen_spans import FrozenSpans
-from dance.gan.attached.methods.local_sgd.summary_table import SummaryTable
-from dance.gan.attached.methods.local_sgd.untrained import UntrainedParameters
-from dance.gan.attached.methods.local_sgd.weight_parts import WeightParts
 
 # A number is stored as two digits in this base, which are small enough to survive a mean in float32.
 _BASE = 4096

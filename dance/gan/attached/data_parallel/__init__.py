@@ -7,4 +7,7 @@
     background_round, round_threads             the rounds of ``extra_steps``, which run in threads
     drift, conditions                           what keeps the sites together, and whether they have labels
     migration                                   the snapshots of earlier releases
+
+Under `synchronous` the sites average their gradients instead. It checks the script with `comparisons` and
+`unseen_steps`, and `copied_objects` gives the schedulers to a site that joins.
 """

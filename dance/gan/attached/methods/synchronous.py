@@ -1,8 +1,4 @@
-"""The method "synchronous", which is to a GAN what DDP is to one network.
-
-`site` averages the gradients, and `copied_objects` gives the schedulers to a site that joins.
-`comparisons` and `unseen_steps` refuse discriminators and steps for which that mean would be wrong.
-"""
+"""The method "synchronous", which is to a GAN what DDP is to one network."""
 
 from __future__ import annotations
 
@@ -52,7 +48,7 @@ class Synchronous(MethodSpec):
         )
 
     def prepare(self, setup: RankSetup, *, has_trained: bool) -> None:
-        from dance.gan.attached.methods.synchronous.site import SynchronousSite  # it loads lowrank
+        from dance.gan.attached.data_parallel.synchronous import SynchronousSite  # it loads lowrank
 
         if setup.options.choice.batch_norm != "local":
             refuse_scripted_norms((setup.generators + setup.discriminators).layers())

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 from dance.distributed.pcie import are_finite
 from dance.gan.attached.base import weights
-from dance.gan.attached.methods.local_sgd.averager import Averager
+from dance.gan.attached.data_parallel.averager import Averager
 
 
 class BackgroundRound:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from dance.base.snapshot import unwrap_snapshot
-from dance.gan.attached.methods.local_sgd.weight_parts import WHOLE
+from dance.gan.attached.data_parallel.weight_parts import WHOLE
 
 
 def divide_snapshot(

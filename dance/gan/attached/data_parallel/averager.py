@@ -31,11 +31,11 @@ from dance.gan.attached.base.foreign_memory import make_writable
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.rules import may_use_offsets
 from dance.gan.attached.cluster.groups import Cluster
-from dance.gan.attached.methods.local_sgd import round_threads
-from dance.gan.attached.methods.local_sgd.drift import DriftCorrection
-from dance.gan.attached.methods.local_sgd.migration import divide_snapshot
-from dance.gan.attached.methods.local_sgd.round_tensors import RoundTensors
-from dance.gan.attached.methods.local_sgd.untrained import UntrainedParameters
+from dance.gan.attached.data_parallel import round_threads
+from dance.gan.attached.data_parallel.drift import DriftCorrection
+from dance.gan.attached.data_parallel.migration import divide_snapshot
+from dance.gan.attached.data_parallel.round_tensors import RoundTensors
+from dance.gan.attached.data_parallel.untrained import UntrainedParameters
 from dance.gan.common import trees
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto

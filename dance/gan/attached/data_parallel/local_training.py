@@ -12,7 +12,7 @@ from dance.batch_norm import AllSitesNorm, NormState
 from dance.distributed.scaled_rates import restore_rates
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.rules import Method
-from dance.gan.attached.methods.local_sgd.drift import DriftCorrection
+from dance.gan.attached.data_parallel.drift import DriftCorrection
 from dance.local_sgd.learning_rate import RateScale
 
 _MAX_LEARNERS = 9.0  # a site must stay stable by itself, so its learning rates are at most tripled

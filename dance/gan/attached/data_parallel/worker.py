@@ -21,13 +21,13 @@ from dance.gan.attached.base.role import LOG, MAIN_RANK, EpochAndStep, Role
 from dance.gan.attached.base.rules import Method, resolve_method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.data_parallel.averager import Averager
+from dance.gan.attached.data_parallel.background_round import BackgroundRound
+from dance.gan.attached.data_parallel.conditions import ConditionWatch
+from dance.gan.attached.data_parallel.local_training import LocalTraining, LocalTrainingState
+from dance.gan.attached.data_parallel.round_tensors import Row, list_sites
 from dance.gan.attached.diagnostics import advice
 from dance.gan.attached.diagnostics.skew_meter import SkewMeter, warn_about_skew
-from dance.gan.attached.methods.local_sgd.averager import Averager
-from dance.gan.attached.methods.local_sgd.background_round import BackgroundRound
-from dance.gan.attached.methods.local_sgd.conditions import ConditionWatch
-from dance.gan.attached.methods.local_sgd.local_training import LocalTraining, LocalTrainingState
-from dance.gan.attached.methods.local_sgd.round_tensors import Row, list_sites
 
 
 class WorkerState(ModelState):
