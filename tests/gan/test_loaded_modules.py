@@ -19,7 +19,7 @@ def list_loaded_modules(code):
 def test_attach_loads_neither_the_runner_nor_local_sgd():
     modules = list_loaded_modules("dance.gan.attach\nimport dance.gan.attached.saving.checkpoints")
     gan_packages = {name.split(".")[2] for name in modules if name.startswith("dance.gan.")}
-    assert gan_packages == {"attached", "common", "noise"}
+    assert gan_packages == {"attached", "common", "noise", "scores"}
     assert "dance.local_sgd" not in modules
 
 

@@ -16,14 +16,13 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Mapping
-from copy import deepcopy
 from dataclasses import asdict, replace
 from functools import partial
 from typing import cast
 
 from torch import Tensor
-from torch.optim.lr_scheduler import LambdaLR
 
+from dance.base.interrupts import defer_interrupt
 from dance.base.packing import pack
 from dance.distributed.optimizer_states import save_state
 from dance.distributed.scaled_rates import restore_rates
@@ -40,7 +39,7 @@ from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFil
 from dance.gan.attached.saving.lr_schedulers import find_schedulers
 from dance.gan.attached.saving.network_copies import NetworkCopies
 from dance.gan.attached.saving.resumption import Resumption, Stateful
-from dance.gan.attached.saving.schedule import Pace, Schedule, Snapshot
+from dance.gan.attached.saving.schedule import Schedule
 from dance.gan.attached.saving.schedules import Schedules
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
 from dance.gan.common.trees import find_leaves
@@ -83,16 +82,12 @@ class Checkpoints:
         self._script = read_script_settings(all_models)
         self._settings = dict(settings)
         self._objects: dict[str, Stateful] = {}
-        self._loaded_schedules: dict[str, Snapshot] = {}  # of the registered ones
         self._copies = NetworkCopies(models)
         self._resumption: Resumption | None = None  # until training begins
         self._has_begun_training = False
-        self._pid = os.getpid()
-        self._is_saving = False
-        self._is_terminated = False
         self._has_failed = False  # in the latest attempt to save
         self._last_save_s = time.monotonic()
-        self._save_now: Callable[[], None] = lambda: None
+        self._sigterm_handler: object = signal.SIG_DFL
         self.batch_counts = BatchCounts()
         self.position = Position()
         """The position of the newest checkpoint."""
@@ -161,35 +156,26 @@ class Checkpoints:
         """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
         if self._has_begun_training:
             raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
-        self._add_objects(objects)
         schedules = self.schedules.add(find_schedulers(objects), self.position)
-        self._record_groups(schedules)
+        self._record_settings(objects, schedules)
+        self._add_objects({name: target for name, target in objects.items() if name not in schedules})
         if self._resumption is not None:
-            lost = self._select_lost(self._resumption, schedules)
-            self._resumption.load_objects({name: each for name, each in objects.items() if name not in lost})
-            for name in schedules.keys() - lost.keys():
-                self._loaded_schedules[name] = schedules[name].take_snapshot()
+            self._resumption.load_schedules(schedules, self.position, are_registered=True)
 
-    def _add_objects(self, objects: Mapping[str, Stateful]) -> None:
+    def _record_settings(self, objects: Mapping[str, Stateful], schedules: Mapping[str, Schedule]) -> None:
         for name, target in objects.items():
-            # Serialize the state on trial, so that one that cannot be saved raises now, not after an epoch.
-            state = target.state_dict()
-            pack(state, f"attach: the state of {name}")
-            self._script.objects[name] = {"type": type(target).__name__, **list_settings(state)}
-        self._objects.update(objects)
-
-    def _record_groups(self, schedules: Mapping[str, Schedule]) -> None:
+            self._script.objects[name] = {"type": type(target).__name__, **list_settings(target.state_dict())}
         for schedule in schedules.values():
             groups = reset_rates(read_hyperparameters(self._optimizers[schedule.index]))
             self._script.scheduled_groups.setdefault(schedule.index, list_settings(groups))
 
-    def _select_lost(self, resumption: Resumption, schedules: Mapping[str, Schedule]) -> dict[str, Schedule]:
-        """Returns those of which the checkpoint has only the rates."""
-        return {
-            name: schedule
-            for name, schedule in schedules.items()
-            if name not in resumption.checkpoint.objects and resumption.had_scheduler(schedule.index)
-        }
+    def _add_objects(self, objects: Mapping[str, Stateful]) -> None:
+        for name, target in objects.items():
+            # Serialize the state on trial, so that one that cannot be saved raises now, not after an epoch.
+            pack(target.state_dict(), f"attach: the state of {name}")
+            self._objects[name] = target
+            if self._resumption is not None:
+                self._resumption.load_object(name, target)
 
     def begin_epoch(self, found: Mapping[str, Schedule], position: Position) -> None:
         """Adds the schedulers that were ``found`` for this epoch, and before the first one ends the resume.
@@ -197,10 +183,7 @@ class Checkpoints:
         That includes the random state, which the script may have reset since `attach`. ``position`` is where
         the run continues.
         """
-        for name, schedule in found.items():
-            settings = list_settings(schedule.state_dict())
-            self._script.objects[name] = {"type": type(schedule.scheduler).__name__, **settings}
-        self._record_groups(found)
+        self._record_settings({name: schedule.scheduler for name, schedule in found.items()}, found)
         if self._has_begun_training:
             return
         self._has_begun_training = True
@@ -209,12 +192,12 @@ class Checkpoints:
             set_random_state(self._resumption.checkpoint.random, self._models.device)
             # Not earlier, so that a schedule is built from the same epoch length as in the first run.
             self.batch_counts.load_state_dict(self._resumption.checkpoint.batch_counts)
-            self._resume_schedules(self._resumption, found, position)
+            self._resumption.finish(found, position)
             self._resumption = None
-        elif position.step > 0 and (names := self._objects.keys() - self.schedules.by_name.keys()):
+        elif position.step > 0 and self._objects:
             LOG.warning(
                 f"dance.gan: the run is at step {position.step}, but this rank has no checkpoint, so "
-                f"these start anew: {', '.join(sorted(names))}"
+                f"these start anew: {', '.join(sorted(self._objects))}"
             )
 
     def _add_copies(self) -> None:
@@ -223,7 +206,7 @@ class Checkpoints:
             return
         self._copies.search()
         self._copies.check_distinct()
-        self._add_objects(self._copies.name_copies())
+        self._objects.update(self._copies.name_copies())
         self._load_copies()
 
     def _load_copies(self) -> None:
@@ -232,41 +215,6 @@ class Checkpoints:
             for name, copy in self._copies.name_copies().items():
                 if name in states:
                     copy.load_state_dict(cast(Mapping[str, object], states[name]))
-
-    def _resume_schedules(
-        self, resumption: Resumption, found: Mapping[str, Schedule], position: Position
-    ) -> None:
-        """Gives every scheduler its count at ``position``, whatever steps the script has taken itself."""
-        checkpoint = resumption.checkpoint
-        schedules = self.schedules.by_name
-        paces = {name: Pace(**deepcopy(fields)) for name, fields in checkpoint.paces.items()}
-        for name, snapshot in self._loaded_schedules.items():
-            if schedules[name].count != snapshot.num_steps:
-                schedules[name].restore(snapshot)
-        lost = self._select_lost(resumption, schedules)
-        for schedule in lost.values():
-            schedule.infer(checkpoint.param_groups[schedule.index], checkpoint.position)
-        saved = {}
-        for name, schedule in found.items():
-            pace = paces.get(name)
-            if pace is not None and pace.is_renewed and pace.epoch < position.epoch:
-                paces[name] = replace(schedule.pace, is_renewed=True)
-                resumption.adopt_rates(schedule.index)
-            elif pace is not None and schedule.adopt_shift(pace, position):
-                if isinstance(schedule.scheduler, LambdaLR):  # the others go on from the saved rate
-                    resumption.adopt_rates(schedule.index)
-                resumption.load_rates(schedule.index)
-            elif name not in lost:
-                saved[name] = schedule
-        for index in {schedule.index for schedule in lost.values()}:
-            if not self.schedules.has_plateau(index):  # its reductions cannot be computed again
-                resumption.adopt_rates(index)
-            resumption.load_rates(index)
-        resumption.load_objects(saved)
-        resumption.restore_scheduled_rates()
-        for name, schedule in schedules.items():
-            if name not in lost:
-                schedule.continue_pace(paces.get(name), position)
 
     def is_due(self) -> bool:
         """Returns whether it is time for a periodic save within an epoch."""
@@ -292,6 +240,7 @@ class Checkpoints:
             raise DanceError("the newest checkpoint has been removed")
         return checkpoint
 
+    @defer_interrupt(signal.SIGTERM)
     def _write(self, position: Position, make_checkpoint: Callable[[], Checkpoint]) -> None:
         """Writes the result of ``make_checkpoint`` with the script's state.
 
@@ -300,7 +249,6 @@ class Checkpoints:
         """
         if self._cluster is not None and self._cluster.has_missed_end:
             return
-        self._is_saving = True
         restore_rates(self._optimizers)
         try:
             self._files.write(self._add_script_state(make_checkpoint(), position))
@@ -313,10 +261,7 @@ class Checkpoints:
                 LOG.warning(f"dance.gan: checkpoints are saved again, from step {position.step}")
             self._has_failed = False
             self._record_position(position)
-        finally:
-            self._is_saving = False
-            self._last_save_s = time.monotonic()
-            self._exit_if_terminated()
+        self._last_save_s = time.monotonic()
 
     def _warn_about_failure(self, position: Position, error: Exception) -> None:
         fallback = "there is none yet"
@@ -371,9 +316,11 @@ class Checkpoints:
 
         Launchers send that signal when another rank has failed.
         """
-        self._save_now = save_now
-        if _is_main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, self._handle_sigterm)
+        # A rank 0 that becomes a site calls this again, and replaces its first handler.
+        if _is_main_thread() and signal.getsignal(signal.SIGTERM) is self._sigterm_handler:
+            handler = partial(_save_and_end, save_now, os.getpid())
+            self._sigterm_handler = handler
+            signal.signal(signal.SIGTERM, handler)
 
     def close(self) -> None:
         """Removes the handler of `save_on_sigterm`, and explains a resumed run without an epoch."""
@@ -384,23 +331,16 @@ class Checkpoints:
                 f"dance.gan: this run has trained nothing; the checkpoints in {self._files.root} have "
                 f"{self.position.epoch} epochs already. Ask for more, or pass another folder to start anew"
             )
-        if _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._handle_sigterm:
+        if _is_main_thread() and signal.getsignal(signal.SIGTERM) is self._sigterm_handler:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-    def _handle_sigterm(self, *_: object) -> None:
-        """Saves and ends the process. If a save is under way, `_write` ends the process after it."""
-        self._is_terminated = True
-        if self._is_saving:
-            return
-        if os.getpid() == self._pid:  # a forked worker inherits the handler
-            self._save_now()
-        self._exit_if_terminated()
 
-    def _exit_if_terminated(self) -> None:
-        """Ends the process by the default action of SIGTERM, if that signal has arrived."""
-        if self._is_terminated:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.raise_signal(signal.SIGTERM)
+def _save_and_end(save_now: Callable[[], None], pid: int, *_: object) -> None:
+    """Ends the process by the default action of SIGTERM."""
+    if os.getpid() == pid:  # a forked worker inherits the handler
+        save_now()
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGTERM)
 
 
 def _has_weights(state: object) -> bool:

@@ -7,20 +7,19 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any, Protocol, cast, runtime_checkable
 
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
 from dance.distributed.optimizer_states import load_state
-from dance.gan.attached.base.arguments import unwrap_optimizer
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Hyperparameters, read_hyperparameters, set_hyperparameters
-from dance.gan.attached.base.role import LOG
+from dance.gan.attached.base.role import LOG, Position
 from dance.gan.attached.saving.checkpoint_files import Checkpoint
 from dance.gan.attached.saving.lr_schedulers import (
-    find_schedulers,
     has_new_function,
     replay_scheduler,
     restart_schedulers,
 )
+from dance.gan.attached.saving.schedule import Pace, Schedule, Snapshot
 from dance.gan.attached.saving.script_settings import (
     ScriptSettings,
     describe_changes,
@@ -32,6 +31,7 @@ from dance.gan.attached.saving.script_settings import (
 )
 
 _SCHEDULERS_WITH_RATES = {"OneCycleLR", "CyclicLR"}  # they replace the rate of the optimizer
+_SCHEDULE_KEYS = ("lr", "_momentum")  # the endings of the hyperparameters from which schedulers compute
 
 
 @runtime_checkable
@@ -51,6 +51,7 @@ class Resumption:
         self._optimizers = all_models.optimizers
         self._wrappers = all_models.wrappers
         self._script = script
+        self._loaded_schedules: dict[Schedule, Snapshot] = {}
         self._old_script = checkpoint.script or script  # without a record, nothing counts as changed
         saved_counts = [len(groups) for groups in checkpoint.param_groups]
         counts = [len(groups) for groups in script.param_groups]
@@ -111,7 +112,7 @@ class Resumption:
         It also has the saved "initial_lr", which a scheduler with a ``last_epoch`` needs, and which includes
         what the script does to the rate before it builds the scheduler.
         """
-        if not self.had_scheduler(index):
+        if not self._had_scheduler(index):
             return deepcopy(self._param_groups[index])
         groups = deepcopy(self._script.param_groups[index])
         for group, resumed_group in zip(groups, deepcopy(self._param_groups[index]), strict=True):
@@ -120,34 +121,44 @@ class Resumption:
                 group.setdefault("initial_lr", deepcopy(group["lr"]))
         return groups
 
-    def had_scheduler(self, index: int) -> bool:
+    def _had_scheduler(self, index: int) -> bool:
         """Earlier releases saved only registered schedulers. Others have left their "initial_lr"."""
         if index in self._old_script.scheduled_groups:
             return True
         saved_group = self.checkpoint.param_groups[index][0]
         return "initial_lr" in saved_group and not self.checkpoint.has_all_schedulers
 
-    def adopt_rates(self, index: int) -> None:
-        """Continues with the present rates of an optimizer, instead of the saved ones."""
-        self._param_groups[index] = deepcopy(read_hyperparameters(self._optimizers[index]))
-
     def load_hyperparameters(self) -> None:
         for index, optimizer in enumerate(self._optimizers):
             set_hyperparameters(optimizer, self._list_initial_groups(index))
 
-    def load_rates(self, index: int) -> None:
+    def _load_rates(self, index: int) -> None:
         """Gives an optimizer the hyperparameters with which the run continues."""
         set_hyperparameters(self._optimizers[index], deepcopy(self._param_groups[index]))
 
-    def restore_scheduled_rates(self) -> None:
-        """Undoes changes since a scheduler was loaded, as the saved rates include them already.
+    def load_object(self, name: str, target: Stateful) -> None:
+        """Loads a newly registered object, whose settings have been added to those of the script."""
+        if name not in self.checkpoint.objects:
+            warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=5)
+            return
+        load_state(target, self.checkpoint.objects[name])
+        settings = self._script.objects[name]
+        warn_about_replaced(name, self._old_script.objects.get(name, settings), settings, "registering it")
 
-        An optimizer whose scheduler is none of torch's gets its saved rates too, unless that has set others.
+    def finish(self, found: Mapping[str, Schedule], position: Position) -> None:
+        """Loads the schedulers that were ``found``, and undoes what the script has done to all schedules.
+
+        The saved rates include that already. An optimizer whose scheduler is none of torch's gets its saved
+        rates too, unless that has set others.
         """
+        for schedule, snapshot in self._loaded_schedules.items():
+            if schedule.count != snapshot.num_steps:
+                schedule.restore(snapshot)
+        self.load_schedules(found, position, are_registered=False)
         for index, optimizer in enumerate(self._optimizers):
             settings = list_settings(read_hyperparameters(optimizer))
             if index in self._script.scheduled_groups:
-                self.load_rates(index)
+                self._load_rates(index)
                 if changes := describe_changes(settings, settings | list_settings(self._param_groups[index])):
                     LOG.warning(
                         f"dance.gan: the saved schedule changes {changes} in {self._name_optimizer(index)}; "
@@ -156,51 +167,71 @@ class Resumption:
             elif index not in self._old_script.scheduled_groups:
                 is_untouched = list_settings(self._list_initial_groups(index)).items() <= settings.items()
                 if is_untouched:
-                    self.load_rates(index)
+                    self._load_rates(index)
 
-    def load_objects(self, objects: Mapping[str, Stateful]) -> None:
-        """Loads newly registered ``objects``, whose settings have been added to those of the script."""
-        replayed_names: set[str] = set()
-        for index, optimizer in enumerate(self._optimizers):
-            schedulers = {
-                name: scheduler
-                for name, scheduler in find_schedulers(objects).items()
-                if unwrap_optimizer(scheduler.optimizer) is optimizer
-            }
-            if not schedulers:
-                continue
-            if changes := self._describe_schedule_changes(index, schedulers):
-                LOG.warning(
-                    f"dance.gan: the run follows the new schedule of {self._name_optimizer(index)}: {changes}"
-                )
-                self._replay_schedule(index, schedulers)
-                replayed_names.update(schedulers)
-            self.load_rates(index)
-        for name, target in objects.items():
-            if name not in self.checkpoint.objects:
-                warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=4)
-            elif name not in replayed_names:
-                load_state(target, self.checkpoint.objects[name])
-                old_settings = self._old_script.objects[name]
-                warn_about_replaced(name, old_settings, self._script.objects[name], "registering it")
+    def load_schedules(
+        self, schedules: Mapping[str, Schedule], position: Position, *, are_registered: bool
+    ) -> None:
+        """Gives new schedulers their saved counts, and their optimizers the rates that go with these."""
+        for index in sorted({schedule.index for schedule in schedules.values()}):
+            own = {name: schedule for name, schedule in schedules.items() if schedule.index == index}
+            has_new_rates = self._move_schedules(index, own, position, are_registered)
+            has_plateau = any(isinstance(schedule.scheduler, ReduceLROnPlateau) for schedule in own.values())
+            if has_new_rates and not has_plateau:  # whose reductions cannot be computed again
+                self._param_groups[index] = deepcopy(read_hyperparameters(self._optimizers[index]))
+            self._load_rates(index)
+        self._loaded_schedules |= {schedule: schedule.take_snapshot() for schedule in schedules.values()}
 
-    def _describe_schedule_changes(self, index: int, schedulers: Mapping[str, LRScheduler]) -> str:
+    def _move_schedules(
+        self, index: int, schedules: Mapping[str, Schedule], position: Position, are_registered: bool
+    ) -> bool:
+        """Moves those of one optimizer. Returns whether their rates replace the saved ones."""
+        paces = {name: Pace(**deepcopy(fields)) for name, fields in self.checkpoint.paces.items()}
+        has_new_rates = False
+        stored = {}
+        for name, schedule in schedules.items():
+            pace = paces.get(name)
+            if name not in self.checkpoint.objects and self._had_scheduler(index):
+                schedule.infer(self.checkpoint.param_groups[index], self.checkpoint.position)
+                has_new_rates = True
+            elif pace is not None and pace.is_renewed and pace.epoch < position.epoch:
+                schedule.pace.is_renewed = True
+                has_new_rates = True
+            elif pace is not None and not are_registered and schedule.adopt_shift(pace, position):
+                schedule.continue_pace(pace, position)
+                has_new_rates |= isinstance(
+                    schedule.scheduler, LambdaLR
+                )  # the others go on from the saved rate
+            else:
+                stored[name] = schedule
+        changes = self._describe_schedule_changes(index, stored) if stored else ""
+        if changes:
+            LOG.warning(
+                f"dance.gan: the run follows the new schedule of {self._name_optimizer(index)}: {changes}"
+            )
+            self._restart(index, stored)
+        for name, schedule in stored.items():
+            if changes:
+                replay_scheduler(schedule.scheduler, self._get_scheduler_state(name))
+            else:
+                schedule.load_state_dict(self._get_scheduler_state(name))
+            schedule.continue_pace(paces.get(name), position)
+        return has_new_rates or bool(changes)
+
+    def _describe_schedule_changes(self, index: int, schedules: Mapping[str, Schedule]) -> str:
         if index not in self._old_script.scheduled_groups:
-            return ", ".join(schedulers)
-        old_groups = self._old_script.scheduled_groups[index]
-        if any(getattr(scheduler, "cycle_momentum", False) for scheduler in schedulers.values()):
-            old_groups = {
+            return ", ".join(schedules)
+        old_groups, new_groups = (
+            {
                 path: text
-                for path, text in old_groups.items()
-                if not f".{path}".endswith((".momentum", ".betas.0"))
+                for path, text in script.scheduled_groups[index].items()
+                if path.endswith(_SCHEDULE_KEYS)
             }
-        # Loading may have added keys to the groups.
-        new_groups = {
-            path: text for path, text in self._script.scheduled_groups[index].items() if path in old_groups
-        }
-        changes = [describe_changes(old_groups, new_groups)]
-        for name, scheduler in schedulers.items():
-            if has_new_function(scheduler, self._get_scheduler_state(name)):
+            for script in (self._old_script, self._script)
+        )
+        changes = [describe_changes(old_groups, {path: new_groups.get(path, "") for path in old_groups})]
+        for name, schedule in schedules.items():
+            if has_new_function(schedule.scheduler, self._get_scheduler_state(name)):
                 changes.append(f"the function of {name}")
             old_settings = self._old_script.objects.get(name, {})
             changes.append(describe_changes(old_settings, self._script.objects[name]))
@@ -209,19 +240,15 @@ class Resumption:
     def _get_scheduler_state(self, name: str) -> Mapping[str, Any]:
         return cast(Mapping[str, Any], self.checkpoint.objects.get(name, {}))
 
-    def _replay_schedule(self, index: int, schedulers: Mapping[str, LRScheduler]) -> None:
-        """Moves the changed schedulers of an optimizer to their saved counts, and adopts their rates."""
+    def _restart(self, index: int, schedules: Mapping[str, Schedule]) -> None:
+        """Takes the changed schedulers of an optimizer to count 0, with the rates that the script means."""
         optimizer = self._optimizers[index]
-        old_types = {self._old_script.objects.get(name, {}).get("type") for name in schedulers}
-        new_types = {type(scheduler).__name__ for scheduler in schedulers.values()}
+        schedulers = [schedule.scheduler for schedule in schedules.values()]
+        old_types = {self._old_script.objects.get(name, {}).get("type") for name in schedules}
+        new_types = {type(scheduler).__name__ for scheduler in schedulers}
         if old_types & _SCHEDULERS_WITH_RATES and not new_types & _SCHEDULERS_WITH_RATES:
             script_groups = reset_rates(self._script.param_groups[index])
             set_hyperparameters(optimizer, [{"initial_lr": group["lr"]} for group in script_groups])
-            restart_schedulers(optimizer, schedulers.values())
-        elif any(getattr(scheduler, "last_epoch", 0) > 0 for scheduler in schedulers.values()):
-            restart_schedulers(optimizer, schedulers.values())  # its rate lacks the steps that it has skipped
-        for name, scheduler in schedulers.items():
-            replay_scheduler(scheduler, self._get_scheduler_state(name))
-        # Reductions on a plateau cannot be computed again.
-        if not any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in schedulers.values()):
-            self.adopt_rates(index)
+            restart_schedulers(optimizer, schedulers)
+        elif any(getattr(scheduler, "last_epoch", 0) > 0 for scheduler in schedulers):
+            restart_schedulers(optimizer, schedulers)  # its rate lacks the steps that it has skipped

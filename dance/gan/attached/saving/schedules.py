@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from weakref import WeakSet
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler
 
 from dance.gan.attached.base.arguments import unwrap_optimizer
 from dance.gan.attached.base.role import Position
@@ -69,7 +69,3 @@ class Schedules:
             schedule.pace.is_renewed = any(each.first_epoch == position.epoch - 1 for each in earlier)
         self._found_names[index] = list(schedules)
         return schedules
-
-    def has_plateau(self, index: int) -> bool:
-        schedulers = [schedule.scheduler for schedule in self.by_name.values() if schedule.index == index]
-        return any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in schedulers)
