@@ -69,6 +69,9 @@ struct EncodeRequest {
   int64_t* nonfinite = nullptr;  // CUDA: lowered to the first non-finite index when the work runs (preset: INT64_MAX)
   uint32_t* count = nullptr;     // CUDA, sizes that vary: device memory that receives the count
   void* scratch = nullptr;       // CUDA: device memory of cuda_scratch_nbytes
+  // For codes of float16, which saturate: an x that overflows_float16 is reported as if it were not finite, and its
+  // residual becomes 0.
+  bool reports_overflow = false;
 };
 
 struct EncodeResult {

@@ -15,17 +15,24 @@ DenseLayout layout_of(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
   return dense_layout(codec.id, codec.mode, codec.block, codec.levels, dtype, numel);
 }
 
+// The fields of a job that neither the input nor the layout gives.
+EncodeJob make_job(const EncodeRequest& request) {
+  EncodeJob job{};
+  job.state = request.state;
+  job.state_dtype = request.state_dtype;
+  job.numel = request.numel;
+  job.seed = request.seed;
+  job.reports_overflow = request.reports_overflow;
+  return job;
+}
+
 // Encodes `x` of `dtype` in place of request.x. request.dtype remains the type that the packet declares.
 void encode_array(const EncodeRequest& request, const void* x, Dtype dtype, cudaStream_t stream) {
   if (request.codec.id == rice::kId) return encode_rice(request, x, dtype, stream);
   if (is_sparse(request.codec.id)) return encode_sparse(request, x, dtype, stream);
-  EncodeJob job{};
+  EncodeJob job = make_job(request);
   job.x = x;
-  job.state = request.state;
   job.dtype = dtype;
-  job.state_dtype = request.state_dtype;
-  job.numel = request.numel;
-  job.seed = request.seed;
   encode_dense(layout_of(request.codec, request.dtype, request.numel), request.operation, job, request.payload, {},
                /*zero_nonfinite=*/false, request.nonfinite, stream);
 }
@@ -137,12 +144,7 @@ void reduce(const ReduceRequest& request) {
       return decode_dense(layout, packets, request.numel, request.out, request.out_dtype, /*add=*/false, stream);
     }
     if (can_fuse_encoding(*into, layout)) {
-      EncodeJob job{};
-      job.state = into->state;
-      job.state_dtype = into->state_dtype;
-      job.numel = request.numel;
-      job.seed = into->seed;
-      return reduce_dense(layout, into->operation, job, packets, into->payload, into->nonfinite, stream);
+      return reduce_dense(layout, into->operation, make_job(*into), packets, into->payload, into->nonfinite, stream);
     }
   }
   // No single kernel does it all, so the sum is formed in float32, and then encoded or converted.

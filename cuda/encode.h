@@ -52,6 +52,7 @@ struct Encoder {
   int64_t* nonfinite;
   float v[kElementsPerLane];
   float state[kElementsPerLane];
+  uint32_t overflows = 0;  // a bit for each of these elements, if the job reports overflows
 
   static constexpr bool kReduces = !std::is_same<Source, NoPackets>::value;
   using Coder = typename Codec::Coder;
@@ -82,6 +83,11 @@ struct Encoder {
       sum_row<Codec>(warp, source, decoder, task, r, nullptr, Dtype::float32, v);
     } else {
       convert(raw_x, job.dtype, v);
+    }
+    if (Codec::id == Fp16::id && job.reports_overflow) {
+      overflows = 0;
+#pragma unroll
+      for (uint32_t t = 0; t < kElementsPerLane; ++t) overflows |= overflows_float16(v[t]) ? 1u << t : 0u;
     }
     if constexpr (op != Operation::encode) convert(raw_state, job.state_dtype, state);
 #pragma unroll
@@ -214,15 +220,18 @@ struct Encoder {
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; ++t) {
       const bool finite = is_finite(v[t]);
+      const bool is_overflow = (overflows >> t & 1) != 0;
       const bool sent = has_scales<Codec> ? block_finite[t / kRunLength] : finite;
       const float value = has_scales<Codec> || finite ? v[t] : 0.0f;
       const Coded coded = Codec::encode(coder[t / kRunLength], value, lane_noise[t]);
       code[t] = has_scales<Codec> && !sent ? 0u : coded.code;
+      const bool clears_state = op == Operation::feedback && is_overflow;
       // A finite reference is stored even if its element is not sent, because unsent_state turns -0.0 into +0.0.
-      const bool updates_state = sent || (op == Operation::difference && is_finite(state[t]));
+      const bool updates_state = sent || clears_state || (op == Operation::difference && is_finite(state[t]));
       store_mask |= updates_state ? 1u << t : 0u;
       state[t] = sent ? next_state<op>(state[t], v[t], coded.decoded) : unsent_state<op>(state[t]);
-      if (!finite) atomic_min_index(nonfinite, job.begin + start + position_in_row(warp.lane, t));
+      if (clears_state) state[t] = 0.0f;
+      if (!finite || is_overflow) atomic_min_index(nonfinite, job.begin + start + position_in_row(warp.lane, t));
     }
     store_codes(task, r, code);
     if constexpr (op != Operation::encode) {

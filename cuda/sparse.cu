@@ -7,6 +7,7 @@
 #include <cmath>
 
 #include "cuda/check.h"
+#include "cuda/elements.h"
 #include "cuda/elias_fano.h"
 #include "cuda/select.h"
 
@@ -83,6 +84,16 @@ SparseScratch split_scratch(void* scratch, uint64_t capacity) {
           values + align16(4 * capacity)};
 }
 
+// Reports the elements that are too large for float16, whether sent or not, and clears their residuals in job.state.
+__global__ void __launch_bounds__(kThreads) clear_overflows(SelectJob job, Operation operation, int64_t* nonfinite) {
+  const uint64_t stride = uint64_t{gridDim.x} * blockDim.x;
+  for (uint64_t i = uint64_t{blockIdx.x} * blockDim.x + threadIdx.x; i < job.numel; i += stride) {
+    if (!overflows_float16(load_element(job.x, job.dtype, i))) continue;
+    if (operation == Operation::feedback) store_element(job.state, job.state_dtype, i, 0.0f);
+    atomic_min_index(nonfinite, i);
+  }
+}
+
 }  // namespace
 
 uint64_t sparse_scratch_nbytes(const CodecSpec& codec, uint64_t numel) {
@@ -129,11 +140,16 @@ void encode_sparse(const EncodeRequest& request, const void* x, Dtype dtype, cud
   values_job.seed = request.seed;
   encode_dense(layout, Operation::encode, values_job, payload, device_count, /*zero_nonfinite=*/true,
                /*nonfinite=*/nullptr, stream);
-  if (request.operation == Operation::encode) return;
-  // The sender decodes its own values, to update the state by exactly what receivers will see.
-  const Sink sink = request.operation == Operation::feedback ? Sink::feedback : Sink::difference;
-  scatter_dense(layout, payload, request.seed, capacity, /*weight=*/1.0f, device_count,
-                {chosen.indices, numel, sink, request.state, request.state_dtype, chosen.values}, stream);
+  if (request.operation != Operation::encode) {
+    // The sender decodes its own values, to update the state by exactly what receivers will see.
+    const Sink sink = request.operation == Operation::feedback ? Sink::feedback : Sink::difference;
+    scatter_dense(layout, payload, request.seed, capacity, /*weight=*/1.0f, device_count,
+                  {chosen.indices, numel, sink, request.state, request.state_dtype, chosen.values}, stream);
+  }
+  if (request.reports_overflow) {
+    launch("dance overflows", clear_overflows, plan_warp_per_span(numel, kRowSize, /*numel_is_exact=*/true, stream),
+           job, request.operation, request.nonfinite);
+  }
 }
 
 void decode_sparse(const DecodeRequest& request, cudaStream_t stream) {

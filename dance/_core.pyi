@@ -97,6 +97,7 @@ class Reduction:
         payload: int,
         payload_nbytes: int,
         flags: int,
+        reports_overflow: bool = False,
     ) -> None: ...
     def scratch_nbytes(self) -> int: ...
     def run(self, scratch: int) -> tuple[int, int]: ...
@@ -145,6 +146,7 @@ def encode(
     stream: int,
     flags: int,
     scratch: int,
+    reports_overflow: bool,
     /,
 ) -> tuple[int, int]: ...
 def decode(
@@ -277,13 +279,20 @@ def lossless_encode(
 ) -> list[list[int]]: ...
 def lossless_decode(jobs: Sequence[Sequence[int]], digests: bool = True) -> list[list[int]] | None: ...
 def lossless_check(jobs: Sequence[Sequence[int]]) -> bool: ...
-def lossless_sum(
+def lossless_decode_sum(
+    addends: Sequence[Sequence[int]], numel: int, weight: float, out: int, dtype: int, add: bool, /
+) -> None: ...
+def lossless_encode_values(
     addends: Sequence[Sequence[int]],
-    numel: int,
     weight: float,
-    out: int,
-    out_dtype: int,
-    is_lossless: bool,
+    operation: int,
+    x: int,
+    dtype: int,
+    state: int,
+    state_dtype: int,
+    numel: int,
+    payload: int,
+    reports_overflow: bool,
     /,
 ) -> tuple[int, int]: ...
 def lossless_apply(jobs: Sequence[Sequence[int]]) -> bool: ...

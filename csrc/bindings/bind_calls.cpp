@@ -106,14 +106,10 @@ PyObject* make_tuple_of(Items*... items) {
 // _core.encode: fills an EncodeRequest from the arguments, and returns (first non-finite index, count).
 PyObject* encode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t count) {
   return translate_errors([&] {
-    Arguments arguments("encode", values, count, /*expected=*/14);
+    Arguments arguments("encode", values, count, /*expected=*/15);
     EncodeRequest request;
     request.codec = arguments.spec();
-    const int operation = arguments.integer<int>();
-    if (operation < 0 || operation >= kNumOperations) {
-      throw ArgumentError("operation " + std::to_string(operation) + " is unknown; choose 0 to 2");
-    }
-    request.operation = static_cast<Operation>(operation);
+    request.operation = operation_of(arguments.integer<int>());
     request.x = arguments.address<const void>();
     request.dtype = arguments.dtype();
     request.state = arguments.address<void>();
@@ -128,6 +124,7 @@ PyObject* encode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t
     request.nonfinite = nonfinite_of(flags);
     request.count = count_of(flags);
     request.scratch = arguments.address<void>();
+    request.reports_overflow = arguments.integer<uint8_t>() != 0;
     EncodeResult result;
     run_without_gil(request.numel, request.device, [&] { result = encode(request); });
     return make_tuple_of(PyLong_FromLongLong(result.first_nonfinite), PyLong_FromUnsignedLong(result.count));

@@ -64,7 +64,7 @@ struct Reduction {
 
   // Has the sum encoded into a new packet, with error feedback unless `residual` is 0.
   void encode(const CodecSpec& codec, uint8_t dtype, uintptr_t residual, uint8_t residual_dtype, uint64_t seed,
-              uintptr_t payload, uint64_t payload_nbytes, uintptr_t flags) {
+              uintptr_t payload, uint64_t payload_nbytes, uintptr_t flags, bool reports_overflow) {
     encode_request.operation = residual == 0 ? Operation::encode : Operation::feedback;
     encode_request.codec = codec;
     encode_request.dtype = dtype_of(dtype);
@@ -77,6 +77,7 @@ struct Reduction {
     encode_request.device = request.device;
     encode_request.nonfinite = nonfinite_of(flags);
     encode_request.count = count_of(flags);
+    encode_request.reports_overflow = reports_overflow;
     request.encode_into = &encode_request;
   }
 
@@ -140,7 +141,8 @@ void bind_reduction(py::module_& module) {
            py::arg("payload_nbytes"), py::arg("numel"))
       .def("store", &Reduction::store, py::arg("out"), py::arg("out_dtype"))
       .def("encode", &Reduction::encode, py::arg("codec"), py::arg("dtype"), py::arg("residual"),
-           py::arg("residual_dtype"), py::arg("seed"), py::arg("payload"), py::arg("payload_nbytes"), py::arg("flags"))
+           py::arg("residual_dtype"), py::arg("seed"), py::arg("payload"), py::arg("payload_nbytes"), py::arg("flags"),
+           py::arg("reports_overflow") = false)
       .def("scratch_nbytes", &Reduction::scratch_nbytes)
       .def("run", &Reduction::run, py::arg("scratch"));
 }

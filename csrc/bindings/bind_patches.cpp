@@ -68,17 +68,37 @@ bool apply(const Rows& rows) {
   return patches::apply(jobs);
 }
 
-// An addend is (payload, nbytes, dtype, whether it is lossless). Returns the first non-finite index, and the bytes.
-std::pair<int64_t, uint64_t> sum_on_cpu(const std::vector<std::array<uint64_t, 4>>& rows, uint64_t numel, float weight,
-                                        uintptr_t out, uint8_t out_dtype, bool is_lossless) {
+// An addend is (payload, nbytes, dtype, whether it is lossless).
+using AddendRows = std::vector<std::array<uint64_t, 4>>;
+
+std::vector<patches::Addend> addends_of(const AddendRows& rows) {
   std::vector<patches::Addend> addends;
   addends.reserve(rows.size());
-  for (const auto& [payload, nbytes, dtype, is_addend_lossless] : rows) {
-    addends.push_back({reinterpret_cast<const uint8_t*>(payload), nbytes, dtype_of(static_cast<uint8_t>(dtype)),
-                       is_addend_lossless != 0});
+  for (const auto& [payload, nbytes, dtype, is_lossless] : rows) {
+    addends.push_back(
+        {reinterpret_cast<const uint8_t*>(payload), nbytes, dtype_of(static_cast<uint8_t>(dtype)), is_lossless != 0});
   }
-  const patches::SumResult result =
-      patches::sum(addends, numel, weight, {reinterpret_cast<uint8_t*>(out), dtype_of(out_dtype), is_lossless});
+  return addends;
+}
+
+void decode_sum(const AddendRows& rows, uint64_t numel, float weight, uintptr_t out, uint8_t dtype, bool add) {
+  patches::decode_sum(addends_of(rows), numel, weight, reinterpret_cast<void*>(out), dtype_of(dtype), add);
+}
+
+// Returns the first non-finite index, and the bytes of the payload.
+std::pair<int64_t, uint64_t> encode_values(const AddendRows& rows, float weight, int operation, uintptr_t x,
+                                           uint8_t dtype, uintptr_t state, uint8_t state_dtype, uint64_t numel,
+                                           uintptr_t payload, bool reports_overflow) {
+  EncodeRequest request;
+  request.operation = operation_of(operation);
+  request.x = reinterpret_cast<const void*>(x);
+  request.dtype = dtype_of(dtype);
+  request.state = reinterpret_cast<void*>(state);
+  request.state_dtype = dtype_of(state_dtype);
+  request.numel = numel;
+  request.payload = reinterpret_cast<uint8_t*>(payload);
+  request.reports_overflow = reports_overflow;
+  const patches::Encoded result = patches::encode_values(request, addends_of(rows), weight);
   return {result.first_nonfinite, result.nbytes};
 }
 
@@ -116,7 +136,8 @@ void bind_patches(py::module_& module) {
              py::arg("digests") = true, released);
   module.def("lossless_decode", decode_on_cpu, py::arg("jobs"), py::arg("digests") = true, released);
   module.def("lossless_check", check, py::arg("jobs"), released);
-  module.def("lossless_sum", sum_on_cpu, released);
+  module.def("lossless_decode_sum", decode_sum, released);
+  module.def("lossless_encode_values", encode_values, released);
   module.def("lossless_cuda_encode", encode_on_gpu, released);
   module.def("lossless_cuda_decode", decode_on_gpu, released);
   module.attr("lossless_cuda_scratch_nbytes") = cuda::kChunkScratch;

@@ -9,12 +9,20 @@
 
 #include "base/dtype.h"
 #include "base/error.h"
+#include "codec_api.h"
 
 namespace dance {
 
 inline Dtype dtype_of(uint8_t number) {
   if (number >= kNumDtypes) throw ArgumentError("dtype " + std::to_string(number) + " is unknown; choose 0 to 2");
   return static_cast<Dtype>(number);
+}
+
+inline Operation operation_of(int number) {
+  if (number < 0 || number >= kNumOperations) {
+    throw ArgumentError("operation " + std::to_string(number) + " is unknown; choose 0 to 2");
+  }
+  return static_cast<Operation>(number);
 }
 
 inline std::string_view view_bytes(const pybind11::buffer_info& buffer) {

@@ -28,6 +28,7 @@ struct EncodeJob {
   uint64_t numel, begin;
   uint32_t block, bits, levels;
   uint64_t seed;
+  bool reports_overflow = false;  // as in EncodeRequest
 };
 
 // `out` points at element `begin`; `seed` is that of the packet.
@@ -49,6 +50,12 @@ struct SelectJob {
   Dtype dtype, state_dtype;
   uint64_t numel;
 };
+
+// Whether a finite value is too large for float16, in which it would round to infinity.
+DANCE_HD bool overflows_float16(float x) {
+  constexpr uint32_t kLeastOverflow = 0x477ff000u;  // 65,520
+  return magnitude(x) - kLeastOverflow < kInfinityBits - kLeastOverflow;
+}
 
 // Returns v, the value to encode.
 template <Operation op, class Value>

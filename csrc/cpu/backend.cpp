@@ -13,9 +13,7 @@ namespace dance::cpu {
 EncodeResult encode(const EncodeRequest& request) {
   if (rice::is_rice(request.codec)) return rice::encode(request);
   if (is_sparse(request.codec.id)) return encode_sparse(request);
-  return {encode_dense(dense_layout(request.codec, request.dtype, request.numel), request.operation, request.x,
-                       request.dtype, request.state, request.state_dtype, request.numel, request.seed, request.payload),
-          0};
+  return {encode_dense(dense_layout(request.codec, request.dtype, request.numel), request), 0};
 }
 
 void decode(const DecodeRequest& request) {

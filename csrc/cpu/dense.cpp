@@ -6,6 +6,7 @@
 
 #include "base/error.h"
 #include "cpu/dispatch.h"
+#include "cpu/one_element.h"
 #include "cpu/parallel.h"
 
 namespace dance::cpu {
@@ -81,6 +82,20 @@ void check_scales(const char* name, const uint8_t* scales, uint64_t num_scales, 
   }
 }
 
+// Codes of whole bytes may be followed by padding, which the kernels do not write.
+void clear_padding(const DenseLayout& layout, const EncodeRequest& request) {
+  const uint64_t used_nbytes = layout.bits < 8 ? layout.codes_size : request.numel * (layout.bits / 8);
+  if (used_nbytes < layout.codes_size) std::memset(request.payload + used_nbytes, 0, layout.codes_size - used_nbytes);
+}
+
+EncodeJob make_encode_job(const DenseLayout& layout, const EncodeRequest& request) {
+  return {request.x,           request.state,   request.dtype,
+          request.state_dtype, request.payload, request.payload + layout.codes_size,
+          request.numel,
+          /*begin=*/0,         layout.block,    layout.bits,
+          layout.levels,       request.seed,    request.reports_overflow};
+}
+
 }  // namespace
 
 DenseLayout dense_layout(uint8_t id, uint8_t mode, uint32_t block, uint32_t levels, Dtype dtype, uint64_t numel) {
@@ -102,15 +117,23 @@ DenseLayout dense_layout(uint8_t id, uint8_t mode, uint32_t block, uint32_t leve
   return layout;
 }
 
-int64_t encode_dense(const DenseLayout& layout, Operation operation, const void* x, Dtype dtype, void* state,
-                     Dtype state_dtype, uint64_t numel, uint64_t seed, uint8_t* payload) {
-  const EncodeBlocks encode = layout.kernels->encode[static_cast<int>(operation)];
-  // Codes of whole bytes may be followed by padding, which the kernels do not write.
-  const uint64_t used_nbytes = layout.bits < 8 ? layout.codes_size : numel * (layout.bits / 8);
-  if (used_nbytes < layout.codes_size) std::memset(payload + used_nbytes, 0, layout.codes_size - used_nbytes);
-  const EncodeJob job{x,     state,       dtype,        state_dtype, payload,       payload + layout.codes_size,
-                      numel, /*begin=*/0, layout.block, layout.bits, layout.levels, seed};
-  const uint64_t num_blocks = divide_up(numel, layout.block);
+int64_t encode_piece(const DenseLayout& layout, const EncodeRequest& request, const float* x, uint64_t begin,
+                     uint64_t n) {
+  if (begin == 0) clear_padding(layout, request);
+  EncodeJob job = make_encode_job(layout, request);
+  job.x = x;
+  job.dtype = Dtype::float32;
+  job.state = element_address(request.state, request.state_dtype, begin);
+  job.begin = begin;
+  const EncodeBlocks encode = layout.kernels->encode[static_cast<int>(request.operation)];
+  return encode(job, begin / layout.block, divide_up(begin + n, layout.block));
+}
+
+int64_t encode_dense(const DenseLayout& layout, const EncodeRequest& request) {
+  const EncodeBlocks encode = layout.kernels->encode[static_cast<int>(request.operation)];
+  clear_padding(layout, request);
+  const EncodeJob job = make_encode_job(layout, request);
+  const uint64_t num_blocks = divide_up(request.numel, layout.block);
   if (num_threads_for(num_blocks, min_blocks_per_thread(layout)) == 1) return encode(job, 0, num_blocks);
   int64_t first_nonfinite[kMaxParts];
   for (int64_t& index : first_nonfinite) index = -1;

@@ -29,9 +29,13 @@ inline DenseLayout dense_layout(const CodecSpec& codec, Dtype dtype, uint64_t co
   return dense_layout(id, codec.mode, codec.block, codec.levels, dtype, count);
 }
 
-// Writes codes, padding and scales; returns the first non-finite index or -1.
-int64_t encode_dense(const DenseLayout& layout, Operation operation, const void* x, Dtype dtype, void* state,
-                     Dtype state_dtype, uint64_t numel, uint64_t seed, uint8_t* payload);
+// Writes codes, padding and scales; returns the first non-finite index or -1. The layout stands for request.codec, and
+// request.dtype is that of x.
+int64_t encode_dense(const DenseLayout& layout, const EncodeRequest& request);
+
+// Does for a piece of the array what encode_dense does for all. `x` has its n elements from `begin` on, as float32.
+int64_t encode_piece(const DenseLayout& layout, const EncodeRequest& request, const float* x, uint64_t begin,
+                     uint64_t n);
 
 void decode_dense(const DenseLayout& layout, const uint8_t* payload, uint64_t seed, void* out, Dtype out_dtype,
                   uint64_t numel, bool add, float weight);

@@ -11,6 +11,7 @@
 #include "cpu/elements.h"
 #include "cpu/encode_minifloats.h"
 #include "cpu/encode_vectors.h"
+#include "cpu/kernels.h"
 #include "cpu/noise.h"
 #include "cpu/packing.h"
 #include "cpu/rotate.h"
@@ -121,6 +122,20 @@ inline int64_t encode_chunk(const float* x, float* state, float* v, uint8_t* cod
   if (__builtin_expect(largest < kInfinityBits, 1)) return -1;
   // Any state has been updated by now, so v cannot be computed again. encode_unscaled has left a copy of it.
   return find_nonfinite<Operation::encode>(op == Operation::encode ? x : v, nullptr, n);
+}
+
+// Clears the residuals of the elements that are too large for float16. Returns the offset of the first, or -1.
+template <Operation op>
+DANCE_OUTLINE int64_t clear_overflows(const float* __restrict x, float* __restrict state, uint32_t n) {
+  uint32_t count = 0;
+  for (uint32_t i = 0; i < n; ++i) count += overflows_float16(x[i]) ? 1 : 0;
+  int64_t first = -1;
+  for (uint32_t i = n; count > 0 && i-- > 0;) {
+    if (!overflows_float16(x[i])) continue;
+    if (op == Operation::feedback) state[i] = 0.0f;
+    first = i;
+  }
+  return first;
 }
 
 // Writes each code into whole bytes, in the order of the elements, and updates the state.
@@ -519,6 +534,9 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
         const uint32_t step_numel = group_numel - i < kStep ? group_numel - i : kStep;
         const int64_t offset = encode_chunk<Codec, op>(x + i, state + i, scratch.v, codes, step_numel);
         if (offset >= 0 && nonfinite_offset < 0) nonfinite_offset = i + offset;
+      }
+      if (Codec::id == Fp16::id && job.reports_overflow) {
+        nonfinite_offset = earlier_index(nonfinite_offset, clear_overflows<op>(x, state, group_numel));
       }
     }
     if (op != Operation::encode) store_elements(state, job.state, job.state_dtype, array_offset, group_numel);

@@ -10,6 +10,11 @@ namespace dance::cpu {
 
 constexpr int kNumDense = DenseCodecs::size;
 
+// Returns the lower of two indices, of which -1 stands for none.
+constexpr int64_t earlier_index(int64_t a, int64_t b) {
+  return static_cast<uint64_t>(a) < static_cast<uint64_t>(b) ? a : b;
+}
+
 // Encodes blocks [first, last). Returns the index of the first non-finite element, or -1.
 using EncodeBlocks = int64_t (*)(const EncodeJob&, uint64_t first, uint64_t last);
 // Decodes blocks [first, last). In DenseKernels, decode[0] overwrites the output and decode[1] adds to it.

@@ -5,6 +5,13 @@
 
 namespace dance::cpu {
 
+// Returns null for an array that is null.
+template <class Void>
+Void* element_address(Void* array, Dtype dtype, uint64_t i) {
+  if (array == nullptr) return nullptr;
+  return reinterpret_cast<Void*>(reinterpret_cast<uintptr_t>(array) + i * dtype_nbytes(dtype));
+}
+
 inline float load_element(const void* array, Dtype dtype, uint64_t i) {
   if (dtype == Dtype::float32) return static_cast<const float*>(array)[i];
   const uint16_t element = static_cast<const uint16_t*>(array)[i];

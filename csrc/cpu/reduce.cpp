@@ -2,20 +2,16 @@
 //
 // Oracle: tests/reference/operations.py. Test: tests/codecs/test_sums.py.
 #include <algorithm>
-#include <cstring>
 
 #include "cpu/backend.h"
 #include "cpu/buffer.h"
+#include "cpu/one_element.h"
 #include "cpu/parallel.h"
 #include "cpu/piece_sum.h"
 #include "cpu/rice/arrays.h"
 
 namespace dance::cpu {
 namespace {
-
-void* element_address(void* array, Dtype dtype, uint64_t i) {
-  return array == nullptr ? nullptr : static_cast<uint8_t*>(array) + dtype_nbytes(dtype) * i;
-}
 
 // Calls body(part, begin, n) for every piece, on several threads.
 template <class Body>
@@ -86,33 +82,21 @@ void write_halves(const ReduceRequest& request, PieceSum& sum) {
 }
 
 EncodeResult encode_dense_sum(const ReduceRequest& request) {
-  const EncodeRequest& target = *request.encode_into;
+  EncodeRequest target = *request.encode_into;
   const DenseLayout layout = dense_layout(target.codec, target.dtype, request.numel);
   PieceSum sum(request, layout.block);
   if (sum.piece() == 0) {
     const WholeSum whole(request, sum);
-    return {encode_dense(layout, target.operation, whole.data(), Dtype::float32, target.state, target.state_dtype,
-                         request.numel, target.seed, target.payload),
-            0};
+    target.x = whole.data();
+    target.dtype = Dtype::float32;
+    return {encode_dense(layout, target), 0};
   }
-  // Zeroes the padding between the codes and the scales, which the kernels do not write.
-  if (layout.has_scales && layout.bits >= 8) {
-    const uint64_t used_nbytes = request.numel * (layout.bits / 8);
-    std::memset(target.payload + used_nbytes, 0, layout.codes_size - used_nbytes);
-  }
-  const EncodeBlocks encode = layout.kernels->encode[static_cast<int>(target.operation)];
   int64_t first_nonfinite[kMaxParts];
   std::fill_n(first_nonfinite, kMaxParts, int64_t{-1});
   for_each_piece(request, sum.piece(), [&](uint32_t part, uint64_t begin, uint64_t n) {
     alignas(64) float floats[kLargestPiece];
     sum.compute(part, begin, n, floats, /*is_array=*/false);
-    const EncodeJob job{floats,         element_address(target.state, target.state_dtype, begin),
-                        Dtype::float32, target.state_dtype,
-                        target.payload, target.payload + layout.codes_size,
-                        request.numel,  begin,
-                        layout.block,   layout.bits,
-                        layout.levels,  target.seed};
-    const int64_t index = encode(job, begin / layout.block, divide_up(begin + n, layout.block));
+    const int64_t index = encode_piece(layout, target, floats, begin, n);
     if (index >= 0 && first_nonfinite[part] < 0) first_nonfinite[part] = index;
   });
   for (const int64_t index : first_nonfinite) {

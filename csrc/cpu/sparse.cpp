@@ -404,14 +404,17 @@ void update_sent_states(const EncodeRequest& request, const Chosen& chosen, cons
 // Encodes the chosen values with the dense codec, with zeros for non-finite ones, and updates their state.
 void send_values(const EncodeRequest& request, const Chosen& chosen, uint8_t* payload) {
   const DenseLayout layout = dense_layout(request.codec, request.dtype, chosen.count);
-  const float* values = chosen.values;
+  EncodeRequest values;
+  values.x = chosen.values;
+  values.numel = chosen.count;
+  values.seed = request.seed;
+  values.payload = payload;
   if (chosen.first_nonfinite >= 0) {
     float* finite = thread_local_buffers().finite_values.data();
-    for (uint64_t i = 0; i < chosen.count; ++i) finite[i] = is_finite(values[i]) ? values[i] : 0.0f;
-    values = finite;
+    for (uint64_t i = 0; i < chosen.count; ++i) finite[i] = is_finite(chosen.values[i]) ? chosen.values[i] : 0.0f;
+    values.x = finite;
   }
-  encode_dense(layout, Operation::encode, values, Dtype::float32, nullptr, Dtype::float32, chosen.count, request.seed,
-               payload);
+  encode_dense(layout, values);
   if (request.operation != Operation::encode) update_sent_states(request, chosen, layout, payload);
 }
 
@@ -429,6 +432,17 @@ EncodeResult send(const EncodeRequest& request, const Chosen& chosen) {
   return {chosen.first_nonfinite, is_fixed_size(codec.id) ? codec.count : static_cast<uint32_t>(chosen.count)};
 }
 
+// Clears the residuals of the elements that are too large for float16, whether sent or not. Returns the first, or -1.
+int64_t clear_overflows(const EncodeRequest& request) {
+  int64_t first = -1;
+  for (uint64_t i = request.numel; i-- > 0;) {
+    if (!overflows_float16(load_element(request.x, request.dtype, i))) continue;
+    if (request.operation == Operation::feedback) store_element(request.state, request.state_dtype, i, 0.0f);
+    first = static_cast<int64_t>(i);
+  }
+  return first;
+}
+
 }  // namespace
 
 EncodeResult encode_sparse(const EncodeRequest& request) {
@@ -438,12 +452,15 @@ EncodeResult encode_sparse(const EncodeRequest& request) {
   thread_local_buffers().finite_values.reserve(codec.id == Threshold::id ? request.numel
                                                : codec.id == Dgc::id     ? 2 * total
                                                                          : total);
-  return send(request, select(request, total));
+  EncodeResult result = send(request, select(request, total));
+  if (request.reports_overflow)
+    result.first_nonfinite = earlier_index(result.first_nonfinite, clear_overflows(request));
+  return result;
 }
 
 bool selects_from_entries(const EncodeRequest& request) {
   const CodecSpec& codec = request.codec;
-  return request.operation == Operation::encode && codec.scope == 0 &&
+  return request.operation == Operation::encode && !request.reports_overflow && codec.scope == 0 &&
          (codec.id == TopK::id || codec.id == Threshold::id);
 }
 

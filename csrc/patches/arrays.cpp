@@ -296,8 +296,8 @@ void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
     Part& part = parts[part_index];
     if (part.begin == nullptr) part.begin = part.end = out + bounds[i];
     // The chunk is encoded in place, after the longest frame, if the part has room for the worst case.
-    uint8_t* target =
-        out + bounds[last] - part.end >= kMaxFrameNbytes + kEncodeRoom ? part.end + kMaxFrameNbytes : scratch.bytes;
+    const uint8_t* limit = out + (last == tasks.size() ? capacity : bounds[last]);
+    uint8_t* target = limit - part.end >= kMaxFrameNbytes + kEncodeRoom ? part.end + kMaxFrameNbytes : scratch.bytes;
     task.kernels().encode(task.chunk, task.pad_if_needed(task.old(), scratch.old),
                           task.pad_if_needed(task.now(), scratch.now), target, scratch, prefetcher);
     write_frame(part.end, task.chunk.nbytes, task.chunk.mode);

@@ -1,4 +1,4 @@
-// Sums `lossless` packets: each slice is decoded, reduced as packets of `none`, and stored or encoded.
+// Runs the kernels of `none` between those of `lossless`, one slice after the other.
 #include "patches/sums.h"
 
 #include <algorithm>
@@ -7,6 +7,8 @@
 #include "cpu/backend.h"
 #include "cpu/buffer.h"
 #include "cpu/float_mode.h"
+#include "cpu/kernels.h"
+#include "cpu/one_element.h"
 #include "cpu/parallel.h"
 #include "patches/arrays.h"
 
@@ -30,44 +32,65 @@ const uint8_t* take_slice(Addend& rest, uint64_t n, void* buffer) {
   return static_cast<const uint8_t*>(buffer);
 }
 
-}  // namespace
-
-SumResult sum(const std::vector<Addend>& addends, uint64_t numel, float weight, const Destination& out) {
+// Calls body(begin, sum, spare) for each slice. `sum` has its size and its addends as packets of `none`, and `spare`
+// has room for its elements.
+template <class Body>
+void for_each_slice(std::vector<Addend> rests, uint64_t numel, float weight, const Body& body) {
   const uint64_t num_threads = cpu::num_threads_for(numel, kChunksPerThread * kChunk);
   const uint64_t slice = std::min(numel, num_threads == 1 ? kChunk : num_threads * kChunksPerThread * kChunk);
   thread_local cpu::Buffer<float> buffer;
-  float* total = buffer.reserve((addends.size() + 1) * slice);
-  std::vector<Addend> rests = addends;
-  std::vector<DecodeRequest> packets(addends.size());
-  SumResult result;
+  float* spare = buffer.reserve((rests.size() + 1) * slice);
+  std::vector<DecodeRequest> packets(rests.size());
   const cpu::FloatMode mode;
   for (uint64_t begin = 0; begin < numel; begin += slice) {
-    const uint64_t n = std::min(slice, numel - begin);
+    ReduceRequest sum;
+    sum.packets = packets.data();
+    sum.num_packets = static_cast<uint32_t>(packets.size());
+    sum.numel = std::min(slice, numel - begin);
+    sum.weight = weight;
     for (size_t i = 0; i < packets.size(); ++i) {
       packets[i].dtype = rests[i].dtype;
-      packets[i].numel = n;
-      packets[i].payload = take_slice(rests[i], n, total + (i + 1) * slice);
+      packets[i].numel = sum.numel;
+      packets[i].payload = take_slice(rests[i], sum.numel, spare + (i + 1) * slice);
     }
-    EncodeRequest uncompressed;
-    uncompressed.dtype = out.dtype;
-    uncompressed.numel = n;
-    uncompressed.payload = reinterpret_cast<uint8_t*>(total);
-    ReduceRequest request;
-    request.packets = packets.data();
-    request.num_packets = static_cast<uint32_t>(packets.size());
-    request.numel = n;
-    request.weight = weight;
-    request.out = out.is_lossless ? nullptr : out.memory + begin * dtype_nbytes(out.dtype);
-    request.out_dtype = out.dtype;
-    request.encode_into = out.is_lossless ? &uncompressed : nullptr;
-    const int64_t nonfinite = cpu::reduce(request).first_nonfinite;
-    if (!out.is_lossless) continue;
-    if (nonfinite >= 0 && result.first_nonfinite < 0) result.first_nonfinite = static_cast<int64_t>(begin) + nonfinite;
-    std::vector<Job> jobs = {make_job(total, n, out.dtype)};
-    encode(jobs, out.memory + result.nbytes, payload_bound(n, jobs[0].layout.width));
-    result.nbytes += jobs[0].nbytes;
+    body(begin, sum, spare);
   }
   buffer.trim(cpu::kReductionCacheNbytes);
+}
+
+}  // namespace
+
+void decode_sum(const std::vector<Addend>& addends, uint64_t numel, float weight, void* out, Dtype dtype, bool add) {
+  for_each_slice(addends, numel, weight, [&](uint64_t begin, ReduceRequest& sum, float*) {
+    sum.out = cpu::element_address(out, dtype, begin);
+    sum.out_dtype = dtype;
+    if (!add) cpu::reduce(sum);
+    for (uint32_t i = 0; add && i < sum.num_packets; ++i) {
+      DecodeRequest packet = sum.packets[i];
+      packet.out = sum.out;
+      packet.out_dtype = dtype;
+      packet.add = true;
+      packet.weight = weight;
+      cpu::decode(packet);
+    }
+  });
+}
+
+Encoded encode_values(const EncodeRequest& request, const std::vector<Addend>& addends, float weight) {
+  Encoded result;
+  for_each_slice(addends, request.numel, weight, [&](uint64_t begin, ReduceRequest& sum, float* values) {
+    EncodeRequest uncompressed = request;
+    uncompressed.x = cpu::element_address(request.x, request.dtype, begin);
+    uncompressed.state = cpu::element_address(request.state, request.state_dtype, begin);
+    uncompressed.numel = sum.numel;
+    uncompressed.payload = reinterpret_cast<uint8_t*>(values);
+    sum.encode_into = &uncompressed;
+    const int64_t nonfinite = (addends.empty() ? cpu::encode(uncompressed) : cpu::reduce(sum)).first_nonfinite;
+    if (nonfinite >= 0 && result.first_nonfinite < 0) result.first_nonfinite = static_cast<int64_t>(begin) + nonfinite;
+    std::vector<Job> jobs = {make_job(values, sum.numel, request.dtype)};
+    encode(jobs, request.payload + result.nbytes, payload_bound(request.numel - begin, jobs[0].layout.width));
+    result.nbytes += jobs[0].nbytes;
+  });
   return result;
 }
 

@@ -1,15 +1,16 @@
-// Sums `lossless` packets on the CPU, in slices that stay in the cache.
+// The operations of other codecs for `lossless` packets on the CPU, in slices that stay in the cache. Each gives the
+// bits of that operation on uncompressed copies.
 //
 // Oracle: tests/reference/operations.py. Test: tests/codecs/test_sums.py.
 #pragma once
 
 #include <vector>
 
-#include "base/dtype.h"
+#include "codec_api.h"
 
 namespace dance::patches {
 
-// The untrusted payload of a packet, which is `lossless` or else `none`.
+// The untrusted payload of a packet, which is `lossless` and has passed `check`, or else is `none`.
 struct Addend {
   const uint8_t* payload;
   uint64_t nbytes;
@@ -17,19 +18,16 @@ struct Addend {
   bool is_lossless;
 };
 
-// An array of `dtype`, or with `is_lossless` room for the largest payload of such an array.
-struct Destination {
-  uint8_t* memory;
-  Dtype dtype;
-  bool is_lossless;
-};
-
-struct SumResult {
-  int64_t first_nonfinite = -1;  // of a payload, in which such elements are zeros
+struct Encoded {
+  int64_t first_nonfinite = -1;  // such elements are sent as zeros
   uint64_t nbytes = 0;
 };
 
-// Gives the bits of `reduce` on uncompressed copies. The lossless payloads must have passed `check`.
-SumResult sum(const std::vector<Addend>& addends, uint64_t numel, float weight, const Destination& out);
+// Writes the weighted sum of the addends to `out`; or with `add`, adds each of them to it.
+void decode_sum(const std::vector<Addend>& addends, uint64_t numel, float weight, void* out, Dtype dtype, bool add);
+
+// Does what `request` asks of the codec `none`, but writes a lossless payload, for whose bound it must have room. If
+// there are addends, their weighted sum stands in for request.x.
+Encoded encode_values(const EncodeRequest& request, const std::vector<Addend>& addends, float weight);
 
 }  // namespace dance::patches

@@ -15,7 +15,7 @@ from dance.codecs.checks import (
 )
 from dance.codecs.gpu import new_scratch
 from dance.codecs.packet import Packet
-from dance.codecs.recoding import expand, read_lossless
+from dance.codecs.recoding import expand, read_lossless, sum_in_slices
 
 
 def decode(p: Packet, *, out: Array = None, add: bool = False, weight: float = 1.0) -> Array:
@@ -62,8 +62,12 @@ def decode(p: Packet, *, out: Array = None, add: bool = False, weight: float = 1
         check_size_and_device("out", out_memory, packet.numel, device)
     out_address, _, _, out_owner, out_dtype = out_memory
 
-    if is_lossless and not add and weight == 1.0 and out_dtype == packet._dtype:
-        read_lossless(packet, out_address, kind)
+    is_copy = not add and weight == 1.0 and out_dtype == packet._dtype
+    if is_lossless and (is_copy or device == CPU):
+        if is_copy:
+            read_lossless(packet, out_address, kind)
+        else:
+            sum_in_slices([packet], weight, out_memory, add=add)
         return kind.result(out_owner) if out is None else out
     if is_lossless or packet.codec.is_python:
         packet = expand(packet)  # only the general kernel can add, scale and cast

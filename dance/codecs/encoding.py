@@ -26,6 +26,7 @@ from dance.codecs.packet import Packet, nonfinite_error
 from dance.codecs.python_packets import recode_python
 from dance.codecs.recoding import (
     UNCOMPRESSED,
+    encode_in_slices,
     recode_lossless,
     write_lossless,
 )
@@ -112,6 +113,18 @@ def encode_feedback_prepared(
     return _encode(_FEEDBACK, x, residual, codec, seed, nonfinite, out, prepare)
 
 
+def encode_addend(
+    x: Array, residual: Array, codec: Like, *, seed: int, out: Packet, reports_overflow: bool
+) -> Packet:
+    """Like `encode`, or `encode_feedback` if there is a residual, for a collective.
+
+    With ``reports_overflow``, which needs codes of float16, an element that is too large for them is clipped
+    and reported like a non-finite one, and its residual becomes 0.
+    """
+    operation = _ENCODE if residual is None else _FEEDBACK
+    return _encode(operation, x, residual, codec, seed, "raise", out, None, reports_overflow)
+
+
 def encode_difference(
     x: Array,
     reference: Array,
@@ -148,11 +161,12 @@ def _encode(
     nonfinite: str,
     out: Packet | None,
     prepare: Callable[[], Array] | None = None,
+    reports_overflow: bool = False,
 ) -> Packet:
     """Runs one of the core's three encode operations, and returns the packet.
 
     ``state`` is the array that the operation updates: a residual, a reference, or None. For ``prepare`` see
-    `encode_feedback_prepared`.
+    `encode_feedback_prepared`, and for ``reports_overflow`` `encode_addend`.
     """
     # Check the arguments, and find the memory of the arrays.
     codec = of_text(codec_like) if type(codec_like) is str else to_codec(codec_like)
@@ -198,6 +212,9 @@ def _encode(
     if is_lossless:
         if operation == _ENCODE:
             return write_lossless(packet, address)
+        if device == CPU:
+            state_memory = (state_address, state_dtype)
+            return encode_in_slices(packet, nonfinite, operation=operation, x=address, state=state_memory)
         encode_uncompressed = partial(_encode, operation, x, state, UNCOMPRESSED, seed, nonfinite, None)
         return recode_lossless(packet, encode_uncompressed)
     if not has_fixed_size and codec.is_python:
@@ -229,6 +246,7 @@ def _encode(
         stream_address,
         flags_address,
         scratch_address,
+        reports_overflow,
     )
     if device != CPU:
         return packet  # the kernel is only enqueued, and will report in the flags

@@ -14,8 +14,8 @@ import numpy as np
 
 from dance.base.eager import run_eagerly
 from dance.codecs import Lossless, Uncompressed, _native, lossless
-from dance.codecs.arrays import CPU, Kind, kind_of
-from dance.codecs.arrays.kind import FLOAT32, HostBytes
+from dance.codecs.arrays import CPU, Kind, Memory, kind_of
+from dance.codecs.arrays.kind import ALL_FINITE, FLOAT32, HostBytes
 from dance.codecs.checks import ELEMENT_NBYTES, ranges_overlap
 from dance.codecs.packet import Packet, nonfinite_error, split_python_payload
 from dance.codecs.python import call_decode
@@ -73,19 +73,53 @@ def can_sum_in_slices(packets: Sequence[Packet]) -> bool:
     return all(packet._device == CPU and packet.numel == packets[0].numel > 0 for packet in packets)
 
 
-def sum_in_slices(
-    packets: Sequence[Packet], weight: float, address: int, dtype: int, *, is_lossless: bool
-) -> tuple[int, int]:
-    """Writes the sum to an array or a payload; returns the payload's first non-finite index and its bytes."""
-    numel = packets[0].numel
+def sum_in_slices(packets: Sequence[Packet], weight: float, out: Memory, *, add: bool = False) -> None:
+    """Writes the weighted sum of ``packets`` to an array, or adds it."""
+    address, numel, _, _, dtype = out
+    for packet in packets:
+        _check_apart(packet, address, dtype)
     _native.sync_threads_with_torch(numel)
+    _native.lossless_decode_sum(_list_addends(packets), numel, weight, address, dtype, add)
+
+
+def encode_in_slices(
+    packet: Packet,
+    nonfinite: str,
+    *,
+    operation: int = 0,
+    x: int = 0,
+    state: tuple[int, int] = (0, 0),
+    addends: Sequence[Packet] = (),
+    weight: float = 1.0,
+    reports_overflow: bool = False,
+) -> Packet:
+    """Fills a lossless packet on the CPU with the values that the codec ``none`` would send.
+
+    The input is at the address ``x``, or is the sum of ``addends``. ``state`` is an address and a dtype.
+    """
+    for address, dtype in ((x, packet._dtype), state):
+        if address:
+            _check_apart(packet, address, dtype)
+    _native.sync_threads_with_torch(packet.numel)
+    arrays = (x, packet._dtype, *state, packet.numel, packet._address)
+    nonfinite_index, nbytes = _native.lossless_encode_values(
+        _list_addends(addends), weight, operation, *arrays, reports_overflow
+    )
+    packet._resize_payload(nbytes)
+    if nonfinite_index != ALL_FINITE and nonfinite == "raise":
+        raise nonfinite_error(packet, nonfinite_index)
+    return packet
+
+
+def _list_addends(packets: Sequence[Packet]) -> list[tuple[int, int, int, bool]]:
+    """Returns the core's description of each packet; FrameError if a lossless one is invalid."""
     addends = []
     for packet in packets:
         is_coded = type(packet.codec) is Lossless
         if is_coded:
-            lossless.check(numel, packet._dtype, packet._address, packet._payload_nbytes)
+            lossless.check(packet.numel, packet._dtype, packet._address, packet._payload_nbytes)
         addends.append((packet._address, packet._payload_nbytes, packet._dtype, is_coded))
-    return _native.lossless_sum(addends, numel, weight, address, dtype, is_lossless)
+    return addends
 
 
 def expand(packet: Packet) -> Packet:
@@ -154,9 +188,11 @@ def recode_lossless(packet: Packet, encode_uncompressed: Callable[[], Packet]) -
 
 
 def _make_job(packet: Packet, address: int) -> tuple[int, ...]:
-    """Returns the core's arguments; ValueError if the payload overlaps the array at ``address``."""
-    if ranges_overlap(
-        address, ELEMENT_NBYTES[packet._dtype] * packet.numel, packet._address, packet._payload_nbytes
-    ):
-        raise ValueError("lossless: the array shares memory with the packet; pass another out")
+    """Returns the core's arguments for the array at ``address``."""
+    _check_apart(packet, address, packet._dtype)
     return lossless.make_job(address, packet.numel, packet._dtype, packet._address, packet._payload_nbytes)
+
+
+def _check_apart(packet: Packet, address: int, dtype: int) -> None:
+    if ranges_overlap(address, ELEMENT_NBYTES[dtype] * packet.numel, packet._address, packet._payload_nbytes):
+        raise ValueError("lossless: the array shares memory with the packet; pass another out")

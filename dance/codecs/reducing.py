@@ -31,6 +31,7 @@ from dance.codecs.python_packets import recode_python
 from dance.codecs.recoding import (
     UNCOMPRESSED,
     can_sum_in_slices,
+    encode_in_slices,
     expand,
     recode_lossless,
     sum_in_slices,
@@ -91,7 +92,7 @@ def reduce(
         out_memory = _open_output("out", out, packets)
     out_address, _, _, out_owner, out_dtype = out_memory
     if reduction is None:
-        sum_in_slices(packets, weight, out_address, out_dtype, is_lossless=False)
+        sum_in_slices(packets, weight, out_memory)
     else:
         reduction.store(out_address, out_dtype)
         _run_reduction(reduction, kind, device)
@@ -107,8 +108,9 @@ def encode_weighted_sum(
     seed: int,
     nonfinite: str,
     out: Packet | None,
+    reports_overflow: bool = False,
 ) -> Packet:
-    """Encodes the weighted sum of ``packets`` into a new packet or ``out``; see `reduce`."""
+    """Encodes the weighted sum of ``packets`` into a packet; see `reduce` and `encode_addend`."""
     codec = codec_like if isinstance(codec_like, Codec) else to_codec(codec_like)
     if out is not None and not isinstance(out, Packet):
         raise make_out_error("reduce: with codec", out)
@@ -116,13 +118,11 @@ def encode_weighted_sum(
     if not is_sliced or any(out is packet for packet in packets):
         packets = list(map(expand, packets))
         reduction = _prepare_reduction(packets, weight, is_encoded=True)
-        return _encode_sum(reduction, packets, codec, residual, seed, nonfinite, out)
+        return _encode_sum(reduction, packets, codec, residual, seed, nonfinite, out, reports_overflow)
     packet = _prepare_packet(packets, codec, seed, out)
-    nonfinite_index, nbytes = sum_in_slices(packets, weight, packet._address, packet._dtype, is_lossless=True)
-    packet._resize_payload(nbytes)
-    if nonfinite_index != ALL_FINITE and nonfinite == "raise":
-        raise nonfinite_error(packet, nonfinite_index)
-    return packet
+    return encode_in_slices(
+        packet, nonfinite, addends=packets, weight=weight, reports_overflow=reports_overflow
+    )
 
 
 def _prepare_packet(packets: Sequence[Packet], codec: Codec, seed: int, out: Packet | None) -> Packet:
@@ -193,6 +193,7 @@ def _encode_sum(
     seed: int,
     nonfinite: str,
     out: Packet | None,
+    reports_overflow: bool = False,
 ) -> Packet:
     """Runs ``reduction``, the sum of ``packets``, into a new packet or ``out``; see `reduce`."""
     kind = packets[0]._kind
@@ -213,7 +214,7 @@ def _encode_sum(
     if isinstance(codec, Lossless):
         # The kernel cannot write lossless packets: it sums into an uncompressed one, which is then recoded.
         encode_uncompressed = partial(
-            _encode_sum, reduction, packets, UNCOMPRESSED, residual, seed, nonfinite, None
+            _encode_sum, reduction, packets, UNCOMPRESSED, residual, seed, nonfinite, None, reports_overflow
         )
         return recode_lossless(packet, encode_uncompressed)
     if codec.is_python:
@@ -225,9 +226,8 @@ def _encode_sum(
     if device != CPU:
         # The flags are GPU memory in which the kernel reports non-finite values and the payload's size.
         _, flags_address = prepare_gpu_encode(packet, nonfinite)
-    reduction.encode(
-        spec, packet._dtype, residual_address, residual_dtype, seed, payload_address, capacity, flags_address
-    )
+    places = (payload_address, capacity, flags_address)
+    reduction.encode(spec, packet._dtype, residual_address, residual_dtype, seed, *places, reports_overflow)
     nonfinite_index, num_values = _run_reduction(reduction, kind, device)
     if device != CPU:
         return packet  # the kernel is only enqueued, and will report in the flags

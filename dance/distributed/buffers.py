@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
 
@@ -14,7 +14,7 @@ from dance.codecs.base import DTYPES
 from dance.codecs.packet import Packet, derive_seed
 from dance.codecs.reducing import encode_weighted_sum
 from dance.codecs.sparse import SPARSE
-from dance.distributed.overflow import has_float16_codes, report_overflow, write_sum
+from dance.distributed.overflow import has_float16_codes, write_sum
 from dance.distributed.pieces import Pieces, divide_exactly, divided, find_headroom
 from dance.errors import NonFiniteError
 from dance.plan import Span
@@ -182,16 +182,12 @@ class EncodeBuffer:
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
         x = self.read(span)
         residual = self.get_residual(span) if feedback else None
+        may_overflow = x.dtype != torch.float16 and self._reports_overflow(codec)
         start_s = time.perf_counter()
         try:
-            if residual is None:
-                coding.encode(x, codec, seed=seed, out=packet)
-            else:
-                coding.encode_feedback(x, residual, codec, seed=seed, out=packet)
+            coding.encode_addend(x, residual, codec, seed=seed, out=packet, reports_overflow=may_overflow)
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
-        if x.dtype != torch.float16:
-            self._note_overflow(span, packet, lambda: x, residual)
         if residual is not None:
             self.store_residual(span, residual, packet)
         self.encode_s += time.perf_counter() - start_s
@@ -211,24 +207,20 @@ class EncodeBuffer:
             coding.encode(total, self.codec, out=packet)
             return
         residual = self.get_residual(span)
+        may_overflow = headroom == 1 and self._reports_overflow(self.codec)
         try:
             with divided([residual], headroom):
-                encode_weighted_sum(packets, 1 / headroom, self.codec, residual, seed, "raise", packet)
+                encode_weighted_sum(
+                    packets, 1 / headroom, self.codec, residual, seed, "raise", packet, may_overflow
+                )
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
-        if headroom == 1:
-            self._note_overflow(span, packet, lambda: _add_in_torch(packets), residual)
         if residual is not None:
             self.store_residual(span, residual, None)
 
-    def _note_overflow(
-        self, span: Span, packet: Packet, read: Callable[[], torch.Tensor], residual: torch.Tensor | None
-    ) -> None:
-        """Records a value that is too large for the float16 codes of ``packet`` like a non-finite one."""
-        if self.is_summed and has_float16_codes(packet.codec, self.dtype):
-            index = report_overflow(packet, read, residual)
-            if index >= 0:
-                self._note_nonfinite(span[0] + index)
+    def _reports_overflow(self, codec: Codec) -> bool:
+        """Returns whether a value that is too large for the codes of ``codec`` counts as non-finite."""
+        return self.is_summed and has_float16_codes(codec, self.dtype)
 
     def read_kernel_report(self, span: Span, packet: Packet) -> None:
         """Records a non-finite element that a GPU found when it encoded ``span``; waits for that GPU."""
@@ -243,7 +235,7 @@ class EncodeBuffer:
             return
         values = self.read(span)
         extremes = torch.stack(torch.aminmax(values))
-        if self.is_summed and has_float16_codes(self.codec, self.dtype):
+        if self._reports_overflow(self.codec):
             extremes = extremes.half()
         if not extremes.isfinite().all():
             first_nonfinite = int(values.to(extremes.dtype).isfinite().byte().argmin())

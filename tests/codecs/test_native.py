@@ -40,6 +40,7 @@ def encode(**changes: int) -> tuple[int, int]:
         "stream": 0,
         "flags": 0,
         "scratch": 0,
+        "reports_overflow": 0,
     }
     return _native.encode(INT8, *(arguments | changes).values())
 
@@ -414,7 +415,7 @@ def test_other_threads_run_while_the_core_works() -> None:
     spec = dance.codec("topk:ratio=0.3").spec(numel)  # the slowest
     payload = np.zeros(_native.payload_nbytes(spec, 0, numel), np.uint8)
     at, size = _native.address, payload.nbytes
-    places = (at(x), 0, at(state), 0, numel, 0, at(payload), size, -1, 0, 0, 0)
+    places = (at(x), 0, at(state), 0, numel, 0, at(payload), size, -1, 0, 0, 0, False)
     place = (at(out), 0, numel, False, 1.0, -1, 0, 0)
 
     def reduce(again: bool) -> None:

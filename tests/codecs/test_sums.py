@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 import reference
@@ -9,6 +11,8 @@ import torch
 
 import dance
 from dance.codecs import _native
+from dance.codecs.encoding import encode_addend
+from dance.codecs.reducing import encode_weighted_sum
 from dance.errors import NonFiniteError
 
 NUMEL = 3 * 4096 + 77
@@ -120,3 +124,42 @@ def test_a_lossless_sum_names_its_first_nan_and_may_replace_an_addend():
     assert caught.value.index == 70_000
     total = dance.reduce(packets, codec="lossless", nonfinite="zero", out=packets[0])
     assert torch.equal(dance.decode(total), (x + 1).nan_to_num(0.0))
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("encode", [dance.encode_feedback, dance.encode_difference])
+def test_lossless_with_a_state_and_adding_equals_none_in_every_slice(encode, dtype, threads):
+    x, state, total = (torch.from_numpy(draw(seed, 17 * 65536 + 5)) for seed in range(3))
+    x[[1_100_000, 1_110_000]] = torch.inf
+    results = []
+    for codec in ("none", "lossless"):
+        new_state, new_total = state.clone(), total.to(dtype, copy=True)
+        with _native.num_threads(threads):
+            with pytest.raises(NonFiniteError) as caught:
+                encode(x.to(dtype), new_state, codec)
+            dance.decode(caught.value.packet, out=new_total, add=True, weight=0.3)
+        assert caught.value.index == 1_100_000
+        results.append((new_state, new_total, dance.decode(caught.value.packet)))
+    assert all(map(torch.equal, *results))
+
+
+@pytest.mark.parametrize("is_sum", [False, True])
+@pytest.mark.parametrize("codec", ["fp16", "topk:ratio=0.0001,values=fp16", "randk:ratio=0.01,values=fp16"])
+def test_the_kernel_reports_what_float16_rounds_to_infinity_and_clears_its_residual(codec, is_sum):
+    x, residual = draw(0, NUMEL), draw(1, NUMEL)
+    x[[7, 5000, 5001, NUMEL - 1]] = [np.nextafter(np.float32(65_520), 0), -65_520, LARGEST, 1e6]
+    x[6000] = np.nan
+    encoded, expected = reference.encode_feedback(reference.codec(codec), x, residual, seed=3)
+    with np.errstate(over="ignore"):
+        expected[np.isfinite(x) & np.isinf(x.astype(np.float16))] = 0
+    packet = dance.encode(np.zeros_like(x), codec)
+    encode = partial(encode_addend, x, residual, codec, seed=3, out=packet)
+    if is_sum:
+        addends = [dance.encode(x, "lossless")]
+        encode = partial(encode_weighted_sum, addends, 1.0, codec, residual, 3, "raise", packet)
+    with pytest.raises(NonFiniteError) as caught:
+        encode(reports_overflow=True)
+    assert caught.value.index == 5000
+    assert packet.payload.tobytes() == encoded.payload
+    np.testing.assert_array_equal(residual, expected)

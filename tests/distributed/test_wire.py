@@ -315,25 +315,25 @@ def _slow_encoder(rank: int, world: int) -> list[float]:
     """Rank 2 encodes for half a second: first the first of what it sends, then the second."""
     _small_rules()
     found = []
-    encode, rows, slow = coding.encode, 0, 0
+    encode, rows, slow = coding.encode_addend, 0, 0
 
-    def slowly(x: Any, codec: Any, **given: Any) -> Any:
+    def slowly(x: Any, residual: Any, codec: Any, **given: Any) -> Any:
         nonlocal rows
         if codec.name == "int8":
             if rows == slow:
                 time.sleep(0.5)
             rows += 1
-        return encode(x, codec, **given)
+        return encode(x, residual, codec, **given)
 
     for row in (0, 1):
         slow = row * (world - 1)
         x = torch.ones(world * 3 * RULES.chunk_numel)
         dd.all_reduce(x, codec="int8", min_bytes=0)
         if rank == 2:
-            rows, coding.encode = 0, slowly  # type: ignore[assignment]
+            rows, coding.encode_addend = 0, slowly  # type: ignore[assignment]
         work = dd.all_reduce(x, codec="int8", min_bytes=0, async_op=True)
         work.wait()
-        coding.encode = encode
+        coding.encode_addend = encode
         assert work.stats().algorithm == "two-shot"
         assert work.stats().seconds > 0.4
         # The last two deliveries of rank 0 are one of each phase.

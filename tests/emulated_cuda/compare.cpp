@@ -72,6 +72,11 @@ bool reports_count(const CodecSpec& codec) {
   return !dance::is_fixed_size(codec.id) || (dance::rice::is_rice(codec) && !dance::rice::is_sized(codec));
 }
 
+// Whether a request may report overflows.
+bool has_float16_codes(const CodecSpec& codec, Dtype dtype) {
+  return dance::stored_as(dance::is_sparse(codec.id) ? codec.values : codec.id, dtype) == dance::Fp16::id;
+}
+
 // One encode on both, and what came of it.
 struct Encoded {
   Guarded payload, state;
@@ -161,6 +166,7 @@ void compare(const Case& c, Random& random) {
   request.state_dtype = c.state_dtype;
   request.numel = c.numel;
   request.seed = c.seed;
+  request.reports_overflow = has_float16_codes(c.codec, c.dtype) && c.seed % 3 != 0;
   Encoded cpu = encode_on(kCpu, request, state, where), gpu = encode_on(kEmulated, request, state, where);
   expect(cpu.count == gpu.count, "count", where);
   const CodecSpec codec = received(c.codec, cpu.count);
@@ -332,6 +338,7 @@ void compare_reduce(std::vector<Packet>& packets, uint64_t numel, const CodecSpe
       again.state_dtype = state_dtype;
       again.numel = numel;
       again.seed = 77;
+      again.reports_overflow = has_float16_codes(*into, dtype) && numel % 3 != 0;
       again.payload = payloads[side].data();
       again.payload_size = payloads[side].num_bytes();
       again.device = request.device;

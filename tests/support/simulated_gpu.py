@@ -365,13 +365,13 @@ def _replace_kernels() -> None:
     core = SimpleNamespace(encode=_native.encode, decode=_native.decode, mix=_native.mix)
 
     def encode(*given: Any) -> tuple[int, int]:
-        x, dtype, state, state_dtype, numel, _, to, num_bytes, device, stream, flags, scratch = given[2:]
+        x, dtype, state, state_dtype, numel, _, to, num_bytes, device, stream, flags, scratch = given[2:14]
         if device >= 0:
             reads = [(x, numel * _SIZES[dtype])]
             writes = [(state, numel * _SIZES[state_dtype] if state else 0), (to, num_bytes)]
             writes += [(flags, 16 if flags else 0), (scratch, _SCRATCH)]
             _launch("encode", device, stream, reads, writes)
-        found = core.encode(*given[:10], -1, 0, 0, 0)
+        found = core.encode(*given[:10], -1, 0, 0, 0, given[14])
         if device < 0:
             return found  # type: ignore[no-any-return]
         _report(flags, found, numel)
@@ -466,10 +466,10 @@ def _reduction(kind: Any) -> Any:
             self._core.store(address, dtype)
 
         def encode(self, *given: Any) -> None:
-            _, _, residual, dtype, _, address, num_bytes, self._flags = given
+            _, _, residual, dtype, _, address, num_bytes, self._flags, reports_overflow = given
             self._writes += [(address, num_bytes), (self._flags, 16 if self._flags else 0)]
             self._writes.append((residual, self._numel * _SIZES[dtype] if residual else 0))
-            self._core.encode(*given[:7], 0)
+            self._core.encode(*given[:7], 0, reports_overflow)
 
         def scratch_nbytes(self) -> int:
             return _SCRATCH

@@ -9,6 +9,7 @@
 
 #include "base/error.h"
 #include "cpu/dispatch.h"
+#include "cpu/one_element.h"
 #include "cpu/parallel.h"
 #include "cpu/rice/kernels.h"
 
@@ -21,8 +22,7 @@ const Kernels& kernels() { return DANCE_CHOSEN(rice_kernels_)(); }
 
 template <class Void>
 Void* chunk_address(Void* array, Dtype dtype, uint64_t chunk) {
-  if (array == nullptr) return nullptr;
-  return reinterpret_cast<Void*>(reinterpret_cast<uintptr_t>(array) + chunk * kChunk * dtype_nbytes(dtype));
+  return cpu::element_address(array, dtype, chunk * kChunk);
 }
 
 void lower(std::atomic<uint64_t>& lowest, uint64_t value) {
