@@ -28,7 +28,6 @@ class BatchCount:
         self.length = stated_length
         self.must_find_end = stated_length is None
         """Whether only the loader's end shows that a pass is complete."""
-        self.may_be_endless = False
         self._was_empty = False
 
     def record_pass(self, num_batches: int) -> None:
@@ -51,14 +50,6 @@ class BatchCount:
         self.must_find_end = True
         if num_batches > 0:  # a length of 0 would keep the loader from being read again
             self.length = num_batches
-
-    def record_no_end(self) -> None:
-        self.may_be_endless = True
-        warnings.warn(
-            f"attach: len(loader) is {self.length}, but the loader yields at least {_MAX_SURPLUS} batches "
-            "more. It may be endless, so epochs follow its length; to read it whole, correct __len__",
-            stacklevel=2,
-        )
 
 
 class BatchCounts:
@@ -130,12 +121,10 @@ class EpochReader(Generic[_T]):
         if self._planned_length is not None and self._num_read < self._planned_length:
             if not is_at_planned_end:  # after a resume or a return, the epoch ends before the loader
                 self._fetch()
-        elif self._count.must_find_end:
+        elif self._count.must_find_end or self._has_surplus():
             self._fetch()
-        elif self._count.may_be_endless:
-            self._is_first_pass = False
         else:
-            self._fetch_surplus()
+            self._is_first_pass = False
 
     def _fetch(self) -> None:
         """Queues the next batch of the first pass, or ends that pass."""
@@ -147,23 +136,22 @@ class EpochReader(Generic[_T]):
             self._num_read += 1
             self._next_batches.append(batch)
 
-    def _fetch_surplus(self) -> None:
-        """Queues the batches that are known to follow the loader's length, and ends the first pass."""
-        surplus = self._count_surplus()
-        if surplus >= _MAX_SURPLUS:
-            self._count.record_no_end()
-        elif surplus > 0:
-            for _ in range(surplus + 1):
-                if self._is_first_pass:
-                    self._fetch()
-        self._is_first_pass = False
-
-    def _count_surplus(self) -> int:
-        """Returns the batches that the iterator says it has left. A trial would take them from a stream."""
+    def _has_surplus(self) -> bool:
+        """Returns whether batches follow the loader's length. A trial would take them from a stream."""
+        if self._num_read != self._planned_length:  # some have followed already
+            return True
         lasting_objects = [self._loader, *getattr(self._loader, "__dict__", {}).values()]
-        if any(self._iterator is value for value in lasting_objects):  # the rest is for later epochs
-            return 0
-        return 0 if isinstance(self._iterator, Sized) else length_hint(self._iterator)
+        if isinstance(self._iterator, Sized) or any(self._iterator is value for value in lasting_objects):
+            return False
+        surplus = length_hint(self._iterator)
+        if surplus >= _MAX_SURPLUS:
+            warnings.warn(
+                f"attach: len(loader) is {self._planned_length}, but the loader yields at least "
+                f"{_MAX_SURPLUS} batches more. It may be endless, so epochs follow its length; to read it "
+                "whole, correct __len__",
+                stacklevel=2,
+            )
+        return 0 < surplus < _MAX_SURPLUS
 
     def _take_batch(self) -> _T | Marker:
         """Returns the next batch of the loader, or `NO_BATCH` once after each pass."""
