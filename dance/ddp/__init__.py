@@ -7,10 +7,10 @@ The modules:
     hook, algorithm, parameters        `attach`, its ``codec`` argument, and each parameter's codec
     buckets, layout, reduction         the parts of buckets, their parameters, and their mean
     overlap, futures                   buckets that travel together, and callbacks
-    state, snapshot                    the state between steps, and its saved form
+    state, snapshot                    the subclass of `GradientMean`, and its saved form
     powersgd, powersgd_settings        PowerSGD; `orthonormal` has its Gram-Schmidt
-    low_rank, timing, all_ranks_norm   the connections to `dance.lowrank`, `dance.pace` and `AllSitesNorm`
-    migration                          the snapshots and pickles of earlier releases
+    low_rank, all_ranks_norm           the messages of "lowrank", and the rounds of `AllSitesNorm`
+    migration                          the pickles of earlier releases
     masks                              the ranks' agreement on masked gradients
 """
 

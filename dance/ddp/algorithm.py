@@ -42,7 +42,5 @@ def check_algorithm(algorithm: object, feedback: bool | None) -> None:
             f"got {type(algorithm).__name__} {reprlib.repr(algorithm)}; "
             'pass a text such as "auto", "int8" or "powersgd:rank=4"'
         )
-    if feedback and isinstance(algorithm, Codec) and not algorithm.bounded:
-        raise ValueError(f"CompressionState: {algorithm} leaves residuals unbounded; pass feedback=None")
-    if feedback is False and isinstance(algorithm, (PowerSGD, LowRankCodec)):
+    if feedback is False and isinstance(algorithm, PowerSGD):
         raise ValueError(f"CompressionState: {algorithm} does not converge without feedback; leave that out")

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
+from operator import is_
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -71,9 +72,8 @@ class Bucket:
         self.shapes = tuple(shapes)
         self.spans = tuple(spans)
         self._strides = {} if strides is None else strides
-        # By purpose: the latest result of `parts`, and the settings that it was made for.
-        self._parts: dict[str, list[BucketPart[Any]]] = {}
-        self._settings: dict[str, object] = {}
+        self._parts: list[BucketPart[Any]] = []  # the latest result of `parts`
+        self._settings: Sequence[object] = ()  # for which it was made
 
     def order_by_shape(self, buffer: torch.Tensor) -> None:
         """Puts the elements of each gradient in ``buffer`` in the order of its shape.
@@ -96,14 +96,14 @@ class Bucket:
             grad.as_strided(shape, strides).copy_(shaped_copy)
 
     def parts(
-        self, purpose: str, settings: object, choose: Callable[[str, torch.Size], Method]
+        self, settings: Sequence[object], choose: Callable[[str, torch.Size], Method]
     ) -> list[BucketPart[Method]]:
         """Groups the gradients by the method that ``choose(name, shape)`` returns, a part per method.
 
-        The result is cached under the name ``purpose``, until ``settings`` is another object than before.
+        The result is cached until any of the ``settings`` is another object than before.
         """
-        if purpose in self._parts and self._settings[purpose] is settings:
-            return self._parts[purpose]
+        if self._parts and all(map(is_, settings, self._settings)):
+            return self._parts
         methods: dict[object, Method] = {}
         positions: dict[object, list[int]] = {}
         for position, (name, shape) in enumerate(zip(self.names, self.shapes, strict=True)):
@@ -113,13 +113,9 @@ class Bucket:
             key = id(method) if is_policy else method
             methods.setdefault(key, method)
             positions.setdefault(key, []).append(position)
-        self._parts[purpose] = [self._make_part(method, positions[key]) for key, method in methods.items()]
-        self._settings[purpose] = settings
-        return self._parts[purpose]
-
-    def forget_parts(self) -> None:
-        """Makes `parts` choose anew."""
-        self._parts = {}
+        self._parts = [self._make_part(method, positions[key]) for key, method in methods.items()]
+        self._settings = settings
+        return self._parts
 
     def _make_part(self, codec: Method, positions: Sequence[int]) -> BucketPart[Method]:
         """Returns the part of the gradients at ``positions``, with adjacent ones merged into runs."""

@@ -23,14 +23,12 @@ from dance.codecs.base import DTYPES
 from dance.ddp.algorithm import Algorithm
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket
 from dance.ddp.futures import run_after
-from dance.ddp.low_rank import announce_bucket, uses_low_rank
+from dance.ddp.low_rank import announce_bucket
 from dance.ddp.parameters import find_ddp_module
 from dance.ddp.reduction import reduce_batch
 from dance.ddp.state import CompressionState
-from dance.ddp.timing import begin_stall, end_stall
 from dance.distributed.bypass import bypass
-from dance.distributed.group import get_group_and_state
-from dance.distributed.settings_check import check_same, common_seed
+from dance.distributed.group import get_state
 from dance.lowrank.look_ahead import LookAhead, Optimizers
 from dance.lowrank.peers import connect_ahead
 
@@ -102,9 +100,7 @@ def attach(
         ) from error
 
     device = next(ddp.parameters()).device
-    check_same("attach", state.settings(), ddp.process_group, device)
-    # Over NCCL all ranks take the seed of rank 0.
-    state.seed = common_seed(state.seed, ddp.process_group, device)
+    state.agree(ddp.process_group, device)
     connect_ahead(ddp.process_group, state.codec, device, hierarchical=state.hierarchical, sites=state.sites)
     _register_hook(ddp, state)
     state.bind(ddp)
@@ -153,36 +149,40 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     stay finite. Sparse, float64 and complex gradients are reduced uncompressed.
     """
     if state.is_closed:
-        return _reduce_uncompressed(state.module.group, bucket)
+        return _reduce_uncompressed(state.ddp_group, bucket)
     parameters = bucket.parameters()
     description = _describe_bucket(state, bucket, parameters)
     device = parameters[0].device
-    stall = begin_stall(state, device, is_first=bucket.index() == 0)
-    is_low_rank = uses_low_rank(state)
+    is_first = bucket.index() == 0
+    stall = state.begin_stall(device, is_first=is_first)
+    is_low_rank = state.uses_low_rank
     if is_low_rank:
-        announce_bucket(state, bucket.buffer(), is_first=bucket.index() == 0)
+        announce_bucket(state, bucket.buffer(), is_first=is_first)
     # On a GPU, the backward pass does not wait for the hook's work.
     if is_low_rank and device.type == "cuda":  # nor does the link wait for the arithmetic of the next message
         stream: AbstractContextManager[None] = state.low_rank.stream.run_after_current(device)
     else:
-        _, group_state = get_group_and_state(state.group)
-        stream = group_state.use_side_stream(device)
+        stream = get_state(state.group).use_side_stream(device)
     with stream:
-        # The first bucket begins the step.
-        if bucket.index() == 0 and not is_low_rank:
+        if is_first and not is_low_rank:
             state.low_rank.end_overlap()
         state.begin(device)
         if description is None:
-            future = _reduce_uncompressed(state.module.group, bucket)
+            future = _reduce_uncompressed(state.ddp_group, bucket)
         else:
-            if state.masked.is_watching:
-                state.masked.inspect(description, parameters, bucket.buffer(), state.module.group)
+            if state.mask_vote.is_watching:
+                state.mask_vote.inspect(description, parameters, bucket.buffer(), state.ddp_group)
             future = _reduce_bucket(state, description, bucket.buffer())
-            if state.masked.is_watching:
-                state.masked.add_reduction(future)
+            if state.mask_vote.is_watching:
+                state.mask_vote.add_reduction(future)
         if bucket.is_last():
             _finish_step(state)
-    end_stall(stall, future, is_last=bucket.is_last())
+    if (
+        stall is not None and bucket.is_last()
+    ):  # the backward pass then waits for this future, which ends last
+        future.add_done_callback(lambda _: stall.lap())
+    elif stall is not None:
+        stall.lap()
     return future
 
 
@@ -206,7 +206,7 @@ def _finish_step(state: CompressionState) -> None:
             futures.extend(reduce_batch(state, batch))
         state.layout.release(futures)  # completes the futures of the held buckets once these are done
     state.factors.finish()
-    if uses_low_rank(state):
+    if state.uses_low_rank:
         state.low_rank.finish_step()
     state.end_step()
 
@@ -215,10 +215,10 @@ def _describe_bucket(
     state: CompressionState, bucket: GradBucket, parameters: Sequence[torch.Tensor]
 ) -> Bucket | None:
     """Returns names and layout of ``bucket``, None if its gradients cannot be compressed."""
-    description = state.module.find_bucket(parameters)
-    if description is not None:
-        return description
-    names = state.module.names_of(parameters)
+    key = tuple(map(id, parameters))
+    if key in state.buckets:
+        return state.buckets[key]
+    names = state.names_of(parameters)
     buffer = bucket.buffer()
     has_complex = any(param.is_complex() for param in parameters)  # pairs of floats in the buffer
     if has_complex or buffer.layout != torch.strided or buffer.dtype not in _COMPRESSIBLE_DTYPES:
@@ -230,9 +230,8 @@ def _describe_bucket(
         start = grad.storage_offset() - buffer.storage_offset()
         shapes.append(grad.shape)
         spans.append((start, start + grad.numel()))
-    description = Bucket(names, shapes, spans, strides_in_bucket(parameters))
-    state.module.add_bucket(parameters, description)
-    return description
+    state.buckets[key] = Bucket(names, shapes, spans, strides_in_bucket(parameters))
+    return state.buckets[key]
 
 
 @bypass()

@@ -1,4 +1,4 @@
-"""`MaskedParameters`: lets the ranks of DDP agree on the gradients that a script masks.
+"""`MaskVote`: lets the ranks of DDP agree on the gradients that a script masks.
 
 A hook may exist at one rank only, such as that of a logger, and ordinary steps must cost no further message.
 So a rank names its *suspects* in the store before it sends anything, and keeps copies of their gradients.
@@ -9,7 +9,7 @@ compression, and get a fine codec from the next step on.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
 from weakref import WeakKeyDictionary
@@ -36,16 +36,15 @@ class _Suspects:
     copies: Mapping[str, Tensor]
 
 
-class MaskedParameters:
-    """The parameters of one DDP module whose gradients are masked.
+class MaskVote:
+    """Finds the parameters of one DDP module whose gradients are masked at all ranks.
 
     Attributes:
-        names: Those parameters; equal at all ranks.
         is_watching: Whether the buckets of this pass need `inspect` and `add_reduction`.
     """
 
     def __init__(self) -> None:
-        self.names: set[str] = set()
+        self._known_names: Collection[str] = ()
         self.is_watching = False
         self._checks_weights = False
         self._prefix = ""
@@ -60,8 +59,11 @@ class MaskedParameters:
         self._suspects = []
         self._futures = []
 
-    def begin_pass(self, params: Sequence[Tensor], *, checks_weights: bool) -> None:
+    def begin_pass(
+        self, params: Iterable[Tensor], known_names: Collection[str], *, checks_weights: bool
+    ) -> None:
         """Watches this pass if any of ``params`` has a hook, or with ``checks_weights`` may be pruned."""
+        self._known_names = known_names
         self._checks_weights = checks_weights
         self.is_watching = checks_weights or has_script_hook(*params)
 
@@ -71,7 +73,7 @@ class MaskedParameters:
         """Names the suspects among the gradients in ``buffer``, before that is reduced."""
         views = {}
         for name, param, (start, stop) in zip(bucket.names, params, bucket.spans, strict=True):
-            if name not in self.names:
+            if name not in self._known_names:
                 grad = buffer[start:stop] if param.grad is None else param.grad
                 if is_masked(param, grad, checks_weights=self._checks_weights):
                     views[name] = buffer[start:stop]
@@ -88,8 +90,8 @@ class MaskedParameters:
     def add_reduction(self, future: Future[Tensor]) -> None:
         self._futures.append(future)
 
-    def end_pass(self, group: dist.ProcessGroup | None) -> None:
-        """Finds the parameters that turn out to be masked, and averages their gradients exactly."""
+    def end_pass(self, group: dist.ProcessGroup | None) -> set[str]:
+        """Returns the parameters that turn out to be masked, and averages their gradients exactly."""
         suspects = self._suspects
         futures = self._futures
         self._suspects = []
@@ -107,7 +109,7 @@ class MaskedParameters:
             _wait_for_device(suspects[0])  # DDP waits only for the futures, which are complete
         self.is_watching = False
         self._num_passes += 1
-        self.names |= new_names
+        return new_names
 
     def _find_unanimous(self, suspects: _Suspects, group: dist.ProcessGroup | None) -> list[str]:
         """A rank that has gone on to a later pass has found no such names, or it would be waiting."""

@@ -1,4 +1,4 @@
-"""Converts the hook's snapshots and pickles from earlier releases on loading."""
+"""Converts the hook's pickles from earlier releases on loading, and the residuals of version 0.1."""
 
 from __future__ import annotations
 
@@ -7,22 +7,8 @@ from typing import Any
 
 import torch
 
-from dance.base.snapshot import unwrap_snapshot
 from dance.codecs.feedback import ErrorFeedback
 from dance.ddp.buckets import is_permuted
-
-
-def convert_snapshot(entries: Mapping[str, Any]) -> dict[str, Any]:
-    """The policy's state was stored bare, and version 0.1 had residuals in the order of memory.
-
-    Up to version 0.13, residuals could be in bfloat16.
-    """
-    policy = entries["policy"]
-    if isinstance(policy, Mapping):
-        policy = (policy,)
-    feedback = unwrap_snapshot(entries["residuals"])
-    feedback["residuals"] = {name: residual.float() for name, residual in feedback["residuals"].items()}
-    return {"by_shape": False, **entries, "policy": policy, "residuals": feedback}
 
 
 class Stacks:
@@ -48,7 +34,7 @@ def convert_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def order_by_shape(residuals: ErrorFeedback, parameters: Mapping[str, torch.Tensor]) -> None:
-    """Brings such residuals into the order of their shapes. It needs the model, which may be bound later."""
+    """Brings residuals from the order of memory into that of their shapes."""
     snapshot = residuals.state_dict()
     for name, residual in snapshot["residuals"].items():
         param = parameters[name]

@@ -1,6 +1,6 @@
 """Averages a batch of gradients over all ranks, by compressed collectives, "lowrank" or PowerSGD.
 
-A batch is divided into parts, one per method: a codec, a policy, or a role in PowerSGD.
+A batch is divided into parts, one per method: a codec, a policy, "lowrank", or a role in PowerSGD.
 
 PowerSGD sends a matrix as two thin factors. The left ones travel at once, the right ones of all buckets after
 the last bucket (`LowRank.finish`).
@@ -21,7 +21,6 @@ from dance.codecs import Codec
 from dance.ddp.algorithm import UNCOMPRESSED
 from dance.ddp.buckets import Batch, BucketPart
 from dance.ddp.futures import run_after
-from dance.ddp.low_rank import make_peers, start_tiles
 from dance.ddp.overlap import submit_bucket
 from dance.ddp.powersgd import Matrices
 from dance.ddp.powersgd_settings import PowerSGD
@@ -50,45 +49,60 @@ class _BesideFactors:
     """PowerSGD sends a gradient uncompressed, in the message of the left factors."""
 
 
-_PowerSgdMethod: TypeAlias = _AsFactors | _BesideFactors | Codec | Policy
+@dataclass(frozen=True)
+class _AsTiles:
+    """The gradient is sent by "lowrank"."""
+
+
+_Method: TypeAlias = _AsFactors | _BesideFactors | _AsTiles | Codec | Policy
 
 
 def reduce_batch(state: CompressionState, batch: Batch) -> Futures:
-    """Starts the reduction of ``batch``, in place. It ends when the futures do, after `LowRank.finish`."""
-    parts: list[CodecPart]
-    if dist.get_world_size(state.module.group) == 1:
-        parts = batch.bucket.parts("none", UNCOMPRESSED, lambda name, shape: UNCOMPRESSED)
-    elif isinstance(state.codec, PowerSGD) and batch.nbytes >= state.min_bytes:
-        return _reduce_powersgd(state, batch, state.codec)
-    elif isinstance(state.codec, LowRankCodec) and batch.nbytes >= state.min_bytes:
-        return _reduce_low_rank(state, batch)
-    else:
-        parts = batch.bucket.parts("codec", state.codec, lambda name, shape: state.codec_of(name, len(shape)))
-    return _reduce_encoded(state, batch, parts)
-
-
-def _reduce_low_rank(state: CompressionState, batch: Batch) -> Futures:
-    """Reduces parameters with a rule by its codec, and the others as the rate of this step demands."""
-    encoding = state.low_rank.encoding
-    plain_codec = encoding.choose_plain_codec(batch.get_grad(0).element_size())
-
-    def choose_codec(name: str, shape: torch.Size) -> Codec | Policy | None:
-        if plain_codec is None and name in state.fine_names:
-            return state.codec_of(name, len(shape))
-        return state.find_rule(name) or plain_codec
-
-    parts = batch.bucket.parts("lowrank", encoding, choose_codec)
-    codec_parts = []
-    tile_parts = []
-    for part in parts:
-        if part.codec is not None:
-            codec_parts.append(cast(CodecPart, part))
-        elif any(map(torch.Size.numel, part.shapes)):
-            tile_parts.append(part)
-    futures = _reduce_encoded(state, batch, codec_parts) if codec_parts else []
-    for part in tile_parts:
-        futures.append(start_tiles(state, batch, cast(BucketPart[Codec | None], part)))
+    """Starts the reduction of ``batch``, in place. It ends when the futures do, after the last bucket."""
+    is_small = batch.nbytes < state.min_bytes
+    settings = (state.codec, state.low_rank.encoding, state.fine_names, is_small)
+    parts = batch.bucket.parts(settings, partial(_choose_method, state, batch))
+    tile_parts = [part for part in parts if isinstance(part.codec, _AsTiles)]
+    factor_parts = [part for part in parts if isinstance(part.codec, (_AsFactors, _BesideFactors))]
+    codec_parts = [
+        part for part in parts if not isinstance(part.codec, (_AsTiles, _AsFactors, _BesideFactors))
+    ]
+    futures = _reduce_encoded(state, batch, cast(list[CodecPart], codec_parts)) if codec_parts else []
+    futures += [
+        _start_tiles(state, batch, part) for part in tile_parts if any(map(torch.Size.numel, part.shapes))
+    ]
+    if factor_parts:
+        futures.append(_start_powersgd(state, batch, factor_parts))
     return futures
+
+
+def _choose_method(state: CompressionState, batch: Batch, name: str, shape: torch.Size) -> _Method:
+    """Returns how the gradient of a parameter is sent in this step."""
+    if state.world == 1:
+        return UNCOMPRESSED
+    codec = state.codec_of(name, len(shape))
+    if batch.nbytes < state.min_bytes:
+        return codec
+    if isinstance(state.codec, LowRankCodec):
+        plain_codec = state.low_rank.encoding.choose_plain_codec(batch.get_grad(0).element_size())
+        if plain_codec is None and name in state.fine_names:
+            return codec
+        return state.find_rule(name) or plain_codec or _AsTiles()
+    if not isinstance(state.codec, PowerSGD) or codec != UNCOMPRESSED:  # a rule may name another codec
+        return codec
+    if state.codec.rank_of(shape) == 0:  # a vector, or a matrix whose factors would save too little
+        return _BesideFactors()
+    # For small matrices calls take longer than copies, so those of one shape are computed together.
+    return _AsFactors(rows=shape[0], group=shape.numel() if shape.numel() <= _SMALL_MATRIX_NUMEL else name)
+
+
+def _start_tiles(state: CompressionState, batch: Batch, part: BucketPart[_Method]) -> Future[torch.Tensor]:
+    [grads] = batch.take(part, whole=True)
+    shapes = [batch.bucket.shapes[position] for position in part.positions]
+    future = state.start_tiles(part.names, shapes, grads, state.connect(), weight=1.0 / state.world)
+    if batch.buffer is not None and len(part.runs) == 1:  # `take` has returned a view
+        return future
+    return run_after([future], partial(batch.put_back, part, [grads]), result=grads)
 
 
 def _reduce_encoded(state: CompressionState, batch: Batch, parts: Sequence[CodecPart]) -> Futures:
@@ -107,12 +121,11 @@ def _start_all_reduce(
     state: CompressionState, batch: Batch, parts: Sequence[CodecPart], with_feedback: bool
 ) -> Future[torch.Tensor]:
     """Averages ``parts`` in one call, and returns a future that completes when they are back in ``batch``."""
-    world = dist.get_world_size(state.module.group)
     grads_by_part = [batch.take(part) for part in parts]
     bundles = []
     for part, grads in zip(parts, grads_by_part, strict=True):
         for grad in grads:
-            grad.mul_(1.0 / world)  # the same bits as DDP; a quotient or _foreach_mul_ has others
+            grad.mul_(1.0 / state.world)  # the same bits as DDP; a quotient or _foreach_mul_ has others
         keys = part.names if with_feedback else (None,) * len(part.names)  # of the residuals
         bundles.append(Bundle(part.codec, grads, keys, part.shapes))
     request = Request(
@@ -143,59 +156,37 @@ def _start_all_reduce(
     return run_after([future], store_results, first_grad)
 
 
-def _choose_powersgd_method(
-    state: CompressionState, settings: PowerSGD, name: str, shape: torch.Size
-) -> _PowerSgdMethod:
-    """Returns how the gradient of a parameter is sent in a step with PowerSGD."""
-    codec = state.codec_of(name, len(shape))
-    if codec != UNCOMPRESSED:  # the user's rules give this parameter a codec of its own
-        return codec
-    if settings.rank_of(shape) == 0:  # a vector, or a matrix whose factors would save too little
-        return _BesideFactors()
-    # For small matrices calls take longer than copies, so those of one shape are computed together.
-    if shape.numel() <= _SMALL_MATRIX_NUMEL:
-        return _AsFactors(rows=shape[0], group=shape.numel())
-    return _AsFactors(rows=shape[0], group=name)
-
-
-def _reduce_powersgd(state: CompressionState, batch: Batch, settings: PowerSGD) -> Futures:
-    """Reduces matrices by PowerSGD, vectors in the same messages, and parameters with a rule by its codec."""
-    parts = batch.bucket.parts("factors", settings, partial(_choose_powersgd_method, state, settings))
+def _start_powersgd(
+    state: CompressionState, batch: Batch, parts: Sequence[BucketPart[_Method]]
+) -> Future[torch.Tensor]:
+    """Reduces matrices by PowerSGD, and vectors in the same messages."""
     matrices = []
     dense_grads = []
-    codec_parts = []
-    parts_and_grads = []  # all that PowerSGD's messages carry
+    grads_by_part = []
     for part in parts:
         if isinstance(part.codec, _AsFactors):
-            [grad] = batch.take(part, whole=True)
-            residual = Residual(state.residuals, part.names, part.shapes, grad.device).values
+            grads = batch.take(part, whole=True)
+            residual = Residual(state.residuals, part.names, part.shapes, grads[0].device).values
             matrices.append(
-                Matrices(names=part.names, gradient=grad, residual=residual, rows=part.codec.rows)
+                Matrices(names=part.names, gradient=grads[0], residual=residual, rows=part.codec.rows)
             )
-            parts_and_grads.append((part, [grad]))
-        elif isinstance(part.codec, _BesideFactors):
+        else:
             if state.residuals.has_any_residual(part.names):
                 _add_old_residuals(state, batch, part)
             grads = batch.take(part)
             dense_grads.extend(grads)
-            parts_and_grads.append((part, grads))
-        else:
-            codec_parts.append(cast(CodecPart, part))
-    futures = _reduce_encoded(state, batch, codec_parts)
-    if not parts_and_grads:
-        return futures
+        grads_by_part.append(grads)
 
     def store_results() -> None:
-        for part, grads in parts_and_grads:
+        for part, grads in zip(parts, grads_by_part, strict=True):
             batch.put_back(part, grads)
 
-    state.factors.settings = settings  # they may change between steps
-    future = state.factors.start(matrices, dense_grads, make_peers(state))
-    _, first_grads = parts_and_grads[0]
-    return [*futures, run_after([future], store_results, result=first_grads[0])]
+    state.factors.settings = state.codec  # they may change between steps
+    future = state.factors.start(matrices, dense_grads, state.connect())
+    return run_after([future], store_results, result=grads_by_part[0][0])
 
 
-def _add_old_residuals(state: CompressionState, batch: Batch, part: BucketPart[_PowerSgdMethod]) -> None:
+def _add_old_residuals(state: CompressionState, batch: Batch, part: BucketPart[_Method]) -> None:
     """Adds residuals that another codec has left to gradients that are sent uncompressed.
 
     What a 16-bit gradient cannot hold stays in the residual, for the next step.
@@ -203,8 +194,8 @@ def _add_old_residuals(state: CompressionState, batch: Batch, part: BucketPart[_
     for position, name in zip(part.positions, part.names, strict=True):
         if state.residuals.has_residual(name):
             grad = batch.get_grad(position)
-            residual = state.residual(name, grad)
+            residual = Residual(state.residuals, (name,), (grad.shape,), grad.device).values
             # Residuals stem from gradients that were divided by the world size, which this one is not yet.
-            add_keeping_rounding_error(grad, residual.view(-1), scale=dist.get_world_size(state.module.group))
+            add_keeping_rounding_error(grad, residual, scale=state.world)
             if is_used_up(residual, grad.dtype):
                 state.residuals.mark_empty(name)

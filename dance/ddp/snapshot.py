@@ -6,30 +6,25 @@ Each rank has a snapshot of its own, because the residuals of the ranks differ.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, TypeAlias, TypedDict, cast
+from itertools import chain
+from typing import Any
 
-from dance.base.snapshot import admit_other_place, reshard_snapshots, unwrap_snapshot
+import torch
+import torch.distributed as dist
+
+from dance.base.other_world import share_refusal
+from dance.base.snapshot import admit_other_place, rank_and_world, reshard_snapshots, unwrap_snapshot
 from dance.batch_norm import NormState
 from dance.codecs import feedback as error_feedback
-from dance.codecs.feedback_snapshot import FeedbackSnapshot, drop_arrays
-from dance.ddp.migration import convert_snapshot
+from dance.codecs.feedback_snapshot import drop_arrays
 from dance.ddp.powersgd import LowRankSnapshot
-from dance.lowrank.discards import DiscardSnapshot
-from dance.lowrank.look_ahead import LookAheadSnapshot
-from dance.lowrank.reducer import ReducerSnapshot
-
-RankStates: TypeAlias = Sequence[Mapping[str, Any]]  # the results of `state_dict` at all ranks, in order
+from dance.distributed.torch_internals import get_store
+from dance.gradients.mean import MeanSnapshot
+from dance.gradients.migration import convert_replicated
 
 
-class _OptionalEntries(TypedDict, total=False):
-    """Entries that only runs with these features have, in tuples like the policy."""
-
-    low_rank: tuple[ReducerSnapshot]
-    look_ahead: tuple[LookAheadSnapshot]
+class _OptionalEntries(MeanSnapshot, total=False):
     batch_norm: tuple[NormState]
-    discards: tuple[DiscardSnapshot]
-    masked: tuple[str, ...]
 
 
 class RankSnapshot(_OptionalEntries):
@@ -41,7 +36,6 @@ class RankSnapshot(_OptionalEntries):
     step: int
     rank: int
     world: int  # 0: saved before the first step
-    residuals: FeedbackSnapshot
     by_shape: bool  # False until `migration.order_by_shape` has had the model
     factors: LowRankSnapshot  # the state of PowerSGD, with its "factors" by parameter name
     layout: list[list[str]]  # the names of the parameters in each bucket
@@ -54,53 +48,35 @@ def unpack_snapshot(state: object) -> RankSnapshot:
     if isinstance(state, Mapping):
         entries = unwrap_snapshot(state)
         if "residuals" in entries:
-            return cast(RankSnapshot, convert_snapshot(entries))
+            snapshot: RankSnapshot = convert_replicated(entries)
+            return snapshot
     raise ValueError("CompressionState: expected what state_dict or reshard gave")
 
 
-@dataclass
-class SnapshotOrigin:
-    """The rank, world size and parameters of a loaded snapshot, to be compared with those of a DDP module."""
-
-    rank_and_world: tuple[int, int] | None  # None: saved before the first step
-    sizes: dict[str, int | None]  # elements by parameter name; None: unknown
-    rank_states: RankStates | None  # if the snapshot was made from those of all ranks
-
-    @classmethod
-    def from_snapshot(cls, snapshot: RankSnapshot, rank_states: RankStates | None) -> SnapshotOrigin:
-        """Collects every parameter that ``snapshot`` names; only a residual shows a parameter's size."""
-        sizes: dict[str, int | None] = {}
-        for bucket_names in snapshot["layout"]:
-            for name in bucket_names:
-                sizes[name] = None
-        for name in snapshot["factors"]["factors"]:
-            sizes[name] = None
-        for key, residual in snapshot["residuals"]["residuals"].items():
-            sizes[str(key)] = residual.numel()
-        rank_and_world = (snapshot["rank"], snapshot["world"]) if snapshot["world"] else None
-        return cls(rank_and_world, sizes, rank_states)
-
-    def check(self, model_sizes: Mapping[str, int]) -> None:
-        """Raises ValueError if the parameters differ from the saved ones."""
-        for name, saved_numel in self.sizes.items():
-            if name not in model_sizes:
-                raise _make_model_error(name, "is no parameter here")
-            if saved_numel is not None and saved_numel != model_sizes[name]:
-                raise _make_model_error(name, f"has {saved_numel} elements, here {model_sizes[name]}")
+def check_model(snapshot: RankSnapshot, params: Mapping[str, torch.Tensor]) -> None:
+    """Raises ValueError unless ``params`` have all that ``snapshot`` names; only a residual shows a size."""
+    residuals = snapshot["residuals"]["residuals"]
+    for name in map(str, chain(*snapshot["layout"], snapshot["factors"]["factors"], residuals)):
+        if name not in params:
+            problem = "is no parameter here"
+        elif name in residuals and residuals[name].numel() != params[name].numel():
+            problem = f"has {residuals[name].numel()} elements, here {params[name].numel()}"
+        else:
+            continue
+        raise ValueError(
+            f"CompressionState: the snapshot is of another model: its {name!r} {problem}; load it "
+            "around the model that it was saved with"
+        )
 
 
-def _make_model_error(name: str, problem: str) -> ValueError:
-    return ValueError(
-        f"CompressionState: the snapshot is of another model: its {name!r} {problem}; load it "
-        "around the model that it was saved with"
-    )
-
-
-def adopt_snapshot(snapshot: RankSnapshot, rank: int, world: int) -> RankSnapshot:
-    """Returns ``snapshot`` for ``rank`` of ``world``. Only the rank that saved the residuals gets them."""
+def adopt_snapshot(snapshot: RankSnapshot, group: dist.ProcessGroup | None) -> RankSnapshot:
+    """Returns ``snapshot`` for this rank of ``group``. Only the rank that saved the residuals gets them."""
+    rank, world = rank_and_world(group)
     saved_place = (snapshot["rank"], snapshot["world"])
     if snapshot["world"] == 0 or saved_place == (rank, world):
         return snapshot
+    if world not in (1, snapshot["world"]):
+        share_refusal(get_store(group), saved_place, (rank, world), "CompressionState", "dance.ddp.reshard")
     admit_other_place(saved_place, (rank, world), "CompressionState", "dance.ddp.reshard")
     adopted = snapshot.copy()
     adopted["rank"] = rank

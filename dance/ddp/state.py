@@ -1,72 +1,52 @@
-"""The state of the DDP hook between steps: residuals and PowerSGD factors by parameter name, and counts.
+"""`CompressionState`: the mean of a DDP module's gradients, with the rules, PowerSGD's factors and BatchNorm.
 
-PowerSGD starts its next step from the factors that are kept here.
-
-A state is bound to one DDP module. In each backward pass the hook calls `CompressionState.begin` for every
-bucket, and `CompressionState.end_step` after the last. To forget a step is to restore the residuals and
-factors from before it, because the optimizer has skipped it.
-
-The bits of a result depend on which parameters share a bucket, and a new DDP module begins with another
-grouping. So the state also records the buckets of the last step.
+In each backward pass the hook calls `begin` for every bucket, and `end_step` after the last. The state does
+not refer to its module, because the module owns it.
 """
 
 from __future__ import annotations
 
+import os
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from dance.base.other_world import share_refusal
-from dance.base.snapshot import HasRankState, rank_and_world, unwrap_snapshot, wrap_snapshot
+from dance.base.snapshot import rank_and_world, wrap_snapshot
 from dance.codecs import Codec, Like
-from dance.codecs.feedback import ErrorFeedback
-from dance.codecs.feedback_snapshot import FeedbackSnapshot
 from dance.ddp.algorithm import UNCOMPRESSED, Algorithm, check_algorithm, parse_algorithm
 from dance.ddp.all_ranks_norm import AllRanksNorm, BatchNormSetting
+from dance.ddp.buckets import Bucket
 from dance.ddp.layout import Layout
-from dance.ddp.masks import MaskedParameters
+from dance.ddp.masks import MaskVote
 from dance.ddp.migration import convert_options, order_by_shape
-from dance.ddp.parameters import ModuleRef, Rules, named_parameters
+from dance.ddp.overlap import submit_bucket
+from dance.ddp.parameters import Rules, make_budget, named_parameters
 from dance.ddp.powersgd import LowRank
 from dance.ddp.powersgd_settings import PowerSGD
-from dance.ddp.snapshot import (
-    RankSnapshot,
-    RankStates,
-    SnapshotOrigin,
-    adopt_snapshot,
-    reshard,
-    unpack_snapshot,
-)
-from dance.distributed import Work
-from dance.distributed.call_stats import NonFiniteCalls
-from dance.distributed.connections import link_stats
-from dance.distributed.hierarchy import GroupLike, parse_sites
-from dance.distributed.settings_check import describe_codec, uses_nccl
-from dance.distributed.staging import copy_to_host
-from dance.distributed.torch_internals import get_store
-from dance.distributed.totals import Totals
+from dance.ddp.snapshot import RankSnapshot, adopt_snapshot, check_model, reshard, unpack_snapshot
+from dance.distributed.group import get_group_and_state
+from dance.distributed.hierarchy import GroupLike, hierarchies, parse_sites
+from dance.distributed.settings_check import uses_nccl
 from dance.distributed.twins import get_twin
-from dance.lowrank.discards import DiscardWatch
-from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
+from dance.gradients.group_mean import GroupMean
+from dance.lowrank.look_ahead import Length, Optimizers
+from dance.lowrank.peers import Peers
 from dance.lowrank.precision import refine
-from dance.lowrank.reducer import Reducer
-from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, may_be_late
-from dance.pace.report import Pace
 from dance.policy import Auto, Policy
 from dance.policy.per_layer import for_tensor
 
 
-class CompressionState(HasRankState):
+class CompressionState(GroupMean):
     """The state of the hook for one DDP module, which `attach` makes. Arguments must be equal on all ranks.
 
     Each rank contributes gradient / world size, so the sum of all residuals is the outstanding update at any
@@ -110,62 +90,58 @@ class CompressionState(HasRankState):
         batch_norm: BatchNormSetting = "local",
         report: bool = False,
     ) -> None:
-        self.pace = Pace(reports=report)
-        if report:
-            weakref.finalize(self, self.pace.end)  # also at exit
-        self.norms = AllRanksNorm(batch_norm)
-        self.look_ahead = make_look_ahead(optimizer, look_ahead)
-        self.low_rank = Reducer()
-        self.factors = LowRank(PowerSGD())
-        self._rollback: RollbackWatch | None = None
-        self._discards = DiscardWatch()
-        self.masked = MaskedParameters()
-        self.fine_names: set[str] = set()  # of the parameters that need a fine codec in this step
-        self.hierarchical = hierarchical
+        self._auto: Auto | None = None  # keeps its measurements if the codec changes
+        super().__init__(
+            codec,
+            feedback=feedback,
+            min_bytes=min_bytes,
+            seed=seed,
+            undo=undo,
+            hierarchical=hierarchical,
+            optimizer=optimizer,
+            look_ahead=look_ahead,
+            report=report,
+        )
         self.sites = parse_sites(group)
         if group is not None and self.sites is None:
             raise ValueError(
                 "CompressionState: expected as group a 2-D DeviceMesh or a list of the ranks of each site, "
                 f"got {group}; a process group is passed to DistributedDataParallel"
             )
-        if isinstance(min_bytes, bool) or not isinstance(min_bytes, int) or min_bytes < 0:
-            raise ValueError(f"CompressionState: expected min_bytes to be a count, got {min_bytes!r}")
-        self._rules = rules if isinstance(rules, Rules) else Rules(rules)
-        self._auto: Auto | None = None  # keeps its measurements if the codec changes
-        self._feedback = feedback
-        # This only holds the residuals. Its "int8" is never used, because every call passes its own codec.
-        self.residuals = ErrorFeedback("int8", undo=undo)
-        self.codec = codec
-        self.min_bytes = min_bytes
-        self.seed = seed
-        self.step = 0
-        self.module = ModuleRef()
+        self.norms = AllRanksNorm(batch_norm)
+        self.factors = LowRank(PowerSGD())
+        self.mask_vote = MaskVote()
         self.layout = Layout()
-        self._rank = 0  # to which the residuals belong
-        self._world = 0  # 0: there are no residuals yet
-        self._unchecked_origin: SnapshotOrigin | None = None  # of a snapshot loaded before `bind`
+        self.buckets: dict[tuple[int, ...], Bucket] = {}  # by the ids of their parameters
+        self.calls: list[Future[torch.Tensor]] = []  # of this step that change residuals
+        self.step = 0
+        self.world = 0  # to which the residuals belong; 0: there are none yet
         self.is_copy = False  # a copy, or from a pickle, that was not attached since
-        self.is_closed = False
-        self._totals = Totals()
-        self._projected_nbytes = 0  # what factors have saved before their collectives
+        self._rank = 0
+        self._rules = rules if isinstance(rules, Rules) else Rules(rules)
+        self._ddp_group: weakref.ref[dist.ProcessGroup] | None = None
+        self._device = torch.device("cpu")  # of the first parameter
+        self._names: dict[int, str] = {}  # by id, since DDP hands its hook tensors without names
+        # After a load without a module: the snapshots of all ranks, or none if it had only one.
+        self._unchecked: Sequence[Mapping[str, Any]] | None = None
         self._by_shape = True  # False: residuals are in the memory order of their parameters
         self._in_step = False  # between the first and the last bucket of a step
-        self.calls: list[Future[torch.Tensor]] = []  # of this step that change residuals
-        self._nonfinite = NonFiniteCalls()  # whether a gradient of the last step was not finite
-        self._nonfinite_factors = 0  # how often PowerSGD had met non-finite values before that step
+        self._nonfinite_factors = 0  # how often PowerSGD had met non-finite values before the last step
+
+    def _resolve(self, codec: Algorithm) -> Any:
+        if isinstance(codec, str) and codec == "auto":
+            self._auto = self._auto or Auto()
+            return self._auto
+        algorithm = parse_algorithm(codec) if isinstance(codec, str) else codec
+        check_algorithm(algorithm, self._feedback)
+        return super()._resolve(algorithm)
+
+    def describe_codec(self) -> str:
+        return str(self.codec) if isinstance(self.codec, PowerSGD) else super().describe_codec()
 
     def settings(self) -> dict[str, str]:
-        """Returns the settings that must be equal at all ranks, as texts."""
-        codec = str(self._codec) if isinstance(self._codec, (PowerSGD, LowRankCodec)) else self._codec
-        return {
-            "codec": describe_codec(codec),
-            "min_bytes": str(self.min_bytes),
-            "hierarchical": str(self.hierarchical),
-            "group": str(self.sites),
-            "rules": str(self._rules),
-            "look_ahead": str(0 if self.look_ahead is None else self.look_ahead.length),
-            "batch_norm": self.norms.setting,
-        }
+        own_settings = {"group": str(self.sites), "rules": str(self._rules), "batch_norm": self.norms.setting}
+        return super().settings() | own_settings
 
     def __repr__(self) -> str:
         codec = str(self._codec) if isinstance(self._codec, (Codec, PowerSGD, LowRankCodec)) else self._codec
@@ -191,34 +167,40 @@ class CompressionState(HasRankState):
         return _copied, (type(self), options, unpack_snapshot(self.state_dict()))
 
     @property
-    def codec(self) -> Any:
-        """The codec, policy or PowerSGD settings of parameters without a rule."""
-        return self._codec
-
-    @codec.setter
-    def codec(self, codec: Algorithm) -> None:
-        algorithm = codec
-        if isinstance(codec, str) and codec == "auto":
-            if self._auto is None:
-                self._auto = Auto()
-            algorithm = self._auto
-        elif isinstance(codec, str):
-            algorithm = parse_algorithm(codec)
-        check_algorithm(algorithm, self._feedback)
-        if isinstance(algorithm, LowRankCodec):
-            require_look_ahead(self.look_ahead, algorithm)
-            self.residuals.undo = False  # it needs no copy to skip a step that is not finite
-        self._codec = algorithm
+    def ddp_group(self) -> dist.ProcessGroup | None:
+        """Is held weakly, or a callback on gloo's thread could end the group, which joins that thread."""
+        group = None if self._ddp_group is None else self._ddp_group()
+        if group is None and self._ddp_group is not None:
+            raise ValueError("the process group is gone; do not destroy it while it is in use")
+        return group
 
     @property
     def group(self) -> dist.ProcessGroup | None:
         """The group of the hook's messages. The script's own collectives must not queue behind late ones."""
-        group = self.module.group
+        group = self.ddp_group
         if group is None or group.size() == 1 or not may_be_late(self._codec):
             return group
-        if self.sites is not None or uses_nccl(group, self.module.device):
+        if self.sites is not None or uses_nccl(group, self._device):
             return group  # sites have connections of their own, and so have the late parts beside NCCL
         return get_twin(group)
+
+    @property
+    def uses_low_rank(self) -> bool:
+        return isinstance(self.codec, LowRankCodec) and dist.get_world_size(self.ddp_group) > 1
+
+    def connect(self) -> Peers:
+        """Returns the channel of "lowrank" and PowerSGD."""
+        group, _ = get_group_and_state(self.group)
+        return self.make_peers(group, self._device, partial(submit_bucket, sites=self.sites))
+
+    def names_of(self, params: Sequence[torch.Tensor]) -> list[str]:
+        """Returns the names of ``params``. Raises ValueError unless they are those of the module."""
+        if any(id(param) not in self._names for param in params):
+            raise ValueError(
+                "CompressionState: a gradient came from another module than the one that this state serves; "
+                "call dance.ddp.attach for each DDP module, and give each a state of its own"
+            )
+        return [self._names[id(param)] for param in params]
 
     def find_rule(self, name: str) -> Codec | None:
         """Returns the codec that ``rules`` give a parameter, if any."""
@@ -235,37 +217,41 @@ class CompressionState(HasRankState):
             default = refine(self.codec if sends_factors else default)
         return self._rules.choose(name, ndim, default)
 
-    def keeps_residual(self, codec: Codec | Policy) -> bool:
-        """Returns whether the encoding errors of ``codec``, or of a policy, are kept as residuals."""
-        if not isinstance(codec, Codec):
-            return self._feedback is not False
-        return codec.wants_feedback if self._feedback is None else self._feedback and codec.bounded
+    def check_loaded(self, ddp: DistributedDataParallel) -> None:
+        """Raises ValueError if the sites or a loaded snapshot do not fit the model, or its group."""
+        group = ddp.process_group
+        members = dist.get_process_group_ranks(group)
+        if self.sites is not None and sorted(chain.from_iterable(self.sites)) != sorted(members):
+            raise ValueError(
+                f"CompressionState: expected sites of the DDP module's ranks {members}, got {self.sites}"
+            )
+        if self._unchecked is None:
+            return
+        # Without a module, `load_state_dict` took this rank's part by the default group. DDP may use another.
+        if self._unchecked and (self._rank, self.world) != rank_and_world(group):
+            self._load({"ranks": self._unchecked}, group, named_parameters(ddp))
+        else:
+            self._load(self.state_dict(), group, named_parameters(ddp))
 
     def bind(self, ddp: DistributedDataParallel) -> None:
         """Binds the state to ``ddp``, whose first step will use the buckets of the state's last step."""
-        self.check_loaded(ddp)
         if self._in_step:
             self._abandon_step()
-        self._unchecked_origin = None
+        params = named_parameters(ddp)
         self.is_copy = False
-        self.module.bind(ddp)
+        self.buckets = {}
+        self.budget = make_budget(ddp)
+        self._ddp_group = weakref.ref(ddp.process_group)
+        self._device = next(ddp.parameters()).device
+        self._names = {id(param): name for name, param in params.items()}
         self.norms.bind(ddp)
-        self.masked.bind(ddp.process_group)
-        self._discards.bind(
-            named_parameters(ddp), () if self.look_ahead is None else self.look_ahead.optimizers
-        )
-        self._discards.hook_parameters()
-        if self.look_ahead is not None:
-            self.look_ahead.bind(named_parameters(ddp))
-            if self._rollback is not None:
-                self._rollback.close()
-            self._rollback = RollbackWatch(ddp.module, named_parameters(ddp))
-        self._reorder_old_residuals(named_parameters(ddp))
-        for pattern in self._rules.find_unused(self.module.sizes):
-            example_name = next(iter(self.module.sizes), "")
+        self.mask_vote.bind(ddp.process_group)
+        self.follow(ddp.module, params)
+        self.discards.hook_parameters()
+        for pattern in self._rules.find_unused(params):
             warnings.warn(
                 f"CompressionState: no parameter fits the rule {pattern!r}; names are those of "
-                f"model.named_parameters(), such as {example_name!r}",
+                f"model.named_parameters(), such as {next(iter(params), '')!r}",
                 stacklevel=3,
             )
         self.layout.expect(self.layout.buckets)
@@ -276,14 +262,48 @@ class CompressionState(HasRankState):
         The optimizers and the layers are as before, and gradients travel uncompressed. DDP cannot remove a
         hook, so that stays, and does what DDP does without one. `stats` and `state_dict` keep working.
         """
-        self.is_closed = True
-        self.pace.end()
+        super().close()
         self.norms.close()
-        self._discards.close()
-        if self.look_ahead is not None:
-            self.look_ahead.close()
-        if self._rollback is not None:
-            self._rollback.close()
+
+    # ------------------------------------------------------------------------------------------------- steps
+
+    def begin(self, device: torch.device) -> None:
+        """Begins the reduction of a bucket on ``device``.
+
+        Raises ValueError if the residuals belong to another world size.
+        """
+        if self._in_step:
+            return
+        rank, world = rank_and_world(self.ddp_group)
+        if self.world not in (0, world):
+            raise ValueError(
+                f"CompressionState: its residuals are one rank's of {self.world}, the group has {world}; "
+                "load_state_dict(dance.ddp.reshard(the snapshots of all ranks, rank, world))"
+            )
+        self._rank = rank
+        self.world = world
+        self._in_step = True
+        self.norms.start_round(self.step, self.ddp_group, device)
+        self.begin_pass(has_gradients=_is_in_backward() and world > 1)
+        if world > 1 and self._codec != UNCOMPRESSED:
+            self.mask_vote.begin_pass(self.params.values(), self.masked, checks_weights=self.step == 0)
+
+    def end_step(self) -> None:
+        """Ends a step, after its last bucket."""
+        if (work := self.norms.end_step()) is not None:
+            self.count_bytes(work)
+        self.masked |= self.mask_vote.end_pass(self.ddp_group)
+        if _is_in_backward():
+            _run_after_ddp(self._note_gradients)
+        else:  # the rank waits in DDP's `join`
+            self.end_pass((), self.bits)
+        self.step += 1
+        self._in_step = False
+        self.calls.clear()
+        self.layout.end_step()
+
+    def _note_gradients(self) -> None:
+        self.end_pass([name for name, param in self.params.items() if param.grad is not None], self.bits)
 
     def _abandon_step(self) -> None:
         """Undoes a step whose backward pass raised an error, after which DDP needs a new module."""
@@ -297,172 +317,36 @@ class CompressionState(HasRankState):
         self.layout.abandon()
         self._in_step = False
 
-    def _reorder_old_residuals(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        if parameters and not self._by_shape:
-            self._by_shape = True
-            order_by_shape(self.residuals, parameters)
-
-    def check_loaded(self, ddp: DistributedDataParallel) -> None:
-        """Raises ValueError if the sites or a loaded snapshot do not fit the model, or its group."""
-        members = dist.get_process_group_ranks(ddp.process_group)
-        if self.sites is not None and sorted(chain.from_iterable(self.sites)) != sorted(members):
-            raise ValueError(
-                f"CompressionState: expected sites of the DDP module's ranks {members}, got {self.sites}"
-            )
-        if self._unchecked_origin is None:
-            return
-        rank, world = rank_and_world(ddp.process_group)
-        rank_states = self._unchecked_origin.rank_states
-        # Without a module, `load_state_dict` took this rank's part by the default group. DDP may use another.
-        if rank_states is not None and self._unchecked_origin.rank_and_world != (rank, world):
-            self._load(reshard(rank_states, rank, world), rank_states)
-        sizes = {name: param.numel() for name, param in named_parameters(ddp).items()}
-        self._unchecked_origin.check(sizes)
-        if self._unchecked_origin.rank_and_world not in (None, (rank, world)):
-            self._load(_adopt(unpack_snapshot(self.state_dict()), ddp.process_group), rank_states=None)
-
-    def begin(self, device: torch.device) -> None:
-        """Begins the reduction of a bucket on ``device``.
-
-        Raises ValueError if the residuals belong to another world size.
-        """
-        if self._in_step:
-            return
-        group = self.module.group
-        world = dist.get_world_size(group)
-        if self._world not in (0, world):
-            raise ValueError(
-                f"CompressionState: its residuals are one rank's of {self._world}, the group has {world}; "
-                "load_state_dict(dance.ddp.reshard(the snapshots of all ranks, rank, world))"
-            )
-        self._rank = dist.get_rank(group)
-        self._world = world
-        self._in_step = True
-        self.norms.start_round(self.step, group, device)
-        self._forget_nonfinite_step()
-        if self._rollback is not None:
-            self._drop_residuals(self._rollback.begin_pass())
-        if _is_in_backward() and world > 1:  # a rank that waits in DDP's `join` has no pass of its own
-            self._follow_discards()
-        self._follow_masks()
-        if world > 1 and self._codec != UNCOMPRESSED:
-            self.masked.begin_pass(self.module.list_parameters(), checks_weights=self.step == 0)
-        if self.look_ahead is not None:
-            self.look_ahead.note_pass(self.low_rank.find_bits(self._codec))
-        # Backward passes that accumulate into the same gradients are forgotten together.
-        if not self._discards.is_accumulating:
-            self.residuals.begin_step()
-            self.factors.begin_step()
-
-    def _follow_discards(self) -> None:
-        """Takes the gradients that the script has cleared without a step out of the residuals."""
-        names = self._discards.begin_pass(was_finite=self.low_rank.was_finite)
-        if self.residuals.undo and self._discards.last_names and names >= self._discards.last_names:
-            self._restore_residuals(applied=0.0)
-        else:
-            self._drop_residuals(names)
-
-    def _follow_masks(self) -> None:
-        """Chooses the parameters with a fine codec. Masked ones keep no residual, since masks may change."""
-        self._drop_residuals(self.masked.names)
-        fine_names = self.masked.names | self._discards.habitual
-        if fine_names != self.fine_names:
-            self.fine_names = fine_names
-            self.module.forget_parts()
-
-    def _drop_residuals(self, names: Collection[str]) -> None:
-        self.low_rank.drop_late(set(names) - self.fine_names)
-        for name in filter(self.residuals.has_residual, names):
-            self.residuals.residual(name).zero_()
-
-    def forget_step(self, applied: float = 0.0) -> None:
-        """Restores the residuals from before the last step.
-
-        Call it on all ranks, before the next backward pass. Steps with non-finite gradients, and those that a
-        torch optimizer has skipped, are forgotten automatically.
-
-        Args:
-            applied: The fraction of the step that was applied: max_norm / norm for a clipped one.
-        """
-        if not self._world:
-            return  # before the first step
-        if self.residuals.undo:
-            self._discards.forget()
-        self._restore_residuals(applied)
-
-    def _restore_residuals(self, applied: float) -> None:
-        self.low_rank.drop_late(self.module.sizes)
-        self.residuals.forget_step(applied)
-        if applied == 0.0:
-            self.factors.forget_step()
-        self._nonfinite.clear()
-
-    def _forget_nonfinite_step(self) -> None:
-        """Undoes the last step if it had a non-finite gradient: a GradScaler has skipped it."""
+    def _has_spoiled_residuals(self) -> bool:
         previous_count = self._nonfinite_factors
         self._nonfinite_factors = self.factors.count_nonfinite()
-        if self._nonfinite or self._nonfinite_factors > previous_count:
-            self.forget_step()
-            self._discards.forget()
+        return super()._has_spoiled_residuals() or self._nonfinite_factors > previous_count
 
-    def residual(self, name: str, like: torch.Tensor) -> torch.Tensor:
-        """Returns the residual of ``name``, not a copy; zeros in the shape of ``like`` if it is new."""
-        residual: torch.Tensor = self.residuals.get_or_create(name, like)
-        if residual.device != like.device:
-            residual = residual.to(like.device)
-            self.residuals.put("residual", name, residual)
-        self.residuals.save([name], residual)  # for `forget_step`
-        return residual
+    def _begin_step(self) -> None:
+        super()._begin_step()
+        self.factors.begin_step()
 
-    def count(self, work: Work) -> None:
-        """Adds the statistics of a completed collective; may be called on any thread."""
-        if not isinstance(self._codec, LowRankCodec):  # forgetting its step would drop all residuals
-            self._nonfinite.add(work.stats())
-        self.low_rank.rate.add_call(work.stats())
-        self._totals.add(work.stats(), failed=work.exception() is not None)
+    def _restore(self, applied: float) -> None:
+        super()._restore(applied)
+        if applied == 0.0:
+            self.factors.forget_step()
 
-    def count_low_rank(self, work: Work, raw_bytes: int) -> None:
-        """Adds a collective of factors, which took the place of ``raw_bytes`` of gradients."""
-        self._totals.add(work.stats(), failed=False)
-        self._projected_nbytes += raw_bytes - work.stats().raw_bytes
-
-    def end_step(self) -> None:
-        """Ends a step, after its last bucket."""
-        if (work := self.norms.end_step()) is not None:
-            self._totals.add(work.stats(), failed=False)
-        self.masked.end_pass(self.module.group)
-        if _is_in_backward():
-            _run_after_ddp(lambda: self._discards.note_averaged(self.module.list_with_gradients()))
-        self.step += 1
-        self._in_step = False
-        self.calls.clear()
-        self.layout.end_step()
+    def _count_members(self) -> tuple[float, str]:
+        group = self.group
+        if group is None or group.size() == 1:
+            return 1, ""
+        site_sizes = [hierarchy.size for hierarchy in hierarchies(group)]
+        if self.sites is not None:
+            site_sizes = [len(site) for site in self.sites if dist.get_rank() in site]
+        has_machines = bool(site_sizes) or os.environ.get("LOCAL_WORLD_SIZE") == "1"
+        return group.size() / max(site_sizes, default=1), "machine" if has_machines else "rank"
 
     def stats(self) -> dict[str, Any]:
-        """Returns the totals of this rank, as `dance.distributed.stats` does, and the number of steps.
-
-        With "lowrank", ``bits`` is the present number of bits per parameter, and ``outliers`` counts the
-        earlier steps whose gradient was too large to enter the residuals in full. With its option ``wait``,
-        that entry is the present share of the directions that a step waits for. With ``report``,
-        ``compute_s`` and ``wait_s`` are the seconds of all steps, and ``speedup`` is the examples per second
-        relative to this machine alone. ``progress`` is ``speedup`` after the estimated price of "lowrank".
-        """
-        totals = {"steps": self.step, **self._totals.read()}
-        totals["raw_bytes"] += self._projected_nbytes
+        totals = {"steps": self.step, **super().stats()}
         totals["nonfinite"] += self.factors.count_nonfinite()
-        if isinstance(self._codec, LowRankCodec):
-            totals |= self.low_rank.describe_setting(self._codec)
-            totals["outliers"] = self.low_rank.num_outliers
-        totals |= self.pace.stats()
-        return totals | link_stats(group=None)  # rate, round trip and loss of the links to other machines
+        return totals
 
-    def rescale(self, factor: float) -> None:
-        """Multiplies all residuals by ``factor``, for a loss scale that has changed (torch.amp)."""
-        self._forget_nonfinite_step()
-        if factor == 1.0 and isinstance(self._codec, LowRankCodec):
-            return
-        self.low_rank.rescale(factor)
-        self.residuals.rescale(factor)
+    # ---------------------------------------------------------------------------------------------- snapshot
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot of this rank, with copies of the residuals on the CPU. Every rank saves its own,
@@ -470,32 +354,18 @@ class CompressionState(HasRankState):
 
         It holds the state of a policy, including that of "auto", but not the codec: residuals fit any.
         """
-        self._forget_nonfinite_step()
-        self.low_rank.read_last_step()
-        self.low_rank.settle()
-        policy_state = None
-        if hasattr(self._codec, "state_dict"):
-            policy_state = (self._codec.state_dict(),)  # checkpoint libraries do not flatten a tuple
         snapshot: RankSnapshot = {
+            **self.save(),
             "step": self.step,
             "rank": self._rank,
-            "world": self._world,
-            "residuals": cast(FeedbackSnapshot, unwrap_snapshot(self.residuals.make_snapshot(copy_to_host))),
+            "world": self.world,
             "by_shape": self._by_shape,
             "factors": self.factors.state_dict(),
             "layout": self.layout.buckets,
-            "policy": policy_state,
+            "policy": (self._codec.state_dict(),) if hasattr(self._codec, "state_dict") else None,
         }
-        # Without these entries, a new state can be the target of any save of torch.distributed.checkpoint.
-        if self.look_ahead is not None and self.step > 0:
-            snapshot["low_rank"] = (self.low_rank.state_dict(),)
-            snapshot["look_ahead"] = (self.look_ahead.state_dict(),)
         if (norm_state := self.norms.state_dict()) is not None and self.step > 0:
             snapshot["batch_norm"] = (norm_state,)
-        if (discards := self._discards.state_dict(was_finite=self.low_rank.was_finite)) is not None:
-            snapshot["discards"] = (discards,)
-        if self.masked.names:
-            snapshot["masked"] = tuple(sorted(self.masked.names))
         return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -508,47 +378,35 @@ class CompressionState(HasRankState):
         is of another world size (see `reshard`), unless all ranks load that of rank 0. Without a DDP module
         to compare with, `attach` raises it later.
         """
-        rank_states = state.get("ranks") if isinstance(state, Mapping) else None
-        group = self.module.group if self.module.is_bound else None
-        if rank_states is not None:
-            state = reshard(rank_states, *rank_and_world(group))
-        self._load(state, rank_states)
+        self._load(state, self.ddp_group, self.params)
 
-    def _load(self, state: Mapping[str, Any], rank_states: RankStates | None) -> None:
-        """Loads the snapshot of one rank; ``rank_states`` are those of all, if it came from them."""
-        snapshot = unpack_snapshot(state)
-        origin = SnapshotOrigin.from_snapshot(snapshot, rank_states)
-        if self.module.is_bound:
-            origin.check(self.module.sizes)
-            snapshot = _adopt(snapshot, self.module.group)
+    def _load(
+        self, state: Mapping[str, Any], group: dist.ProcessGroup | None, params: Mapping[str, torch.Tensor]
+    ) -> None:
+        """Loads ``state`` for this rank of ``group``, and for a module if there are ``params``."""
+        rank_states = state.get("ranks", ()) if isinstance(state, Mapping) else ()
+        snapshot = unpack_snapshot(reshard(rank_states, *rank_and_world(group)) if rank_states else state)
+        if params:
+            check_model(snapshot, params)
+            snapshot = adopt_snapshot(snapshot, group)
 
         self.norms.load_state_dict(*snapshot.get("batch_norm", ()))
-        self.residuals.load_state_dict(snapshot["residuals"])
-        self._unchecked_origin = None if self.module.is_bound else origin
-        self._by_shape = snapshot["by_shape"]
-        self._reorder_old_residuals(self.module.parameters())
+        self.load(snapshot)
         self.factors.load_state_dict(snapshot["factors"])
-        self.residuals.begin_step()  # `forget_step` must not go back before the snapshot
-        self.factors.begin_step()
-        self.low_rank = Reducer(*snapshot.get("low_rank", ()))
-        if self.look_ahead is not None:
-            self.look_ahead.load_state_dict(*snapshot.get("look_ahead", ()))
-        if self._rollback is not None:
-            self._rollback.trust_residuals()
-        self._discards.load_state_dict(*snapshot.get("discards", ()))
-        self.masked.names = set(snapshot.get("masked", ()))
-
-        policy_state = snapshot["policy"]
-        if policy_state is not None and hasattr(self._codec, "load_state_dict"):
-            self._codec.load_state_dict(*policy_state)
+        if params and not snapshot["by_shape"]:
+            order_by_shape(self.residuals, params)
+        if snapshot["policy"] is not None and hasattr(self._codec, "load_state_dict"):
+            self._codec.load_state_dict(*snapshot["policy"])
         self.layout.expect(snapshot["layout"])
         self.step = snapshot["step"]
+        self.world = snapshot["world"]
         self._rank = snapshot["rank"]
-        self._world = snapshot["world"]
+        self._by_shape = bool(params) or snapshot["by_shape"]
+        self._unchecked = None if params else rank_states
 
     def _state_group(self) -> dist.ProcessGroup | None:
         """Returns the group over which `full_state_dict` gathers the snapshots."""
-        return self.module.group
+        return self.ddp_group
 
 
 def _is_in_backward() -> bool:
@@ -559,15 +417,6 @@ def _run_after_ddp(callback: Callable[[], None]) -> None:
     """Calls ``callback`` at the end of this backward pass, after DDP's own callback has written gradients."""
     queue = torch.autograd.Variable._execution_engine.queue_callback
     queue(partial(queue, callback))
-
-
-def _adopt(snapshot: RankSnapshot, group: dist.ProcessGroup | None) -> RankSnapshot:
-    """Returns ``snapshot`` for this rank of ``group``."""
-    rank, world = rank_and_world(group)
-    if world not in (1, snapshot["world"]):
-        saved_place = (snapshot["rank"], snapshot["world"])
-        share_refusal(get_store(group), saved_place, (rank, world), "CompressionState", "dance.ddp.reshard")
-    return adopt_snapshot(snapshot, rank, world)
 
 
 def _copied(

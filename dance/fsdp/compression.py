@@ -132,7 +132,8 @@ class Compression(HasRankState):
         if self.look_ahead is not None:
             self.look_ahead.check_parameters(params.values())
             self.look_ahead.bind(params)
-            self._rollback = RollbackWatch(module, params)
+            self._rollback = RollbackWatch()
+            self._rollback.bind(module, params)
         self._discards = DiscardWatch()
         self._discards.bind(params, () if self.look_ahead is None else self.look_ahead.optimizers)
         self._masked_keys: set[str] = set()  # of the messages between replicas that have masked gradients

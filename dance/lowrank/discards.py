@@ -153,7 +153,7 @@ class DiscardWatch:
         self._accumulated.difference_update(names)
         self._accumulated.update(self.unstepped.intersection(names))
         self.unstepped.update(names)
-        self.last_names = set(names)
+        self.last_names.update(names)
 
     def forget(self) -> None:
         """Notes that the residuals are again as they were before the unstepped passes."""

@@ -23,12 +23,19 @@ class RollbackWatch:
     load, so it must not change what all ranks share.
     """
 
-    def __init__(self, model: torch.nn.Module, params: Mapping[str, torch.Tensor]) -> None:
-        self._params = dict(params)
+    def __init__(self) -> None:
+        self._params: dict[str, torch.Tensor] = {}
         self._samples: dict[str, torch.Tensor] = {}  # of the parameters that a load has changed
         self._has_trained = False  # since the residuals were made or loaded
         self._patches = PatchSet()
         self._names_by_module: dict[int, list[str]] = {}
+
+    def bind(self, model: torch.nn.Module, params: Mapping[str, torch.Tensor]) -> None:
+        """Watches the ``params`` of ``model``, in place of any earlier ones."""
+        self.close()
+        self.trust_residuals()
+        self._params = dict(params)
+        self._names_by_module = {}
         names = {param: name for name, param in params.items()}
         before_load = WeakHook(self._before_load)
         after_load = WeakHook(self._after_load)
@@ -47,13 +54,13 @@ class RollbackWatch:
         self._samples = {}
         self._has_trained = False
 
-    def begin_pass(self) -> set[str]:
+    def begin_pass(self, *, warns: bool = True) -> set[str]:
         """Returns the names of the parameters whose residuals must be dropped."""
         self._forget_unchanged(list(self._samples))
         names = set(self._samples)
         self._samples = {}
         self._has_trained = True
-        if names:
+        if names and warns:
             logging.getLogger("dance.lowrank").warning(
                 "dance: the model has loaded other weights, so their unsent gradients are dropped"
             )

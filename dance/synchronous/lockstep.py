@@ -84,7 +84,8 @@ class Lockstep:
         self.has_averaged = False
         self.step_nodes: tuple[int, ...] = ()
         self._team: Team | None = None
-        self._rollback = RollbackWatch(state.model, state.params)
+        self._rollback = RollbackWatch()
+        self._rollback.bind(state.model, state.params)
         self._discards = {name: DiscardWatch() for name in state.averagers}
         for name, watch in self._discards.items():
             watch.bind(state.averagers[name].params, state.optimizers)

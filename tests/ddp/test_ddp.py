@@ -482,7 +482,7 @@ def test_arguments_are_checked() -> None:
         ({"codec": "powersgd", "feedback": False}, "does not converge without feedback"),
         (
             {"codec": "qsgd:levels=3,block=4096", "feedback": True},
-            "leaves residuals unbounded; pass feedback=None",
+            "leaves residuals unbounded; pass feedback=False",
         ),
         ({"min_bytes": 0.5}, "expected min_bytes to be a count, got 0.5"),
         ({"rules": {"*.bias": "int9"}}, "unknown codec 'int9'"),

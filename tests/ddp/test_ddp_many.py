@@ -160,7 +160,7 @@ def test_parts_of_a_bucket_are_taken_and_given_back(lie: str) -> None:
         if lie == "bucket":
             batch = Batch(bucket=batch.bucket, buffer=buffer.clone())
         for whole in (False, True):
-            parts = batch.bucket.parts("kind", None, lambda name, _: name[0])
+            parts = batch.bucket.parts((), lambda name, _: name[0])
             assert sorted(name for part in parts for name in part.names) == sorted(names)
             for part in parts:
                 taken = batch.take(part, whole=whole)

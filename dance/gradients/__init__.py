@@ -1,0 +1,10 @@
+"""The compressed mean of gradients: all that it keeps between steps, and what scripts do to that.
+
+Nothing here is public. A *trigger* says when gradients are ready, and carries them to the other ranks: a
+bucket of DDP, a reduction of FSDP2, the end of a backward pass in a run with members, or a GAN's first
+reading of a gradient. Its package subclasses `GradientMean`.
+
+    mean         `GradientMean`: codec, residuals, skipped steps, loss scales, rollbacks and the snapshot
+    group_mean   `GroupMean` adds what DDP and FSDP2 share: a process group, statistics and timing
+    migration    the snapshots of earlier releases
+"""
