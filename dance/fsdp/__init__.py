@@ -2,9 +2,9 @@
 
 As in ZeRO++ (Wang et al. 2023) and QSDP (Markov et al. 2023), with error feedback for the gradients on top.
 
-    hooks, compression, snapshot   `attach` and its collectives, their state, and its saved form
+    hooks, compression, snapshot   `attach` and its collectives, their `GradientMean`, and its saved form
     message                        the layout of the gradients in one reduce-scatter
-    replicas, low_rank, sites      between the replicas of HSDP: gradients, "lowrank" and local SGD
+    replicas, sites                between the replicas of HSDP: gradients, and local SGD
 """
 
 from dance.errors import needed_by

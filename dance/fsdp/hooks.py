@@ -14,14 +14,13 @@ from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.sparse import SPARSE
 from dance.distributed.request import MIN_BYTES
-from dance.distributed.settings_check import check_same, common_seed, describe_codec
+from dance.distributed.settings_check import describe_codec
 from dance.errors import UnavailableError
 from dance.fsdp.compression import CompressedWork, Compression
 from dance.fsdp.message import GradientMessage
 from dance.fsdp.replicas import get_replica_group
 from dance.lowrank.look_ahead import Length, Optimizers
 from dance.lowrank.peers import connect_ahead
-from dance.lowrank.settings import is_low_rank
 
 
 def attach(
@@ -81,7 +80,7 @@ def attach(
     compression = Compression(
         module,
         codec,
-        feedback=feedback,
+        feedback=bool(feedback),
         min_bytes=min_bytes,
         seed=seed,
         undo=undo,
@@ -90,24 +89,17 @@ def attach(
         look_ahead=look_ahead,
         report=report,
     )
-    settings = {
-        "codec": describe_codec(str(codec) if is_low_rank(codec) else compression.codec),
-        "gather_codec": None if gather_codec is None else describe_codec(gather_codec),
-        "min_bytes": min_bytes,
-        "hierarchical": hierarchical,
-        "look_ahead": 0 if compression.look_ahead is None else compression.look_ahead.length,
-    }
+    gather_setting = "None" if gather_codec is None else describe_codec(gather_codec)
     first_message = compression.messages[0]
     device = _get_mesh_device(module)
     for group in (first_message.group, get_replica_group(first_message)):
         if group is not None:
-            check_same("fsdp", settings, group, device)
-            compression.seed = common_seed(compression.seed, group, device)
+            compression.agree(group, device, gather_codec=gather_setting)
     sending_group = get_replica_group(first_message) or first_message.group
     connect_ahead(sending_group, compression.codec, device, hierarchical=hierarchical)
     for message in compression.messages:
         if message.key in compression.replicas:
-            compression.replicas[message.key].install()
+            compression.replicas[message.key].install(compression.patches)
         fsdp_module = message.modules[0]  # all of them share their collectives
         reduce_scatter, all_gather = message.get_collectives()
         fsdp_module.set_custom_reduce_scatter(_ReduceScatter(compression, message))
@@ -170,7 +162,9 @@ class _ReduceScatter(_Collective):
             )
         compression.check(message, input_tensor.numel())
         call = partial(dd.reduce_scatter_tensor, output_tensor, input_tensor, op, group)
-        return _wait_unless_async(compression.reduce(message, call, output_tensor), async_op)
+        return _wait_unless_async(
+            compression.reduce(message, call, output_tensor, compression.codec), async_op
+        )
 
 
 class _AllGather(_Collective):
@@ -197,5 +191,5 @@ class _AllGather(_Collective):
         )
         assert work is not None
         return _wait_unless_async(
-            CompressedWork(self._compression, "parameters", work, output_tensor), async_op
+            CompressedWork(work, output_tensor, self._compression.count_gather), async_op
         )

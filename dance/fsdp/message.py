@@ -61,12 +61,9 @@ class GradientMessage:
         """Returns the reduce-scatter and the all-gather that FSDP uses now; it has public setters only."""
         return self.param_group._reduce_scatter_comm, self.param_group._all_gather_comm
 
-    def are_grads_cleared(self) -> bool:
-        """Returns whether gradients were cleared, so that the next backward pass does not add to them."""
-        grads = [fsdp_param.sharded_param.grad for fsdp_param in self.fsdp_params]
-        if any(grad is None for grad in grads):
-            return True
-        return not any(bool(grad.to_local().any()) for grad in grads)  # zero_grad(set_to_none=False)
+    def list_sharded(self) -> dict[str, torch.Tensor]:
+        """Returns the parameters that optimizers update; a module may be holding gathered ones instead."""
+        return {name: each.sharded_param for name, each in zip(self.names, self.fsdp_params, strict=True)}
 
     def has_script_hook(self) -> bool:
         """Returns whether the script has a hook on a gathered parameter, which acts before the reduction."""
@@ -88,9 +85,18 @@ class GradientMessage:
         return names
 
     @cached_property
+    def names(self) -> tuple[str, ...]:
+        return tuple(param.name for param in self.parameters)
+
+    @cached_property
+    def shard_shapes(self) -> list[torch.Size]:
+        """The shape of each parameter in one row, padding included."""
+        stacked_shapes = [param.get_stacked_shape(self.world) for param in self.parameters]
+        return [torch.Size([rows // self.world, *other_sides]) for rows, *other_sides in stacked_shapes]
+
+    @cached_property
     def _shard_numels(self) -> list[int]:
-        """The elements of each parameter in one row, padding included."""
-        return [math.prod(param.get_stacked_shape(self.world)) // self.world for param in self.parameters]
+        return [shape.numel() for shape in self.shard_shapes]
 
     @property
     def numel(self) -> int:
@@ -110,11 +116,8 @@ class GradientMessage:
 
     def split_row(self, row: torch.Tensor) -> dict[str, torch.Tensor]:
         """Returns a copy of each parameter's shard in one rank's ``row``, padding included."""
-        shards = {}
-        for param, shard in zip(self.parameters, torch.split(row, self._shard_numels), strict=True):
-            stacked_rows, *other_sizes = param.get_stacked_shape(self.world)
-            shards[param.name] = shard.reshape(stacked_rows // self.world, *other_sizes).clone()
-        return shards
+        shards = zip(self.names, torch.split(row, self._shard_numels), self.shard_shapes, strict=True)
+        return {name: shard.reshape(shape).clone() for name, shard, shape in shards}
 
     def locate_shards(self, rank: int) -> dict[str, Place]:
         """Returns where the shards of ``rank`` lie in the parameters."""

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.base.patching import PatchSet
 from dance.codecs.feedback_snapshot import Place
 from dance.distributed.bypass import bypass
 from dance.distributed.direct import torch_reduce_scatter
@@ -47,20 +48,15 @@ class ReplicaGroup(dist.ProcessGroup):
         self.group = group
         self._message = message
         self._sum_shard = sum_shard
-        self._original_mesh_info = message.param_group.mesh_info
         self._divisor = 1  # the division that the reduce-scatter defers to the all-reduce
         self._headroom = 1
         self._foreign_residual: torch.Tensor | None = None  # see `keep_foreign_rows`
 
-    def install(self) -> None:
-        """Makes FSDP use this group."""
-        mesh_info = copy(self._original_mesh_info)  # other modules may share it
+    def install(self, patches: PatchSet) -> None:
+        """Makes FSDP use this group, until ``patches`` are undone."""
+        mesh_info = copy(self._message.param_group.mesh_info)  # other modules may share it
         mesh_info.replicate_process_group = self
-        self._message.param_group.mesh_info = mesh_info
-
-    def remove(self) -> None:
-        """Undoes `install`."""
-        self._message.param_group.mesh_info = self._original_mesh_info
+        patches.set(self._message.param_group, "mesh_info", mesh_info)
 
     def reduce_within_replica(
         self, out: torch.Tensor, grads: torch.Tensor, group: dist.ProcessGroup, op: object, async_op: bool

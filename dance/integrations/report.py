@@ -84,9 +84,8 @@ def collect_figures(state: State) -> dict[str, Any]:
     if isinstance(state, LocalSGD):
         figures = state.stats()
     else:
-        figures = {"codec": describe_codec(state.codec), **link_stats(group=None)}
+        figures = {"codec": state.describe_codec(), **link_stats(group=None)}
         if isinstance(state.codec, LowRankCodec):
-            figures["codec"] = str(state.codec)
             figures |= state.low_rank.describe_setting(state.codec)
         totals = state.stats()
         figures["bytes_sent"] = int(totals["bytes_sent"])

@@ -66,14 +66,6 @@ def make_look_ahead(optimizers: Optimizers | None, length: Length | None) -> Loo
     return look_ahead
 
 
-def require_look_ahead(look_ahead: LookAhead | None, codec: object) -> None:
-    if look_ahead is None:
-        raise ValueError(
-            f"attach: the codec {str(codec)!r} needs the optimizer, whose steps make up for its delay; "
-            "pass optimizer=optimizer, or a list of all optimizers of this model"
-        )
-
-
 def choose_length(group: Mapping[str, Any], bits: float | None = None) -> float:
     """Returns by how many updates a parameter group looks ahead. Without momentum that would harm.
 

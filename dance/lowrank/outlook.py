@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from dance.lowrank.budget import Budget
-from dance.lowrank.look_ahead import LookAhead
-
 
 @dataclass(frozen=True, kw_only=True)
 class Outlook:
@@ -24,12 +21,3 @@ class Outlook:
     compute_s: float = 0.0
     allows_late: bool = True
     find_max_bits: Callable[[], float] | None = None
-
-
-def make_outlook(budget: Budget, look_ahead: LookAhead, compute_s: float) -> Outlook:
-    """Muon amplifies the weak directions, which are the late ones, so its steps wait for everything."""
-    return Outlook(
-        floor_bits=budget.choose_floor_bits(under_muon=look_ahead.follows_muon),
-        compute_s=compute_s,
-        allows_late=not look_ahead.follows_muon,
-    )

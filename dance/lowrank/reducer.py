@@ -114,10 +114,6 @@ class Reducer:
         """The encoding of this step. If it is plain, the caller sends the gradients itself."""
         return choose_encoding(self.rate.bits)
 
-    def find_bits(self, codec: object) -> float | None:
-        """Returns the present rate under ``codec``; None unless that is "lowrank"."""
-        return (codec.bits or self.rate.bits) if isinstance(codec, LowRankCodec) else None
-
     def describe_setting(self, codec: LowRankCodec) -> dict[str, float]:
         """Returns the present "bits" under ``codec``, and "wait" if it has that option."""
         figures = {"bits": codec.bits or self.rate.bits}

@@ -110,7 +110,7 @@ def resume_from_the_snapshot_of_rank_0(rank):
     resumed.state.load_state_dict(file[0])
     snapshot = resumed.state.state_dict()
     assert bool(snapshot["residuals"]) == (rank == 0)
-    assert ("shards" in snapshot) == (rank in (0, 2))
+    assert ("low_rank" in snapshot) == (rank in (0, 2))
     return resumed.train(range(3, 6), rank)
 
 
