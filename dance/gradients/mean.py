@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, TypedDict, cast
 
@@ -29,6 +30,8 @@ from dance.lowrank.reducer import Reducer, ReducerSnapshot
 from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, is_low_rank
 from dance.pace.report import Pace
+
+_LOG = logging.getLogger("dance.lowrank")
 
 
 class MeanSnapshot(TypedDict, total=False):
@@ -168,7 +171,10 @@ class GradientMean:
         """
         self._has_begun = True
         self._review_last_step()
-        self.drop_residuals(self._rollback.begin_pass(warns=self.leaves_residuals))
+        replaced_names = self._rollback.begin_pass()
+        self.drop_residuals(replaced_names)
+        if replaced_names and self.leaves_residuals:
+            _LOG.warning("dance: the model has loaded other weights, so their unsent gradients are dropped")
         if has_gradients:
             self._follow_discards()
         self.low_rank.drop_late(self.masked - self.fine_names)

@@ -32,3 +32,8 @@ def convert_sharded(entries: Mapping[str, Any], names: Mapping[str, Sequence[str
         masked = tuple(name for key in masked_keys for name in names.get(key, ()))
         converted |= {"mesh": mesh, "discards": (discards,), "masked": masked}
     return converted
+
+
+def convert_averager(state: Mapping[str, Any]) -> Any:
+    """Takes the shared state of a group of parameters in a run with members."""
+    return {"loss_scale": None, "fine_rounds": 0, **state}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping
 
 import torch
@@ -54,16 +53,12 @@ class RollbackWatch:
         self._samples = {}
         self._has_trained = False
 
-    def begin_pass(self, *, warns: bool = True) -> set[str]:
+    def begin_pass(self) -> set[str]:
         """Returns the names of the parameters whose residuals must be dropped."""
         self._forget_unchanged(list(self._samples))
         names = set(self._samples)
         self._samples = {}
         self._has_trained = True
-        if names and warns:
-            logging.getLogger("dance.lowrank").warning(
-                "dance: the model has loaded other weights, so their unsent gradients are dropped"
-            )
         return names
 
     def _before_load(self, module: torch.nn.Module, *_: object) -> None:

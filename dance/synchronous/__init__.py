@@ -27,7 +27,7 @@ The modules, in order:
     migration         the states of earlier releases
     loop              takes a node through its steps, for both
     lockstep          the rounds of a step, for one or several groups of parameters
-    averager          one group's mean; `compression` sends it by "lowrank" or a plain codec
+    averager          triggers a group's `GradientMean`, which `compression` sends in a round
     memory            bounds the rate by the free memory of the GPU
     nonfinite         carries NaN and infinity through an uncompressed sum
     rounds            a round over the network, or from an outcome

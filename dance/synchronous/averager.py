@@ -8,7 +8,6 @@ discard gradients habitually. In the next rounds after either, all gradients get
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TypedDict
@@ -18,12 +17,13 @@ from torch import Tensor
 
 from dance.codecs import Uncompressed
 from dance.distributed.request import FLOATS
+from dance.gradients.migration import convert_averager
 from dance.lowrank.discards import HABIT_PASSES
 from dance.lowrank.masks import is_masked
+from dance.lowrank.precision import is_fine
 from dance.lowrank.reducer import ReducerSnapshot
 from dance.lowrank.settings import LowRankCodec
-from dance.synchronous.compression import Compression, GradientCodec, Vector
-from dance.synchronous.migration import convert_averager
+from dance.synchronous.compression import RoundMean
 from dance.synchronous.rounds import Round
 
 _MAX_IDLE_ROUNDS = 64  # without any gradient, after which a parameter is no longer sent
@@ -41,25 +41,21 @@ class AveragerState(TypedDict):
 
 
 class GradientAverager:
-    """Averages the gradients of ``params``. A round that activates some, or finds a new mask, is repeated.
+    """Triggers a ``mean``. A round that activates some parameters, or finds a new mask, is repeated.
 
     Attributes:
         is_complete: Whether the last round has delivered all gradients.
         used_names: Those of the parameters that had a gradient in it, at any rank.
-        loss_scale: That of the residuals, if it is known.
     """
 
-    def __init__(self, params: Mapping[str, Tensor], codec: GradientCodec) -> None:
-        self.params = dict(params)
-        self.compression = Compression(codec)
+    def __init__(self, mean: RoundMean) -> None:
+        self.mean = mean
+        self.params = mean.params
         self.is_complete = False
-        self.loss_scale: float | None = None
+        self.used_names: set[str] = set()
         self._idle_rounds: dict[str, int] = {}
         self._fine_rounds = 0  # that are left
-        self._masked_names: set[str] = set()  # in the last round
         self._total_weight = 1.0  # of the last round
-        self._vector: Vector | None = None
-        self.used_names: set[str] = set()
 
     @property
     def active_params(self) -> dict[str, Tensor]:
@@ -68,65 +64,38 @@ class GradientAverager:
     @property
     def averaged_params(self) -> dict[str, Tensor]:
         """The parameters to which the last round has given a gradient."""
-        names = () if self._vector is None else self._vector.shapes
-        return {name: self.params[name] for name in names if name in self.used_names}
-
-    @property
-    def residuals(self) -> dict[str, Tensor]:
-        return {} if self._vector is None else self._vector.residuals
-
-    def follow_loss_scale(self, loss_scale: float | None) -> None:
-        """Converts the residuals, and the magnitudes that the codec expects, to the next gradients' scale."""
-        if loss_scale is None or not 0.0 < loss_scale < math.inf:
-            return
-        if self.loss_scale is not None and loss_scale != self.loss_scale:
-            factor = loss_scale / self.loss_scale
-            self.compression.rescale(factor)
-            if self._vector is not None and self._vector.residual is not None:
-                self._vector.residual.mul_(factor)
-        self.loss_scale = loss_scale
+        return {name: self.params[name] for name in self.mean.shapes if name in self.used_names}
 
     @torch.no_grad()
-    def average(
-        self,
-        grads: Sequence[Tensor | None],
-        weight: float,
-        round_: Round,
-        *,
-        compute_s: float = 0.0,
-        has_habit: bool = False,
-    ) -> None:
+    def average(self, grads: Sequence[Tensor | None], weight: float, round_: Round) -> None:
         """Sends this rank's ``grads``, one for each parameter, and gives the parameters their mean.
 
-        It works in place where it can. A parameter that no rank has used is left alone. ``has_habit`` says
-        whether this rank often discards these gradients.
+        It works in place where it can. A parameter that no rank has used is left alone.
         """
-        self._follow_active_params()
+        mean = self.mean
+        if tuple(mean.shapes) != tuple(self._idle_rounds):
+            mean.select(self._idle_rounds)
         suspects = self._find_suspects(grads)
         entries = [
             (grad is not None) + _MASK_UNIT * (name in suspects)
             for name, grad in zip(self.params, grads, strict=True)
         ]
+        has_habit = bool(mean.discards.habitual) and not is_fine(mean.codec)
         tally = torch.tensor([weight, has_habit, *entries], dtype=torch.float32, device="cpu")
         round_.carry("tally", tally)
-        vector = self._vector
-        is_coarse = vector is not None and self._fine_rounds == 0
+        is_coarse = bool(mean.shapes) and self._fine_rounds == 0
         copies = {name: grad.clone() for name, grad in suspects.items()} if is_coarse else {}
         if not is_coarse:
-            self.clear_residuals(self._masked_names | suspects.keys())  # a mask may have changed
-        means = {}
-        if vector is None:
-            round_.send()
-        else:
-            grads_by_name = dict(zip(self.params, grads, strict=True))
-            for name in vector.shapes:
-                means[name] = _flatten(name, grads_by_name[name], self.params[name], vector.device)
-            share = weight / self._total_weight
+            mean.drop_residuals(mean.masked | suspects.keys())  # a mask may have changed
+        grads_by_name = dict(zip(self.params, grads, strict=True))
+        means = {
+            name: _flatten(name, grads_by_name[name], self.params[name], mean.device) for name in mean.shapes
+        }
+        if means:
             with self._keep_zeros(means, grads_by_name, round_):
-                if is_coarse:
-                    self.compression.send(list(means.values()), vector, share, round_, compute_s)
-                else:
-                    self.compression.send_finely(list(means.values()), vector, share, round_)
+                mean.send(list(means.values()), weight / self._total_weight, round_, is_fine=not is_coarse)
+        else:
+            round_.send()
 
         total_weight, num_habits, *sums = tally.tolist()
         counts = [total % _MASK_UNIT for total in sums]
@@ -143,7 +112,7 @@ class GradientAverager:
         rows = zip(self.params, counts, sums, strict=True)
         masked_names = [name for name, count, total in rows if count and total // _MASK_UNIT == count]
         self._fine_rounds = max(self._fine_rounds - 1, int(num_habits > 0))
-        self._masked_names = set(masked_names)
+        mean.masked = set(masked_names)
         if masked_names:
             self._fine_rounds = HABIT_PASSES
         if masked_names and is_coarse:
@@ -152,9 +121,9 @@ class GradientAverager:
 
     def _find_suspects(self, grads: Sequence[Tensor | None]) -> dict[str, Tensor]:
         """Returns the gradients that seem to be masked at this rank."""
-        if isinstance(self.compression.settings, Uncompressed):
+        if isinstance(self.mean.codec, Uncompressed):
             return {}
-        checks_weights = self._vector is None or self._fine_rounds > 0
+        checks_weights = not self.mean.shapes or self._fine_rounds > 0
         suspects = {}
         for (name, param), grad in zip(self.params.items(), grads, strict=True):
             if (
@@ -183,28 +152,28 @@ class GradientAverager:
         That would discard a residual which has travelled, so a rank holds it back while its gradient is zero.
         "lowrank" does that by itself.
         """
-        settings = self.compression.settings
-        if isinstance(settings, Uncompressed):
+        if isinstance(self.mean.codec, Uncompressed):
             yield
             return
         counts = _find_nonzero(list(means.values()))
         round_.carry("nonzero", counts)
-        residuals = {} if isinstance(settings, LowRankCodec) else self.residuals
+        residuals = self.mean.residuals
+        holds_back = self.mean.leaves_residuals and not isinstance(self.mean.codec, LowRankCodec)
         held = {}
         for name, count in zip(means, counts.tolist(), strict=True):
-            if count == 0 and grads[name] is not None and name in residuals:
-                held[name] = residuals[name].clone()
-                residuals[name].zero_()
+            if count == 0 and grads[name] is not None and holds_back:
+                held[name] = residuals.residual(name).clone()
+                residuals.residual(name).zero_()
         try:
             yield
             for name, count in zip(means, counts.tolist(), strict=True):
                 if count == 0:
                     means[name].zero_()
                 if count == 0 and name in held:
-                    residuals[name].zero_()  # the error of what was just discarded
+                    residuals.residual(name).zero_()  # the error of what was just discarded
         finally:
             for name, residual in held.items():
-                residuals[name].add_(residual)
+                residuals.residual(name).add_(residual)
 
     def _count_idle_rounds(self) -> None:
         idle_rounds = {}
@@ -214,39 +183,13 @@ class GradientAverager:
                 idle_rounds[name] = count
         self._idle_rounds = idle_rounds
 
-    def _follow_active_params(self) -> None:
-        """Makes a new vector if other parameters are active, and keeps their residuals."""
-        old_names = () if self._vector is None else tuple(self._vector.shapes)
-        if old_names == tuple(self._idle_rounds):
-            return
-        self.compression.settle()
-        old_residuals = self.residuals
-        self._vector = None
-        if self._idle_rounds:
-            self._vector = Vector.allocate(self.active_params, has_residual=self.compression.has_residual)
-        self.load_residuals(old_residuals)
-
-    def clear_residuals(self, names: set[str]) -> None:
-        names = names & self.params.keys()
-        self.compression.drop_late(names)
-        for name in names & self.residuals.keys():
-            self.residuals[name].zero_()
-
-    def load_residuals(self, residuals: Mapping[str, Tensor]) -> None:
-        """Sets the residuals of the active parameters; zeros for those that ``residuals`` lacks."""
-        for name, residual in self.residuals.items():
-            if name in residuals:
-                residual.copy_(residuals[name])
-            else:
-                residual.zero_()
-
     def state_dict(self) -> AveragerState:
         return AveragerState(
             idle_rounds=dict(self._idle_rounds),
             total_weight=self._total_weight,
-            loss_scale=self.loss_scale,
+            loss_scale=self.mean.loss_scale,
             fine_rounds=self._fine_rounds,
-            compression=self.compression.state_dict(),
+            compression=self.mean.save_shared(),
         )
 
     def load_state_dict(self, state: AveragerState) -> None:
@@ -256,12 +199,11 @@ class GradientAverager:
             name: state["idle_rounds"][name] for name in self.params if name in state["idle_rounds"]
         }
         self._total_weight = state["total_weight"]
-        self.loss_scale = state["loss_scale"]
         self._fine_rounds = state["fine_rounds"]
-        self.compression.load_state_dict(state["compression"])
-        self._vector = None
         self.used_names = set()
-        self._follow_active_params()
+        self.mean.loss_scale = state["loss_scale"]
+        self.mean.load_shared(state["compression"])
+        self.mean.select(self._idle_rounds)
 
 
 def _flatten(name: str, grad: Tensor | None, param: Tensor, device: torch.device) -> Tensor:

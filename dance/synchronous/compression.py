@@ -1,9 +1,9 @@
-"""`Compression`: sends the gradients of a group in a round, by "lowrank" or by a plain codec."""
+"""`RoundMean`: the mean of a group's gradients, which travels in a round by "lowrank" or a plain codec."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TypeAlias
 
@@ -17,14 +17,15 @@ from dance.distributed.device_packets import coding_device
 from dance.distributed.pieces import copy_each
 from dance.distributed.request import Request, is_policy, make_bundle
 from dance.distributed.work import Work
+from dance.gradients.mean import GradientMean, make_residuals
 from dance.lowrank.budget import Budget
-from dance.lowrank.outlook import Outlook
+from dance.lowrank.look_ahead import LookAhead
 from dance.lowrank.peers import Peers
-from dance.lowrank.planner import Gradients
 from dance.lowrank.precision import refine
 from dance.lowrank.rate import Rate
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
 from dance.lowrank.settings import MAX_BITS, LowRankCodec, Setting, is_low_rank, may_be_late
+from dance.pace.report import Pace
 from dance.synchronous.memory import find_affordable_bits
 from dance.synchronous.nonfinite import hide_nonfinite, restore_nonfinite
 from dance.synchronous.rounds import Round
@@ -57,36 +58,6 @@ def parse_gradient_codec(setting: Like | LowRankCodec) -> GradientCodec:
     return settings
 
 
-@dataclass(frozen=True, kw_only=True)
-class Vector:
-    """The parameters whose gradients travel, and their float32 residuals if the codec has any.
-
-    Attributes:
-        device: Where the gradients are encoded.
-        residuals: Views of ``residual``, by name.
-    """
-
-    shapes: Mapping[str, torch.Size]
-    device: torch.device
-    budget: Budget
-    residual: Tensor | None
-    residuals: dict[str, Tensor]
-
-    @classmethod
-    def allocate(cls, params: Mapping[str, Tensor], *, has_residual: bool) -> Vector:
-        shapes = {name: param.shape for name, param in params.items()}
-        device = coding_device(next(iter(params.values())).device)
-        residual = None
-        residuals = {}
-        if has_residual:
-            sizes = [shape.numel() for shape in shapes.values()]
-            residual = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
-            for name, part in zip(shapes, residual.split_with_sizes(sizes), strict=True):
-                residuals[name] = part.view(shapes[name])
-        budget = Budget(shapes.values())
-        return cls(shapes=shapes, device=device, budget=budget, residual=residual, residuals=residuals)
-
-
 class LateMessage:
     """The directions that a step has not waited for. If no round delivers them, residuals keep them."""
 
@@ -99,51 +70,84 @@ class LateMessage:
         vars(self.stats).update(vars(round_.stats))
 
 
-class Compression:
-    """The state of the codec for one group of parameters.
+class RoundMean(GradientMean):
+    """Changes its residuals only after a round has ended, so it needs no copies to repeat one.
 
     Attributes:
+        shapes: Of the parameters whose gradients travel.
+        device: Where these are encoded.
+        loss_scale: That of the residuals, if it is known.
         is_interrupted: Whether the latest round has failed. It has fitted the bases to its setting, so all
             nodes must repeat it at that setting.
     """
 
-    def __init__(self, settings: GradientCodec) -> None:
-        self.settings = settings
-        self._follows_muon = False
+    def __init__(
+        self, params: Mapping[str, Tensor], codec: GradientCodec, look_ahead: LookAhead, pace: Pace
+    ) -> None:
+        super().__init__(codec, look_ahead=look_ahead, pace=pace, undo=False)
+        self.params = dict(params)
+        self.shapes: dict[str, torch.Size] = {}
+        self.device = torch.device("cpu")
+        self.loss_scale: float | None = None
         self.is_interrupted = False
-        self._reducer = Reducer()
+        self._was_finite = True
+        self._residual: Tensor | None = None  # of which all residuals are views
         self._restart_setting: Setting | None = None
         self._late: LateMessage | None = None
 
+    def select(self, names: Collection[str]) -> None:
+        """Makes only the gradients of ``names`` travel, and keeps their residuals."""
+        self.low_rank.settle()
+        old_residuals = self.residuals
+        self.residuals = make_residuals(undo=False)
+        self.shapes = {name: self.params[name].shape for name in names}
+        self.budget = Budget(self.shapes.values())
+        self._residual = None
+        if names:
+            self.device = coding_device(self.params[next(iter(names))].device)
+        if not names or not self.leaves_residuals:
+            return
+        sizes = [shape.numel() for shape in self.shapes.values()]
+        self._residual = torch.zeros(sum(sizes), dtype=torch.float32, device=self.device)
+        for name, residual in zip(names, self._residual.split_with_sizes(sizes), strict=True):
+            self.residuals.put("residual", name, residual)
+            if old_residuals.has_residual(name):
+                residual.copy_(old_residuals.residual(name))
+
+    def load_residuals(self, residuals: Mapping[str, Tensor]) -> None:
+        """Copies those of ``residuals`` whose gradients travel."""
+        for name in filter(self.residuals.has_residual, residuals):
+            self.residuals.residual(name).view(self.shapes[name]).copy_(residuals[name])
+
+    def follow_loss_scale(self, loss_scale: float | None) -> None:
+        """Converts the residuals, and the magnitudes that the codec expects, to the next gradients' scale."""
+        if loss_scale is not None and 0.0 < loss_scale < math.inf:
+            self.rescale(loss_scale / (self.loss_scale or loss_scale))
+            self.loss_scale = loss_scale
+
     @property
-    def has_residual(self) -> bool:
-        settings = self.settings
-        return isinstance(settings, LowRankCodec) or (
-            settings.wants_feedback and not isinstance(settings, Uncompressed)
-        )
+    def was_finite(self) -> bool:
+        return self._was_finite
+
+    def end_rounds(self, names: Collection[str], last_round: Round) -> None:
+        """Ends a pass whose rounds have given ``names`` their mean."""
+        self._was_finite = not last_round.stats.found_nonfinite()
+        self.end_pass(names, last_round.bits)
 
     @property
     def setting(self) -> Setting:
         """The present setting of "lowrank"."""
-        return self._restart_setting or Setting(self._reducer.rate.bits, self._reducer.rate.wait)
+        return self._restart_setting or Setting(self.low_rank.rate.bits, self.low_rank.rate.wait)
 
     def describe(self) -> str:
         """Returns the codec, with the present setting if it is "lowrank"."""
-        if isinstance(self.settings, LowRankCodec) and self.settings.bits is None:
+        if isinstance(self.codec, LowRankCodec) and self.codec.bits is None:
             return str(LowRankCodec(bits=self.setting.bits, wait=self.setting.wait))
-        return str(self.settings)
+        return str(self.codec)
 
     def restart_rate(self, setting: Setting) -> None:
         """Measures the link anew from the next live round, at ``setting``. All nodes call it."""
         self._restart_setting = setting
-
-    def follow_muon(self) -> None:
-        """Chooses only settings that suit an optimizer which orthogonalizes its updates."""
-        self._follows_muon = True
-
-    def rescale(self, factor: float) -> None:
-        """Expects gradients that are ``factor`` times as large; the caller scales the residuals."""
-        self._reducer.rescale(factor)
 
     def take_late(self) -> LateMessage | None:
         """Returns what the last round has left to send. Its fate must be known before any other call."""
@@ -151,107 +155,88 @@ class Compression:
         self._late = None
         return late
 
-    def settle(self) -> None:
-        """Deducts from the residuals what a late message has delivered."""
-        self._reducer.settle()
-
-    def drop_late(self, names: set[str]) -> None:
-        """Makes all nodes drop the late directions of ``names``; call it before you clear their residuals."""
-        self._reducer.drop_late(names)
-
-    def send(
-        self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round, compute_s: float
-    ) -> None:
+    def send(self, grads: Sequence[Tensor], share: float, round_: Round, *, is_fine: bool) -> None:
         """Replaces the flat ``grads`` by the sum of ``share`` times them. If that raises, nothing changes.
 
-        ``compute_s`` is the time of a recent step without communication; 0 if it is not known.
+        With ``is_fine`` it takes a fine codec, and the setting of "lowrank" stays for later rounds.
         """
-        if not isinstance(self.settings, LowRankCodec):
-            _send_plain(grads, vector, share, self.settings, round_)
+        self.is_interrupted = False
+        if is_fine or not isinstance(self.codec, LowRankCodec):
+            self.low_rank.end_overlap()
+            _send_plain(grads, self._residual, share, refine(self.codec) if is_fine else self.codec, round_)
             return
         try:
-            self._send_low_rank(grads, vector, share, round_, compute_s)
+            self._send_low_rank(grads, share, round_)
         except BaseException:
-            self._reducer.abandon_step()
+            self.low_rank.abandon_step()
             self.is_interrupted = True
             raise
-        self.is_interrupted = False
 
-    def send_finely(self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round) -> None:
-        """Like `send`, but with a fine codec. The setting of "lowrank" stays for later rounds."""
-        self._reducer.end_overlap()
-        self.is_interrupted = False
-        _send_plain(grads, vector, share, refine(self.settings), round_)
-
-    def _send_low_rank(
-        self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round, compute_s: float
-    ) -> None:
-        settings = self.settings
-        assert isinstance(settings, LowRankCodec)
-        reducer = self._reducer
-        floor_bits = vector.budget.choose_floor_bits(under_muon=self._follows_muon)
-        is_automatic = settings.bits is None
-        if round_.setting is not None:  # a recorded round
-            settings = LowRankCodec(bits=round_.setting.bits, wait=round_.setting.wait)
-        elif is_automatic and len(round_.nodes) == 1:
-            settings = self._hold_setting(round_, floor_bits)
-        elif self._restart_setting is not None:
-            reducer.rate = Rate(*self._restart_setting)
-            self._restart_setting = None
+    def _send_low_rank(self, grads: Sequence[Tensor], share: float, round_: Round) -> None:
+        reducer = self.low_rank
         make_peers = partial(
             Peers, world=len(round_.nodes), link=round_.link, hierarchical=False, seed=0, count=_count_nothing
         )
-        outlook = Outlook(
-            floor_bits=floor_bits,
-            compute_s=compute_s,
-            allows_late=not self._follows_muon,
-            find_max_bits=partial(find_affordable_bits, vector.device, vector.budget.numel),
-        )
-        reducer.begin_step(settings, outlook, make_peers(submit=partial(_carry_vote, round_)), vector.device)
+        voters = make_peers(submit=partial(_carry_vote, round_))
+        find_max_bits = partial(find_affordable_bits, self.device, self.budget.numel)
+        self.choose_setting(self._fix_codec(round_), voters, self.device, find_max_bits)
         round_.setting = Setting(reducer.rate.bits, reducer.rate.wait)
         round_.worth = reducer.rate.worth
-        if is_automatic and round_.is_private:
-            _keep_gradients(grads, vector, share, round_)
-            reducer.finish_step()
-            return
-        plain_codec = reducer.encoding.choose_plain_codec(torch.float32.itemsize)
-        if plain_codec is not None:
-            _send_plain(grads, vector, share, plain_codec, round_)
-            reducer.rate.add_call(round_.stats)
-            reducer.finish_step()
-            return
         message = _FactorMessage(round_)
-        peers = make_peers(submit=message.submit)
-        for (name, shape), values in zip(vector.shapes.items(), grads, strict=True):
-            residuals = [vector.residuals[name]]
-            gradients = Gradients(
-                names=(name,), shapes=[shape], values=values, residuals=residuals, budget=vector.budget
-            )
-            reducer.start(gradients, peers, weight=share)
+        if self.codec.bits is None and round_.is_private:
+            self._keep_gradients(grads, share, round_)
+        elif plain_codec := reducer.encoding.choose_plain_codec(torch.float32.itemsize):
+            _send_plain(grads, self._residual, share, plain_codec, round_)
+            reducer.rate.add_call(round_.stats)
+        else:
+            peers = make_peers(submit=message.submit)
+            for (name, shape), values in zip(self.shapes.items(), grads, strict=True):
+                self.start_tiles((name,), [shape], values, peers, weight=share)
         reducer.finish_step()
         self._late = message.late
 
-    def _hold_setting(self, round_: Round, floor_bits: float) -> LowRankCodec:
-        """Returns the codec of a node that is alone, and keeps the link's setting for the others' return."""
-        setting = self.setting
-        if not setting.is_late:
-            setting = Setting(max(setting.bits, floor_bits))
-        self._restart_setting = setting
-        if round_.is_private:
-            return LowRankCodec(bits=MAX_BITS)
-        return LowRankCodec(bits=setting.bits, wait=setting.wait)
+    def _fix_codec(self, round_: Round) -> LowRankCodec:
+        """Returns the codec of a round. A lone node keeps the link's setting for the others' return."""
+        codec: LowRankCodec = self.codec
+        if round_.setting is not None:  # a recorded round
+            return LowRankCodec(bits=round_.setting.bits, wait=round_.setting.wait)
+        if codec.bits is None and len(round_.nodes) == 1:
+            held = self.setting if self.setting.is_late else Setting(max(self.setting.bits, self.floor_bits))
+            self._restart_setting = held
+            return (
+                LowRankCodec(bits=MAX_BITS)
+                if round_.is_private
+                else LowRankCodec(bits=held.bits, wait=held.wait)
+            )
+        if self._restart_setting is not None:
+            self.low_rank.rate = Rate(*self._restart_setting)
+            self._restart_setting = None
+        return codec
 
-    def state_dict(self) -> ReducerSnapshot:
-        """Returns the state that is equal at all ranks."""
-        snapshot = self._reducer.state_dict()
+    def _keep_gradients(self, grads: Sequence[Tensor], share: float, round_: Round) -> None:
+        """Ends a private round with the exact gradients and all residuals. It copies neither."""
+        round_.send()
+        assert self._residual is not None
+        torch._foreach_mul_(list(grads), share)
+        torch._foreach_add_(list(grads), [self.residuals.residual(name) for name in self.shapes])
+        self._residual.zero_()
+        sums = torch.stack([grad.sum(dtype=torch.float32) for grad in grads])
+        round_.has_nonfinite_sums = not sums.isfinite().all()
+
+    def save_shared(self) -> ReducerSnapshot:
+        """Returns the bases and the setting, which are equal at all ranks."""
+        snapshot = self.low_rank.state_dict()
         write_setting(snapshot, self.setting)
         return snapshot
 
-    def load_state_dict(self, snapshot: ReducerSnapshot) -> None:
-        self._reducer = Reducer(snapshot)
+    def load_shared(self, snapshot: ReducerSnapshot) -> None:
+        """Loads them, and lets go of all residuals."""
+        self.low_rank = Reducer(snapshot)
+        self.is_interrupted = False
+        self._was_finite = True
         self._restart_setting = None
         self._late = None
-        self.is_interrupted = False
+        self.select(())
 
 
 def write_setting(snapshot: ReducerSnapshot, setting: Setting) -> None:
@@ -278,27 +263,15 @@ class _FactorMessage:
         return _make_ended_work(round_.stats, request)
 
 
-def _keep_gradients(grads: Sequence[Tensor], vector: Vector, share: float, round_: Round) -> None:
-    """Ends a private round with the exact gradients and all residuals. It copies neither."""
-    round_.send()
-    assert vector.residual is not None
-    torch._foreach_mul_(list(grads), share)
-    torch._foreach_add_(list(grads), [residual.view(-1) for residual in vector.residuals.values()])
-    vector.residual.zero_()
-    sums = torch.stack([grad.sum(dtype=torch.float32) for grad in grads])
-    round_.has_nonfinite_sums = not sums.isfinite().all()
-
-
 def _send_plain(
-    grads: Sequence[Tensor], vector: Vector, share: float, plain_codec: Codec, round_: Round
+    grads: Sequence[Tensor], residual: Tensor | None, share: float, plain_codec: Codec, round_: Round
 ) -> None:
     """Sends whole gradients. If compression meets NaN or infinity, all become NaN, and the residual stays."""
     sizes = [len(grad) for grad in grads]
-    values = torch.empty(sum(sizes), dtype=torch.float32, device=vector.device)
+    values = torch.empty(sum(sizes), dtype=torch.float32, device=grads[0].device)
     parts = values.split_with_sizes(sizes)
     copy_each(parts, grads)
     values.mul_(share)
-    residual = vector.residual
     if residual is not None:
         values.add_(residual)
     is_exact = isinstance(plain_codec, Uncompressed)

@@ -183,13 +183,13 @@ def _replay_round(state: TrainingState, entry: RoundEntry) -> None:
     round_ = RecordedRound(entry["number"], entry["outcome"])
     for param in averager.params.values():
         param.grad = None
-    averager.follow_loss_scale(entry["loss_scale"])
+    averager.mean.follow_loss_scale(entry["loss_scale"])
     averager.average([None] * len(averager.params), 0.0, round_)
     state.look_ahead.note_pass(round_.bits)
 
 
 def _replay_late(state: TrainingState, entry: LateEntry) -> None:
-    late = state.averagers[entry["late_group"]].compression.take_late()
+    late = state.averagers[entry["late_group"]].mean.take_late()
     if late is not None and entry["outcome"] is not None:
         round_ = RecordedRound(state.rounds, entry["outcome"])
         round_.send(late.request)

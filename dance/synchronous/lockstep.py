@@ -18,9 +18,7 @@ from torch.optim import Optimizer
 
 from dance.distributed.members import Group
 from dance.distributed.recovery import Recovery
-from dance.lowrank.discards import DiscardSnapshot, DiscardWatch
-from dance.lowrank.precision import is_fine
-from dance.lowrank.rollback import RollbackWatch
+from dance.lowrank.discards import DiscardSnapshot
 from dance.plan import direct_nbytes
 from dance.step_hooks import register_inner_pre_hook
 from dance.synchronous.averager import GradientAverager
@@ -58,12 +56,10 @@ class Contribution:
     Attributes:
         weight: Its share in the mean, relative to those of the others.
         row: Numbers that it tells the other nodes; all nodes have equally many.
-        compute_s: The time of a recent step without communication; 0 if it is not known.
     """
 
     weight: float
     row: Sequence[float] = ()
-    compute_s: float = 0.0
 
 
 class Lockstep:
@@ -84,13 +80,10 @@ class Lockstep:
         self.has_averaged = False
         self.step_nodes: tuple[int, ...] = ()
         self._team: Team | None = None
-        self._rollback = RollbackWatch()
-        self._rollback.bind(state.model, state.params)
-        self._discards = {name: DiscardWatch() for name in state.averagers}
-        for name, watch in self._discards.items():
-            watch.bind(state.averagers[name].params, state.optimizers)
-            watch.hook_parameters()
-        self._nonfinite_groups: set[str] = set()  # in their last round
+        self._means = {name: averager.mean for name, averager in state.averagers.items()}
+        for mean in self._means.values():
+            mean.watch(state.model, mean.params, state.optimizers)
+            mean.discards.hook_parameters()
         self._averaged_groups: set[str] = set()  # in this step
         self._samples: dict[str, Tensor] = {}  # of their mean gradients, while a journal is kept
         self._num_deviations = 0
@@ -123,7 +116,8 @@ class Lockstep:
         """Lets nodes leave and join. ``state.step`` moves on if this node has been away."""
         self.team.meet()
         if self.team.arrived is not None:
-            self._rollback.trust_residuals()
+            for mean in self._means.values():
+                mean.trust_residuals()
 
     def begin_step(self) -> None:
         self.team.begin_step()
@@ -226,15 +220,12 @@ class Lockstep:
         averager = state.averagers[name]
         self._weight = contribution.weight
         self.team.finish_late()
-        self._drop_residuals(self._rollback.begin_pass())
-        discards = self._discards[name]
-        averager.clear_residuals(discards.begin_pass(was_finite=name not in self._nonfinite_groups))
-        has_habit = bool(discards.habitual) and not is_fine(averager.compression.settings)
-        averager.follow_loss_scale(state.read_loss_scale())
+        averager.mean.begin_pass()
+        averager.mean.follow_loss_scale(state.read_loss_scale())
         is_routine = name not in self._averaged_groups
         self._averaged_groups.add(name)
         while True:
-            send = partial(self._send_gradients, averager, grads, contribution, has_habit=has_habit)
+            send = partial(self._send_gradients, averager, grads, contribution)
             round_ = self._run(
                 f"the gradients of {name}", send, shares=self._are_riders_due(), is_routine=is_routine
             )
@@ -243,7 +234,7 @@ class Lockstep:
                 self.rows = {}
                 return None
             self._record(name, round_)
-            if late := averager.compression.take_late():
+            if late := averager.mean.take_late():
                 label = f"the late gradients of {name} in step {state.step}"
                 self.team.start_late(label, late.request, partial(self._end_late, name, late))
             if averager.is_complete:
@@ -252,12 +243,8 @@ class Lockstep:
                 param.grad if param_name in averager.used_names else None
                 for param_name, param in averager.params.items()
             ]
-        discards.note_averaged(averager.used_names)
-        self._nonfinite_groups.discard(name)
-        if round_.stats.found_nonfinite():
-            self._nonfinite_groups.add(name)
+        averager.mean.end_rounds(averager.used_names, round_)
         self.step_nodes = round_.nodes
-        state.look_ahead.note_pass(round_.bits)
         return round_
 
     def _are_riders_due(self) -> bool:
@@ -274,22 +261,15 @@ class Lockstep:
         grads: Sequence[Tensor | None],
         contribution: Contribution,
         round_: Round,
-        *,
-        has_habit: bool,
     ) -> None:
-        average = partial(averager.average, compute_s=contribution.compute_s, has_habit=has_habit)
         if not contribution.row:
-            average(grads, contribution.weight, round_)
+            averager.average(grads, contribution.weight, round_)
             return
         row = torch.tensor(contribution.row, dtype=torch.float64, device="cpu")
         table = make_table(row, round_.nodes.index(self.team.node), len(round_.nodes))
         round_.carry("rows", table)
-        average(grads, contribution.weight, round_)
+        averager.average(grads, contribution.weight, round_)
         self.rows = dict(zip(round_.nodes, read_table(table, len(round_.nodes)).tolist(), strict=True))
-
-    def _drop_residuals(self, names: set[str]) -> None:
-        for averager in self.state.averagers.values():
-            averager.clear_residuals(names)
 
     def _record(self, name: str, round_: Round) -> None:
         averager = self.state.averagers[name]
@@ -299,7 +279,7 @@ class Lockstep:
         feeder = self.team.feeder
         if feeder is not None and feeder.is_recording:
             entry = RoundEntry(
-                group=name, number=round_.number, loss_scale=averager.loss_scale, outcome=round_.outcome
+                group=name, number=round_.number, loss_scale=averager.mean.loss_scale, outcome=round_.outcome
             )
             feeder.record(entry)
             self._samples |= sample_gradients(params)
@@ -353,35 +333,31 @@ class Lockstep:
         if self._team is not None:
             self._team.finish_late()
         method = self.state.snapshot_method()  # first, since it deducts late messages from the residuals
-        residuals: dict[str, Tensor] = {}
-        for averager in self.state.averagers.values():
-            residuals |= {name: values.to("cpu", copy=True) for name, values in averager.residuals.items()}
-        snapshot = LockstepState(method=method, residuals=residuals)
-        for name, watch in self._discards.items():
-            if (discards := watch.state_dict(was_finite=name not in self._nonfinite_groups)) is not None:
-                snapshot.setdefault("discards", {})[name] = discards
+        snapshot = LockstepState(method=method, residuals={})
+        for group, mean in self._means.items():
+            own = mean.save_own()
+            for name, residual in own["residuals"]["residuals"].items():
+                snapshot["residuals"][str(name)] = residual.view(mean.shapes[str(name)])
+            if "discards" in own:
+                snapshot.setdefault("discards", {})[group] = own["discards"][0]
         return snapshot
 
     def load_state_dict(self, snapshot: LockstepState) -> None:
         self.state.load_method(snapshot["method"])
-        for averager in self.state.averagers.values():
-            averager.load_residuals(snapshot["residuals"])
-        for name, watch in self._discards.items():
-            watch.load_state_dict(snapshot.get("discards", {}).get(name))
-        self._nonfinite_groups.clear()
-        self._rollback.trust_residuals()
+        discards = snapshot.get("discards", {})
+        for group, mean in self._means.items():
+            mean.load_own({"discards": (discards[group],)} if group in discards else {})
+            mean.load_residuals(snapshot["residuals"])
 
     def describe_codecs(self) -> Mapping[str, str]:
         """Returns the present codec of each group."""
-        return {name: averager.compression.describe() for name, averager in self.state.averagers.items()}
+        return {group: mean.describe() for group, mean in self._means.items()}
 
     def close(self) -> None:
         """Removes the hooks."""
         self.end_step()
-        self._rollback.close()
-        for watch in self._discards.values():
-            watch.close()
-        self.state.look_ahead.close()
+        for mean in self._means.values():
+            mean.close()
         for handle in self._handles:
             handle.remove()
         if self._team is not None:

@@ -141,7 +141,7 @@ class Loop:
         averager, *_ = state.averagers.values()
         layout = [(name, list(param.shape), str(param.dtype)) for name, param in state.params.items()]
         return {
-            "codec": str(averager.compression.settings),
+            "codec": str(averager.mean.codec),
             "equal_buffers": bool(state.changing.kept_names),
             "look_ahead": state.look_ahead.length,
             "min_nodes": self._quorum.min_nodes,
@@ -194,18 +194,18 @@ class Loop:
     def stats(self) -> dict[str, object]:
         traffic = self.lockstep.team.traffic if self._is_connected else Traffic()
         averager, *_ = self._state.averagers.values()
-        compression = averager.compression
+        mean = averager.mean
         stats: dict[str, object] = {
             "steps": self._state.step,
             "nodes": self.nodes,
             "steps_by_node": dict(sorted(self._state.steps_by_node.items())),
             **vars(traffic),
-            "codec": compression.describe(),
+            "codec": mean.describe(),
         }
-        if isinstance(compression.settings, LowRankCodec):
-            stats["bits"] = compression.settings.bits or compression.setting.bits
-        if may_be_late(compression.settings):
-            stats["wait"] = compression.setting.wait
+        if isinstance(mean.codec, LowRankCodec):
+            stats["bits"] = mean.codec.bits or mean.setting.bits
+        if may_be_late(mean.codec):
+            stats["wait"] = mean.setting.wait
         return stats | link_stats(None)
 
     def snapshot(self) -> LockstepState:

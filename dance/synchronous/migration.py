@@ -6,11 +6,6 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def convert_averager(state: Mapping[str, Any]) -> Any:
-    """Takes an `AveragerState`."""
-    return {"loss_scale": None, "fine_rounds": 0, **state}
-
-
 def convert_division(state: Mapping[str, Any]) -> Any:
     """Takes a `DivisionState`."""
     return {"index": 0, "ending_stage": None, **state}

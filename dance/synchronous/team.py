@@ -380,7 +380,7 @@ class Team:
 
     def _make_status(self) -> Status:
         state = self._state
-        compressions = {name: averager.compression for name, averager in state.averagers.items()}
+        means = {name: averager.mean for name, averager in state.averagers.items()}
         return Status(
             step=state.step,
             rounds=state.rounds,
@@ -393,7 +393,7 @@ class Team:
             digest="" if self._has_begun else state.compute_digest(),
             epoch=state.epoch,
             is_ready=self._is_ready,
-            rates={name: (codec.is_interrupted, *codec.setting) for name, codec in compressions.items()},
+            rates={name: (mean.is_interrupted, *mean.setting) for name, mean in means.items()},
             is_feeder=self._is_feeder,
             fed_nodes=[] if self.feeder is None else self.feeder.fed_nodes,
         )

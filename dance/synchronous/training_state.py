@@ -16,8 +16,9 @@ from dance.distributed.model_tensors import digest
 from dance.distributed.optimizer_states import load_state, save_state
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
 from dance.lowrank.settings import Setting
+from dance.pace.report import Pace
 from dance.synchronous.averager import AveragerState, GradientAverager
-from dance.synchronous.compression import GradientCodec
+from dance.synchronous.compression import GradientCodec, RoundMean
 from dance.synchronous.riders import ChangingTensors, Rider
 from dance.synchronous.state_transfer import list_tensors, map_tensors
 
@@ -72,6 +73,7 @@ class TrainingState:
         model: Has all networks.
         optimizers: Those that step its parameters, and perhaps further ones.
         groups: The parameters whose gradients are averaged together, by a name for messages.
+        pace: Times the steps; its owner marks them.
 
     Attributes:
         is_replaying: Whether dance steps an optimizer itself, to repeat a step of the others.
@@ -98,14 +100,18 @@ class TrainingState:
         *,
         codec: GradientCodec,
         look_ahead: LookAhead,
+        pace: Pace | None = None,
         advice: str = "",
     ) -> None:
         self.model = model
         self.optimizers = optimizers
         names = _name_params(model, optimizers)
         self.params = {name: param for param, name in names.items()}
+        self.pace = Pace(reports=False) if pace is None else pace
         self.averagers = {
-            group: GradientAverager({names[param]: param for param in params}, codec)
+            group: GradientAverager(
+                RoundMean({names[param]: param for param in params}, codec, look_ahead, self.pace)
+            )
             for group, params in groups.items()
         }
         self.look_ahead = look_ahead
@@ -125,9 +131,6 @@ class TrainingState:
     def start_look_ahead(self) -> None:
         self.look_ahead.add_optimizers(list(self.optimizers))
         self.look_ahead.bind(self.params)
-        if self.look_ahead.follows_muon:
-            for averager in self.averagers.values():
-                averager.compression.follow_muon()
 
     def replay_step(self, optimizer: Optimizer) -> None:
         """Steps ``optimizer`` for dance, so that hooks do not take it for a step of the script."""
@@ -303,7 +306,7 @@ class TrainingState:
     def restart_rates(self, rates: Mapping[str, Setting]) -> None:
         """Sets the setting of "lowrank" for each group of parameters, and measures the link anew."""
         for name, setting in rates.items():
-            self.averagers[name].compression.restart_rate(setting)
+            self.averagers[name].mean.restart_rate(setting)
 
 
 def _name_params(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tensor, str]:

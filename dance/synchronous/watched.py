@@ -38,7 +38,6 @@ class WatchedLockstep(Lockstep):
         self._averaged_optimizers: set[int] = set()  # by `average_now`, until they step
         self._stepped_groups: set[str] = set()  # in this step
         self._waiting_groups: set[str] = set()  # that have stepped on gradients which were left over
-        self._spoiled_groups: set[str] = set()  # whose last round has made all gradients NaN
         self._params = [set(list_params(optimizer)) for optimizer in state.optimizers]
         self._groups = [  # by optimizer
             [name for name, averager in state.averagers.items() if params & {*averager.params.values()}]
@@ -88,9 +87,6 @@ class WatchedLockstep(Lockstep):
         round_ = self.average(name, watch.settle(), Contribution(weight=self._weight, row=self._row))
         if round_ is None:
             return
-        self._spoiled_groups.discard(name)
-        if round_.stats.found_nonfinite():
-            self._spoiled_groups.add(name)
         watch.keep_placeholders(self.state.averagers[name].averaged_params.values())
         self.num_rounds[name] += 1
 
@@ -106,7 +102,8 @@ class WatchedLockstep(Lockstep):
                 self._average_unread(index, name)
             elif index not in self._averaged_optimizers:
                 self._average_late(name, f"the script has not averaged {name} itself, so its gradients")
-            if name in self._spoiled_groups and not getattr(self.state.optimizers[index], "found_inf", False):
+            is_spoiled = not self.state.averagers[name].mean.was_finite
+            if is_spoiled and not getattr(self.state.optimizers[index], "found_inf", False):
                 self._report(
                     f"a gradient of {name} was not finite, so compression has made all of them NaN, and "
                     'their step is lost. codec="none" keeps the finite entries'

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from dance.distributed.members import Machine
-from dance.pace.report import Pace, Share
+from dance.pace.report import Share
 from dance.pace.report import Team as Participants
 from dance.synchronous.lockstep import Contribution, Lockstep
 from dance.synchronous.rounds import Round
@@ -59,7 +59,7 @@ class Averaging:
     def __init__(self, state: TrainingState, machine: Machine, lockstep: Lockstep | None) -> None:
         self.reports: dict[int, Report] = {}
         self.is_finite = True
-        self.pace = Pace(reports=lockstep is not None)
+        self.pace = state.pace
         self._state = state
         self._machine = machine
         self._lockstep = lockstep
@@ -121,7 +121,7 @@ class Averaging:
         averager = self._state.averagers[name]
         clock = self.pace.clock
         report = replace(report, compute_s=clock.totals.compute_s / max(clock.totals.steps, 1))
-        contribution = Contribution(weight=report.weight, row=astuple(report), compute_s=clock.compute_s)
+        contribution = Contribution(weight=report.weight, row=astuple(report))
         round_ = lockstep.average(name, grads, contribution)
         if round_ is None:
             positions = [position for position, grad in enumerate(grads) if grad is not None]

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from dance.base.patching import PatchSet
 from dance.distributed.members import Members, World
 from dance.lowrank.look_ahead import LookAhead
+from dance.pace.report import Pace
 from dance.synchronous.compression import GradientCodec
 from dance.synchronous.ddp.agreement import check_signatures
 from dance.synchronous.ddp.averaging import Averaging, Report
@@ -77,8 +78,9 @@ class Worker:
         self._num_tokens = 0
         self.division = Division()
         groups = models.params if self.machine.is_delegate else {}
+        pace = Pace(reports=self.machine.is_delegate)
         self.state = ModelState(
-            models.root, optimizers, groups, codec=codec, look_ahead=look_ahead, advice=_ADVICE
+            models.root, optimizers, groups, codec=codec, look_ahead=look_ahead, pace=pace, advice=_ADVICE
         )
         self.state.objects["dance_data"] = self.division
         self.state.objects["dance_progress"] = members.progress
@@ -94,7 +96,7 @@ class Worker:
         self._loop = self._make_loop()
         lockstep = None if self._loop is None else self._loop.lockstep
         self._averaging = Averaging(self.state, self.machine, lockstep)
-        self.collectives = ScriptCollectives(members, lockstep, self._averaging.pace.clock)
+        self.collectives = ScriptCollectives(members, lockstep, self.state.pace.clock)
         self.watch = BackwardWatch(models.called, models.params, self._after_backward)
         self._patches.on_undo(self.watch.close)
         self._model_params = set(models.root.parameters())
@@ -396,7 +398,7 @@ class Worker:
         figures = (
             {"steps": self.state.step, "nodes": self.nodes} if self._loop is None else self._loop.stats()
         )
-        return {**figures, **self._averaging.pace.stats()}
+        return {**figures, **self.state.pace.stats()}
 
     def state_dict(self) -> WorkerState:
         """Returns the state after `steps_done`."""
@@ -429,7 +431,7 @@ class Worker:
         self.members.record_checkpoint(self.state.step)
 
     def report_pace(self) -> None:
-        self._averaging.pace.end()
+        self.state.pace.end()
 
     def close(self) -> None:
         self.reader = None
