@@ -5,9 +5,9 @@ from __future__ import annotations
 import reprlib
 from typing import Any, TypeAlias
 
-from dance.codecs import CODECS, Codec, Like, Lossless
+from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
-from dance.codecs.base import unknown_codec
+from dance.codecs.base import CLASSES, unknown_codec
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.lowrank.settings import LowRankCodec
 
@@ -25,8 +25,7 @@ def parse_algorithm(text: str) -> Codec | PowerSGD | LowRankCodec:
         return PowerSGD.parse(text)
     if name == LowRankCodec.name:
         return LowRankCodec.parse(text)
-    codec_classes: tuple[type[Codec], ...] = (*CODECS, Lossless)
-    examples = {codec_class.name: codec_class.examples[0] for codec_class in codec_classes}
+    examples = {known_name: codec_class.examples[0] for known_name, codec_class in CLASSES.items()}
     examples |= {PowerSGD.name: PowerSGD.examples[0], "auto": "auto", "lowrank": "lowrank"}
     if name not in examples:
         raise unknown_codec(text, examples)

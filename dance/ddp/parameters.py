@@ -89,7 +89,7 @@ class Rules:
             return codec
         if ndim > 1:
             return default
-        vector_nbytes = _VECTOR_CODEC.packet_nbytes(_COMPARED_NUMEL)
-        if isinstance(default, Codec) and default.packet_nbytes(_COMPARED_NUMEL) >= vector_nbytes:
-            return default
-        return _VECTOR_CODEC
+        if not isinstance(default, Codec) or default.is_python:  # the size of a user's codec is only a bound
+            return _VECTOR_CODEC
+        is_as_large = default.packet_nbytes(_COMPARED_NUMEL) >= _VECTOR_CODEC.packet_nbytes(_COMPARED_NUMEL)
+        return default if is_as_large else _VECTOR_CODEC
