@@ -54,6 +54,7 @@ from dance.distributed.members import Members
 from dance.gan.attached import stages
 from dance.gan.attached.base import arguments
 from dance.gan.attached.base.codecs import Setting
+from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import BatchNormSetting, Choice, Layout, Rule, resolve_unshared
 from dance.gan.attached.base.sector_marks import SectorKind
@@ -66,6 +67,7 @@ from dance.gan.attached.launchers import connect_from_environment
 from dance.gan.attached.links.emulation import LinksSetting
 from dance.gan.attached.methods import MethodName, make_spec
 from dance.gan.scores.at_sites.board import Board
+from dance.topology import Topology
 
 __all__ = ["AttachedGan", "attach"]
 
@@ -82,6 +84,7 @@ def attach(
     codec: Setting = "auto",
     links: LinksSetting | None = None,
     every: int | None = None,
+    topology: str | Topology | None = None,
     weight: float | Literal["data"] = 1.0,
     noise_only: bool = False,
     members: Members | None = None,
@@ -131,6 +134,8 @@ def attach(
             All messages of the method pass over it, and dance has to measure it.
         every: The batches between two rounds of gossip, or of plain averaging in the data parallel layout.
             By default dance chooses the method and its interval, to suit the networks and their noise.
+        topology: The graph of the gossip: a name of `dance.topology.named` such as "torus", or a `Topology`
+            with a node for each site. By default AC-GAN has a ring, and "gossip-gan" random pairs.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.
         noise_only: The generator's only argument is standard normal noise, which the losses do not use. The
             first call of a batch then also fetches the later ones, with other noise, which saves round trips.
@@ -236,10 +241,15 @@ def attach(
         await_hub=bool(await_hub),
         share_data=share_data,
         has_checkpoints=checkpoints is not None,
+        graphs=Graphs(topology),
     )
     arguments.check_pipeline_options(options)
     arguments.check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
     spec.check(options)
+    if topology is not None and not spec.has_topology:
+        raise ValueError(
+            f'attach: method="{method}" does not gossip; leave out topology, or pass "gossip-gan"'
+        )
     if layout == "model-parallel":
         arguments.check_one_generator(generators, discriminators)
 

@@ -41,8 +41,7 @@ def train_beside_a_slow_site(rank):
         else:  # waits until site 1 has used up this round's extra steps, or in an extra step the next round's
             rounds = min(ROUNDS, stats["extra_steps"] + 1)
             get_store().wait([f"extra {EXTRA * rounds}"])
-            if (background_round := gan._role._background_round) is not None:
-                background_round.future.result()
+            wait_for(lambda gan=gan: not gan._role._rounds.is_waiting)
     ends = [weights.tolist()]
     stats = gan.stats()
     state = gan.state_dict()
@@ -64,9 +63,9 @@ def test_a_fast_site_trains_on_without_drowning_the_slow_one():
     assert ends[0] == ends[1] == ends[2]
     assert [rank["steps"] for rank in stats] == [EVERY * ROUNDS] * 3
     assert [rank["extra_steps"] for rank in stats] == [0, EXTRA * ROUNDS, ROUNDS]
-    # A round holds 16 and 5 batches. Two rounds are plain means; the others have shares of 5/21 and 16/21.
-    fast = (4 + 16) / 2 + (16 * (ROUNDS - 2) + 12) * 5 / 21
-    slow = (4 + 5) / 2 + (5 * (ROUNDS - 2) + 1) * 16 / 21
+    # A round holds 16 and 5 batches. The first is a plain mean; the others have shares of 5/21 and 16/21.
+    fast = 4 / 2 + (16 * (ROUNDS - 1) + 12) * 5 / 21
+    slow = 4 / 2 + (5 * (ROUNDS - 1) + 1) * 16 / 21
     assert ends[0][0] == pytest.approx([0.0, fast, slow], rel=1e-4)
 
 

@@ -23,7 +23,6 @@ from torch.nn import functional
 
 from dance.distributed.members import Members
 from dance.gan import attach
-from dance.gan.attached.data_parallel import weight_parts
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SITES = 3
@@ -190,27 +189,6 @@ def write_own_parameters_in_three_ways(folder, rank):
     return write_own_parameters(rank), resumed, write_own_parameters(rank, without=["untrained"])
 
 
-def resume_whole_weights(rank):
-    """Returns the weights of a run with one vector, as in 0.6, and of one that resumes it in parts."""
-
-    def train(epochs, min_numel, state=None):
-        weight_parts._MIN_NUMEL = min_numel
-        torch.manual_seed(0)
-        generator = mlp(8, 64, 64, 1)
-        gan, optimizer = attach_generator(generator, codec="int4")
-        if state is not None:
-            del state["role"]["shared"]["is_moving"]
-            gan.load_state_dict(state)
-        for _ in range(gan.epoch, epochs):
-            for _ in take_steps(gan, 10):
-                descend(optimizer, (generator(torch.eye(8) + rank) - rank).square().mean())
-        state = gan.state_dict()
-        gan.close()
-        return state
-
-    return [state["role"]["tensors"] for state in (train(2, 10**9), train(2, 2048, train(1, 10**9)))]
-
-
 JOBS = {
     "corrected": partial(minimize_parabolas, every=None),
     "plain": partial(minimize_parabolas, every=10),
@@ -220,7 +198,6 @@ JOBS = {
     "resume": resume,
     "frozen weights": keep_frozen,
     "codebook": update_codebook,
-    "whole weights": resume_whole_weights,
     "unequal data": train_gan,
     "BatchNorm, unequal data": partial(train_gan, d_norm=nn.BatchNorm1d),
 }
@@ -296,11 +273,6 @@ def test_only_parameters_that_move_at_several_sites_are_averaged(tmp_path):
         assert uninterrupted == pytest.approx((2 * rank, average, 30 * (0 + 1 + 2) / 3), rel=1e-5)
         assert resumed == pytest.approx(uninterrupted, rel=1e-5)
         assert unshared == pytest.approx((2 * rank, average * (rank == 1), 30 * rank), rel=1e-5)
-
-
-def test_a_state_with_the_weights_as_a_whole_continues_with_its_residuals():
-    for uninterrupted, resumed in get_results("whole weights"):
-        torch.testing.assert_close(resumed, uninterrupted, rtol=0, atol=0)
 
 
 @pytest.mark.exhaustive

@@ -20,7 +20,7 @@ from dance.gan.attached.cluster.groups import PipelineStatus
 from dance.gan.attached.cluster.start import Status
 from dance.gan.attached.coding import headers
 from dance.gan.attached.coding.matching import Allowance
-from dance.gan.attached.data_parallel.round_tensors import Row
+from dance.gan.attached.data_parallel.messages import Row
 from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.links.link_report import LinkReport
 from dance.gan.attached.protocol import requests
@@ -49,13 +49,14 @@ ROWS = {
     ),
     "The counts of labels": "ReportHead(labels) Header(labels) LabelCounts(calls rows counts)",
     "The loader's length, and": (
-        "Begin(loader_length) Done(is_done) ReportHead(end_step) Row(until_step is_done) Aggregate(is_idle)"
+        "Begin(loader_length) Done(is_done) ReportHead(end_step) Aggregate(is_idle) "
+        "Row(until_step is_opening is_done has_weights)"
     ),
     "The site's weight, which": "Begin(weight) Row(weight)",
     "Whether a step had": "ReportHead(has_lost_feedback) Gradients(inverse_scale) Step(steps_taken)",
     "Times of computing, waiting": (
         "ReportHead(busy_us wait_ms clock_offset_s) Header(wait_ms) LinkReport(estimate "
-        "is_lower_bound speedup share) Row(wait_ms)"
+        "is_lower_bound speedup share) Row(wait_ms pace)"
     ),
     "torch's seed if it": "Begin(public_seed) Row(seed)",
     "The whole random state": "Call(random_state)",

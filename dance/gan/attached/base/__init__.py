@@ -8,7 +8,7 @@
     constant_buffers, foreign_memory   buffers that tell nothing of images, and read-only memory
     forward_stub, modes                a replaced ``forward``, and the settings of its calls
     loaders, sampler, rng              a rank's batches, their samples, and the random generators
-    generator_turn                     the state in which a script trains its generator
+    generator_turn, graphs             the state in which a script trains its generator, and ``topology``
     sector_marks, stats                the sectors of a resumed script, and a rank's counters
     migration                          the wrappers' states of earlier releases
 """

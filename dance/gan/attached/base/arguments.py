@@ -19,6 +19,7 @@ from dance.base.records import Count, Positive, PositiveInt, convert
 from dance.batch_norm.finding import is_batch_norm, is_scripted_norm
 from dance.codecs import Like
 from dance.gan.attached.base.codecs import Codecs, count_bits
+from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import (
@@ -57,6 +58,7 @@ class Options:
     await_hub: bool = False
     share_data: bool = False
     has_checkpoints: bool = False
+    graphs: Graphs = Graphs()  # noqa: RUF009 - it is frozen
 
     @property
     def outlives_hub(self) -> bool:
@@ -118,6 +120,8 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
         "extra_steps": options.extra_steps,
         "number of tensors": len(models.tensors()),
     }
+    if options.graphs.topology is not None:
+        settings["topology"] = str(options.graphs)
     for index, tensor in enumerate(models.tensors()):
         settings[f"tensor #{index}"] = f"{tuple(tensor.shape)} {tensor.dtype}"
     return settings

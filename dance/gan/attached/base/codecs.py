@@ -125,7 +125,7 @@ class Codecs:
         always wins. `CodecChoice` keeps noise from changing the result.
         """
         estimates = [link for link in links.values() if link is not None]
-        if kind in self.fixed_codecs or not step_s or not estimates or len(estimates) < len(links):
+        if kind in (MODEL, *self.fixed_codecs) or not step_s or not estimates or len(estimates) < len(links):
             return self.get_coarsest(kind)
         budget_s = _STEP_TIME_SHARE * step_s
         path = estimate_path(group=None)  # the TCP measurements of the connections to other machines

@@ -1,13 +1,16 @@
-"""The data parallel layout: every site trains a whole GAN, and local SGD averages them.
+"""The data parallel layout, in which every site trains a whole GAN.
 
-`worker` decides when to average, `averager` runs that round, and `local_training` corrects the steps between.
+Under local SGD, FL-GAN and Gossip GAN the sites step alone, and meet in a *round* every few steps:
 
-    round_tensors, weight_parts, frozen_spans   what a round averages, and what it leaves frozen
-    untrained, summary_table                    parameters without an optimizer, and BatchNorm's summary
-    background_round, round_threads             the rounds of ``extra_steps``, which run in threads
-    drift, conditions                           what keeps the sites together, and whether they have labels
-    migration                                   the snapshots of earlier releases
+    worker                       the epochs of a rank, and when it enters a round
+    rounds, round_threads        one round, its thread, and its repair after a lost rank
+    messages                     what the ranks tell each other in it
+    mixer, mean, gossip          how they combine their trained weights
+    unstepped                    the tensors that change without an optimizer
+    local_training, drift        what corrects the steps between two rounds
+    conditions, skew_meter       whether the sites have labels, and how much their data differ
+    migration                    the states of earlier releases
 
-Under `synchronous` the sites average their gradients instead. It checks the script with `comparisons` and
+Under `synchronous` they average their gradients instead. It checks the script with `comparisons` and
 `unseen_steps`, and `copied_objects` gives the schedulers to a site that joins.
 """

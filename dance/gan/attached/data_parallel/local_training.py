@@ -65,6 +65,11 @@ class LocalTraining:
             self._corrects_drift = True
             self.drift.install(self._overrides)
 
+    def forget_drift(self) -> None:
+        """Is called when the site's weights have been replaced."""
+        if self.drift is not None:
+            self.drift.reset()
+
     def pause(self) -> None:
         """Gives the script its plain networks and optimizers back."""
         self._corrects_drift = False

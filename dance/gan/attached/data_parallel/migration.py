@@ -1,39 +1,25 @@
-"""Converts the snapshots of `LocalSGD` before version 0.7, which had the weights as a whole, on loading."""
+"""Converts the states of releases up to 0.13, in which `LocalSGD` averaged the networks, on loading."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from dance.base.snapshot import unwrap_snapshot
-from dance.gan.attached.data_parallel.weight_parts import WHOLE
 
 
-def divide_snapshot(
-    snapshot: Mapping[str, Any], numels: Mapping[str, int], save: Callable[[], Mapping[str, Any]]
-) -> Mapping[str, Any]:
-    """Returns ``snapshot`` for the parts that have these ``numels``; ``save`` makes a snapshot of those."""
-    state = unwrap_snapshot(snapshot)
-    if WHOLE in numels or WHOLE not in state["start"]:
-        return snapshot
-    own = unwrap_snapshot(save())
-    state["start"] = _divide(state["start"], numels)
-    state["trained"] = list(numels) if state.get("trained") else []
-    state["weights"] = {"digests": {}}
-    state["outer_optimizer"] = own["outer_optimizer"]  # it has no momentum to keep
-    if state["feedback"] is not None:
-        feedback = unwrap_snapshot(state["feedback"])
-        feedback["residuals"] = _divide(feedback["residuals"], numels)
-        feedback["steps"] = dict.fromkeys(numels, feedback.get("steps", {}).get(WHOLE, 0))
-        feedback["owed"] = tuple(feedback["residuals"])
-        state["feedback"] = feedback
-    return state
-
-
-def _divide(tensors: Mapping[str, Tensor], numels: Mapping[str, int]) -> dict[str, Tensor]:
-    if WHOLE not in tensors:
-        return {}
-    return dict(zip(numels, torch.split(tensors[WHOLE], list(numels.values())), strict=True))
+def convert_mean(state: Mapping[str, Any], part_sizes: Sequence[int]) -> Mapping[str, Any]:
+    """Returns the state of a `Mean`. Each part that had travelled had a residual; before 0.7 all had one."""
+    if "local" not in state:
+        return state
+    feedback = unwrap_snapshot(state["local"])["feedback"]
+    residuals = {} if feedback is None else unwrap_snapshot(feedback)["residuals"]
+    residual = residuals.get("weights")
+    if residual is None:
+        residual = torch.zeros(sum(part_sizes), dtype=torch.float32, device="cpu")
+        for index, part in enumerate(residual.split(list(part_sizes))):
+            part.copy_(residuals.get(f"weights_{index:05}", part))
+    is_moving = torch.ones(len(part_sizes), dtype=torch.float32, device="cpu")
+    return {"shared": {"is_moving": is_moving, **state["shared"]}, "residual": residual}

@@ -1,4 +1,4 @@
-"""Runs the rounds of ``extra_steps`` in threads, and finds their deadlocks with the script's collectives."""
+"""Runs rounds in threads, and finds the deadlocks of ``extra_steps`` with the script's collectives."""
 
 from __future__ import annotations
 
@@ -22,8 +22,11 @@ def outside_script(cluster: Cluster) -> Iterator[None]:
     _get_guard(cluster)  # that of a new group must see the next batch
 
 
-def wait_for_round(cluster: Cluster, future: Future[None]) -> None:
-    """Waits for the result of `run_in_thread`; raises DeadlockError if a rank can never join that round."""
+def wait(future: Future[None], cluster: Cluster, *, has_extra_steps: bool) -> None:
+    """Waits for the end of `run_in_thread`; raises DeadlockError if a rank can never join that round."""
+    if not has_extra_steps:
+        future.exception()
+        return
     try:
         _get_guard(cluster).wait_until(future.done)
     except DeadlockError:
@@ -31,7 +34,6 @@ def wait_for_round(cluster: Cluster, future: Future[None]) -> None:
             "attach: with extra_steps, skip collectives while gan.is_late, and let gan.step decide when to "
             f"log and stop: another rank waits in a collective that rank {cluster.node} has not reached"
         ) from None
-    future.result()
 
 
 def _get_guard(cluster: Cluster) -> DeadlockGuard:

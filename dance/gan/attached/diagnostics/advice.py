@@ -40,7 +40,7 @@ def tell_seed() -> int:
     seed = torch.initial_seed()
     if seed < _PUBLIC_SEEDS:
         return seed
-    return _PUBLIC_SEEDS + secrets.randbits(23)  # the data parallel layout sends it in float32
+    return _PUBLIC_SEEDS + secrets.randbits(23)  # "synchronous" sends it in float32
 
 
 def warn_about_equal_seeds(seeds: Mapping[int, int]) -> None:

@@ -6,11 +6,14 @@ name           layout           the sites share
 "auto"         model parallel   discriminators: by late gossip, or with `gan.randn` by a mean
                data parallel    both networks, by local SGD
 "synchronous"  data parallel    the gradients of every step
+"fl-gan"       data parallel    both networks, by a mean at the first rank
+"gossip-gan"   data parallel    both networks, with their neighbours
 
 Their modules:
 
     pipelined_ac_gan, ac_gan       "ac-gan" with and without ``pipeline``
     auto, synchronous              "auto" and "synchronous"
+    baselines                      the published rivals
     spec, model_parallel           `MethodSpec`, and the nodes of the methods whose sites wait
 """
 
@@ -21,17 +24,22 @@ from typing import Literal, TypeAlias
 from dance.gan.attached.base.arguments import check_one_of
 from dance.gan.attached.methods.ac_gan import AcGan
 from dance.gan.attached.methods.auto import Auto
+from dance.gan.attached.methods.baselines import FlGan, GossipGan
 from dance.gan.attached.methods.pipelined_ac_gan import PipelinedAcGan
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.methods.synchronous import Synchronous
 
-MethodName: TypeAlias = Literal["auto", "ac-gan", "synchronous"]  # for the type checkers of users
+MethodName: TypeAlias = Literal[
+    "auto", "ac-gan", "synchronous", "fl-gan", "gossip-gan"
+]  # for the type checkers of users
 
 METHODS: list[type[MethodSpec]] = [
     Auto,
     AcGan,
     PipelinedAcGan,
     Synchronous,
+    FlGan,
+    GossipGan,
 ]
 
 

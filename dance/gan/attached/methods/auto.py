@@ -99,9 +99,9 @@ class Auto(MethodSpec):
             from dance.gan.attached.methods.model_parallel import make_node
 
             return make_node(setup, LateGossip)
-        from dance.gan.attached.data_parallel.worker import Worker  # it loads local SGD
+        from dance.gan.attached.data_parallel import mean, worker  # AC-GAN does not load them
 
-        return Worker(setup)
+        return worker.Worker(setup, mean.Mean)
 
 
 def _needs_one_discriminator(choice: Choice, history: History) -> bool:

@@ -27,6 +27,8 @@ class MethodSpec(ABC):
     """Whether `AttachedGan.average_gradients` applies."""
     has_portable_state: ClassVar[bool] = True
     """Whether other methods of its layout can continue from its `AttachedGan.state_dict`."""
+    has_topology: ClassVar[bool] = False
+    """Whether its sites gossip on the graph that ``topology`` names."""
     sync_batch_norm_remedy: ClassVar[str] = "keep BatchNorm"
 
     def choose_layout(self, layout: Layout | None) -> Layout:

@@ -1,6 +1,6 @@
 """Converts the states of earlier releases on loading, so that the roles know only the present form.
 
-What depends on the present run is converted where it is loaded, by the `migration` of `base` and `local_sgd`.
+What depends on the present run is converted later, by the `migration` of `base` and `data_parallel`.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
         role.setdefault("norms", None)  # since 0.7
     if role.get("gossip"):
         role["gossip"] = {"moving": [], **role["gossip"]}
-    if "shared" in role and "local" in role:  # of local SGD, with "drift" since 0.6 and the other since 0.7
+    if "shared" in role and "rounds" in role:  # of local SGD, with "drift" since 0.6 and the other since 0.7
         role["training"] = {"drift": None, "batch_norm": None, **role.get("training", {})}
     # Since 0.6, and "is_pinned" since 0.11. Only rank 0 reads it.
     new_joining = {"joins_calls": True, "has_joined_calls": False, "is_pinned": False}

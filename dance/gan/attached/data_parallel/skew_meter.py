@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import median
 
+import torch
 from torch import Tensor
 
 from dance.batch_norm import find_layers_before_head
@@ -19,51 +20,41 @@ _MANY_SECTORS = 4  # from which MLPs stay above 1.25 times the distance of centr
 class SkewMeter:
     """Measures the skew: how much each site keeps pulling the networks in a direction of its own.
 
-    In some early rounds each rank writes a sketch, a short random projection of its change of ``weights``,
-    into its row of ``table``. The caller averages the table over the ranks between `write_sketch` and
-    `measure`. A row starts with a marker of 1, whose mean tells by how much the averaging has divided the
-    row.
+    In some early rounds each site sends a sketch, a short random projection of the change of its weights.
     """
 
     MAX_SKEW = 0.3  # benchmarks.generators.skew finds up to 0.2 for equal data, from 0.8 for separate classes
-    WIDTH = 1 + skew.SIZE
     ROUNDS = range(5, 11)  # the first ones barely depend on the data
 
-    def __init__(self, table: Tensor, rank: int, weights: Tensor) -> None:
+    def __init__(self) -> None:
         self.rounds = 0
         self.skew: float | None = None
-        self._table = table
-        self._rank = rank
         self._sketch_history: list[Tensor] = []
-        self._sketcher: skew.Sketcher | None = skew.Sketcher(len(weights), seed=0, device=weights.device)
+        self._sketcher: skew.Sketcher | None = None
 
     def stop(self) -> None:
         """Ends the measurement without a result, because the first rounds of the run are over."""
         self.rounds = self.ROUNDS.stop
 
-    def write_sketch(self, change: Tensor) -> None:
-        """Fills this rank's row with the sketch of ``change`` and zeroes the others, in a measured round."""
-        if self.rounds >= self.ROUNDS.stop:
+    def make_sketches(self, change: Tensor) -> list[Tensor]:
+        """Returns this site's sketch, if the round is measured."""
+        if self.rounds not in self.ROUNDS:
             self._sketcher = None  # frees more memory than the weights take
-        elif self.rounds in self.ROUNDS:
-            if self._sketcher is None:  # an earlier checkpoint was loaded
-                self._sketcher = skew.Sketcher(len(change), seed=0, device=change.device)
-            self._table.zero_()
-            self._table[self._rank, 0] = 1.0
-            self._table[self._rank, 1:].copy_(self._sketcher(change))
+            return []
+        if self._sketcher is None:
+            self._sketcher = skew.Sketcher(len(change), seed=0, device=change.device)
+        return [self._sketcher(change).cpu()]
 
-    def measure(self, sites: Sequence[int]) -> float | None:
-        """Reads the sketches of a round. Returns the skew once, when the measurement is complete."""
+    def measure(self, new_sketches: Sequence[Tensor]) -> float | None:
+        """Takes the sketches of a round. Returns the skew once, when the measurement is complete."""
         is_measured_round = self.rounds in self.ROUNDS
         self.rounds += 1
-        if not is_measured_round or len(sites) < 2:
+        if not is_measured_round or len(new_sketches) < 2:
             return None
-        rows = self._table[list(sites)]
-        markers = rows[:, :1]
-        new_sketches = rows[:, 1:] / markers
+        table = torch.stack(list(new_sketches))
         # Rounds with another number of sites cannot be compared with this one.
-        self._sketch_history = [sketches for sketches in self._sketch_history if len(sketches) == len(sites)]
-        self._sketch_history.append(new_sketches.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0))
+        self._sketch_history = [sketches for sketches in self._sketch_history if len(sketches) == len(table)]
+        self._sketch_history.append(table.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0))
         if self.rounds < self.ROUNDS.stop or len(self._sketch_history) < 2:
             return None
         # `skew.skew` measures how much of the sites' deviations from their mean recurs in the next round.

@@ -1,0 +1,117 @@
+"""The messages of a round. Each rank sends a `Report` to the first, the *leader*, and gets the `Outcome`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, is_dataclass
+from typing import TypeVar
+
+from torch import Tensor
+
+from dance.base.records import Count, NonNegative, Positive, convert
+from dance.errors import blame_sender
+from dance.gan.attached.base.role import EpochAndStep
+from dance.gan.attached.links.peer_links import Links
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """The progress of a rank."""
+
+    epoch: Count
+    step: Count
+    until_step: Count  # the epoch lasts at least up to this step
+    is_opening: bool  # whether this is the first round of the epoch
+    is_done: bool  # whether the rank needs no more batches in it
+    has_weights: bool  # whether it sends its networks
+    weight: NonNegative  # 0 at a rank without data
+    pace: Positive
+    seed: int  # the result of `tell_seed`
+    wait_ms: Count
+    is_halved: bool  # as in `Sectors`: whether the noise is divided into halves
+    uses_sectors: bool  # so that a rank without data knows the method too
+
+
+@dataclass(frozen=True)
+class Moves:
+    """New values of some of the tensors of `Unstepped`."""
+
+    movers: dict[int, Count]  # by the index of each tensor, the number of sites at which it has moved
+    values: Tensor
+
+
+@dataclass(frozen=True, kw_only=True)
+class Report:
+    """A rank that has just joined has no row."""
+
+    row: Row | None = None
+    moves: Moves | None = None
+    summary: Tensor | None = None  # of BatchNorm
+    sketches: list[Tensor] = field(default_factory=list)  # at most one, for the `SkewMeter`
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """The rows of a round by rank, from which all ranks draw the same conclusions, and the sites' means."""
+
+    rows: dict[int, Row] = field(default_factory=dict)
+    lacks_site: bool = False  # only ranks without data have rows, while another rank is just returning
+    moves: Moves | None = None
+    summary: Tensor | None = None
+    sketches: list[Tensor] = field(default_factory=list)
+
+    @property
+    def site_weights(self) -> dict[int, float]:
+        return {rank: row.weight for rank, row in self.rows.items() if row.weight > 0}
+
+    @property
+    def shares(self) -> dict[int, float]:
+        """Of the sites that send their networks. A fast site's extra steps do not make it count more."""
+        parts = {rank: row.weight / row.pace for rank, row in self.rows.items() if row.has_weights}
+        total = sum(parts.values())
+        return {rank: part / total for rank, part in parts.items()}
+
+    @property
+    def step(self) -> int:
+        return max(row.step for row in self.rows.values())
+
+    @property
+    def is_epoch_over(self) -> bool:
+        return all(row.is_done for row in self.rows.values()) and not self.lacks_site
+
+    @property
+    def is_epoch_open(self) -> bool:
+        """Ranks without data repeat an opening round that lacks a site."""
+        must_repeat = self.lacks_site and any(row.is_opening for row in self.rows.values())
+        return not must_repeat and not self.is_epoch_over
+
+    def find_unequal_starts(self) -> dict[int, EpochAndStep]:
+        """Returns where each rank begins the epoch, if they have resumed from different states."""
+        starts = {
+            rank: EpochAndStep(row.epoch, row.step) for rank, row in self.rows.items() if row.is_opening
+        }
+        return starts if len(set(starts.values())) > 1 else {}
+
+
+def to_values(message: object) -> object:
+    """Returns a message as dictionaries, which `dance.base.records.convert` turns into it again."""
+    if is_dataclass(message):
+        message = vars(message)
+    if isinstance(message, dict):
+        return {key: to_values(value) for key, value in message.items()}
+    return message
+
+
+def receive(links: Links, peer: int, message_type: type[_T], *, has_weights: bool = False) -> _T:
+    """Returns the next message of ``peer``. Those that have weights are a queue of their own."""
+    parts = links.receive(peer, is_gossip=has_weights)
+    with blame_sender(peer):
+        [values] = parts
+        return convert(values, message_type)
+
+
+def check_vector(vector: Tensor, numel: int) -> None:
+    """Raises ValueError unless a peer's ``vector`` has this length."""
+    if vector.shape != (numel,) or not vector.is_floating_point():
+        raise ValueError(f"expected {numel} numbers, got {vector.dtype} of shape {tuple(vector.shape)}")

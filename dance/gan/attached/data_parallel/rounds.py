@@ -1,0 +1,278 @@
+"""The rounds of a rank, and their repair when ranks are lost or return.
+
+No round ends anywhere before every rank has reported, so after a failure a rank is at most one round behind.
+It then takes that round's result from the *donor*, the most advanced rank. A rank that was away copies the
+donor's networks, and takes part without a row in the round that the others repeat.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+from dance.base.records import convert
+from dance.batch_norm import AllSitesNorm
+from dance.distributed.recovery import Roster, lacking, take_finite, transfer
+from dance.errors import PeerError, blame_sender
+from dance.gan import skew
+from dance.gan.attached.base.foreign_memory import make_writable
+from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.data_parallel import messages, round_threads
+from dance.gan.attached.data_parallel.messages import Outcome, Report, check_vector
+from dance.gan.attached.data_parallel.mixer import Change, Mixer
+from dance.gan.attached.data_parallel.unstepped import Unstepped
+from dance.gan.attached.links.peer_links import Part
+from dance.gan.noise.sectors import Sectors
+
+_FIRST_ROUND_S = 15.0  # assumed until a round has been timed
+# These bound the size of a state that a rank accepts from its donor.
+_TENSOR_OVERHEAD_NBYTES = 4096
+_STATE_OVERHEAD_NBYTES = 1 << 26
+
+
+@dataclass(frozen=True, kw_only=True)
+class _LastRound:
+    """What a donor sends to the ranks that are behind."""
+
+    number: int
+    outcome: Outcome
+    shared: list[Tensor]
+    site_weights: dict[int, float]  # also of lost sites
+
+
+class Rounds:
+    """Each round has a `start` and a `finish`, and runs in a thread between them.
+
+    So the script may train on meanwhile, and Ctrl-C never interrupts a round half way.
+    """
+
+    def __init__(
+        self, setup: RankSetup, mixer: Mixer, unstepped: Unstepped, norm: AllSitesNorm, sectors: Sectors
+    ) -> None:
+        self.is_open = False
+        """Whether a round awaits `finish`. A rank that joins a run is in one at once."""
+        self.was_away = False
+        """Whether the others have replaced this rank's networks since the last `start`."""
+        self.number = 0
+        self.nodes: tuple[int, ...] = ()
+        self.wait_s = 0.0
+        self._cluster = setup.cluster
+        self._models = setup.generators + setup.discriminators
+        self._has_extra_steps = setup.options.extra_steps > 0
+        self._mixer = mixer
+        self._links = mixer.links
+        self._unstepped = unstepped
+        self._norm = norm
+        self._sectors = sectors
+        self._outcome = Outcome()  # of the last round that had a row
+        self._report: Report | None = None  # until its round is complete
+        self._change: Change | None = None
+        self._attempt: Future[None] | None = None
+        self._awaits_receipts = False
+        for tensor in (*mixer.parameters, *unstepped.list_tensors()):
+            make_writable(tensor)
+        self._cluster.allow_heartbeat_delay(_FIRST_ROUND_S)
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._attempt is not None and not self._attempt.done()
+
+    @property
+    def _peers(self) -> list[int]:
+        return [node for node in self.nodes if node != self._links.node]
+
+    def start(self, report: Report, change: Change | None) -> None:
+        self.is_open = True
+        self.was_away = False
+        self._report = report
+        self._change = change
+        self._attempt = round_threads.run_in_thread(self._exchange, self._mixer.vector.device)
+
+    def finish(self) -> Outcome:
+        """Waits for the round, which is repeated if a lost rank interrupts it."""
+        start_s = time.monotonic()
+        self._cluster.run(self._await_attempt)
+        waited_s = time.monotonic() - start_s
+        self.wait_s += waited_s
+        self._cluster.allow_heartbeat_delay(waited_s)
+        self.is_open = False
+        self._change = None
+        return self._outcome
+
+    def _await_attempt(self) -> None:
+        if self._attempt is None and self._report is None:
+            return
+        attempt = self._attempt or round_threads.run_in_thread(self._exchange, self._mixer.vector.device)
+        self._attempt = attempt
+        round_threads.wait(attempt, self._cluster, has_extra_steps=self._has_extra_steps)
+        self._attempt = None
+        attempt.result()
+
+    def _exchange(self) -> None:
+        assert self._report is not None
+        self._cluster.check_membership()
+        self._await_receipts()
+        if self._change is not None:
+            self._mixer.send(self._change, self.nodes)
+        outcome = (
+            self._lead(self._report) if self._links.node == self.nodes[0] else self._follow(self._report)
+        )
+        if starts := outcome.find_unequal_starts():
+            self._equalize(max(starts, key=starts.__getitem__))
+        if outcome.shares:
+            self._mixer.receive(self._change, outcome, self.nodes)
+        # If all ranks have just joined, they go on from what they have learned of the last round.
+        self._outcome = outcome if outcome.rows else self._outcome
+        self._report = None
+        self.number += 1
+        if outcome.rows and outcome.is_epoch_over:
+            self._awaits_receipts = True
+            with suppress(PeerError):  # the next round finds the lost rank
+                self._links.send({peer: [Part(True)] for peer in self._peers})
+
+    def _await_receipts(self) -> None:
+        """Waits until all ranks have completed the last round of an epoch, after which they may leave."""
+        if self._awaits_receipts:
+            for peer in self._peers:
+                messages.receive(self._links, peer, bool)
+        self._awaits_receipts = False
+
+    def _follow(self, report: Report) -> Outcome:
+        leader = self.nodes[0]
+        self._links.send({leader: [Part(messages.to_values(report))]})
+        outcome = messages.receive(self._links, leader, Outcome)
+        with blame_sender(leader):
+            self._check(outcome)
+        return outcome
+
+    def _lead(self, own_report: Report) -> Outcome:
+        reports = {self._links.node: own_report}
+        for peer in self._peers:
+            reports[peer] = messages.receive(self._links, peer, Report)
+            with blame_sender(peer):
+                self._check(reports[peer])
+        rows = {node: report.row for node, report in reports.items() if report.row is not None}
+        outcome = Outcome(rows=rows)
+        shares = outcome.shares
+        sites = {site: reports[site] for site in shares}
+        moved = {site: self._unstepped.split(each.moves) for site, each in sites.items() if each.moves}
+        summaries = [shares[site] * each.summary for site, each in sites.items() if each.summary is not None]
+        outcome = replace(
+            outcome,
+            lacks_site=not outcome.site_weights and len(rows) < len(reports),
+            moves=self._unstepped.average(moved, shares),
+            summary=sum(summaries[1:], summaries[0]) if 0 < len(summaries) == len(sites) else None,
+            sketches=[sketch for each in sites.values() for sketch in each.sketches],
+        )
+        self._links.send(dict.fromkeys(self._peers, (Part(messages.to_values(outcome)),)))
+        return outcome
+
+    def _check(self, message: Report | Outcome) -> None:
+        if message.moves is not None:
+            self._unstepped.split(message.moves)
+        if message.summary is not None:
+            check_vector(message.summary, self._norm.numel)
+        for sketch in message.sketches:
+            check_vector(sketch, skew.SIZE)
+
+    def copy_networks(self, donor: int, receivers: Collection[int]) -> None:
+        """Gives ``receivers`` exact copies of all parameters and buffers of ``donor``, and its BatchNorm."""
+        group = self._cluster.group.message_group
+        donors = {node: donor for node in receivers if node != donor}
+        tensors = {str(index): tensor.data for index, tensor in enumerate(self._models.tensors())}
+        own_state = {
+            "tensors": lacking(group, self.nodes, donors, tensors),
+            "norm": self._norm.shared_state(),
+        }
+        state = transfer(group, self.nodes, donors, lambda: own_state, self._bound_state())
+        if state is not None:
+            take_finite(tensors, state["tensors"])
+            self._norm.load_shared_state(state["norm"])
+            self._mixer.restart(are_equal=False)
+            self._unstepped.restart()
+
+    def _equalize(self, donor: int) -> None:
+        self.copy_networks(donor, self.nodes)
+        self._mixer.restart(are_equal=True)
+        self._unstepped.restart()
+
+    def share_networks(self, outcome: Outcome) -> None:
+        """At the end of an epoch, gives the first site's networks to ranks without data that lack a mean."""
+        sites = outcome.site_weights
+        if not sites or (self._mixer.is_mean and outcome.shares):
+            return
+        with suppress(PeerError if self._cluster.recovery else ()):  # the next round finds the lost rank
+            if outcome.shares:
+                self.copy_networks(min(sites), [node for node in self.nodes if node not in sites])
+            else:
+                self._equalize(min(sites))
+
+    def _bound_state(self) -> int:
+        tensors = self._models.tensors()
+        nbytes = sum(max(tensor.nbytes, 4 * tensor.numel()) + _TENSOR_OVERHEAD_NBYTES for tensor in tensors)
+        return nbytes + _STATE_OVERHEAD_NBYTES
+
+    def status(self) -> Mapping[str, int]:
+        return {"round": self.number}
+
+    def rebuild(self, roster: Roster) -> None:
+        """Continues in the first group, or in a new one."""
+        self._links.close()
+        self.nodes = roster.nodes
+        self._awaits_receipts = False
+        if roster.statuses:
+            self._catch_up(roster)
+        elif self._mixer.is_mean or self._cluster.start_step == 0:
+            self._equalize(self.nodes[0])
+        self._links.connect(roster.group.message_group, self.nodes, self._peers)
+
+    def _catch_up(self, roster: Roster) -> None:
+        numbers = {node: status["round"] for node, status in roster.statuses.items()}
+        donor = max(numbers, key=lambda node: (numbers[node], node in roster.current, -node))
+        newcomers = [node for node in roster.joined if node != donor]
+        behind = [node for node in self.nodes if node in newcomers or numbers[node] < numbers[donor]]
+        self.copy_networks(donor, newcomers)
+        self._mixer.regroup()
+        group = roster.group.message_group
+        state = transfer(group, self.nodes, dict.fromkeys(behind, donor), self._export, self._bound_state())
+        if state is None:
+            return
+        with blame_sender(donor):
+            last_round = convert(state, _LastRound)
+            for tensor, values in zip(self._mixer.shared, last_round.shared, strict=True):
+                check_vector(values, len(tensor))
+                tensor.copy_(values)
+        self.number = last_round.number
+        self._outcome = last_round.outcome
+        self._sectors.set_weights(last_round.site_weights)
+        if self._links.node not in newcomers:
+            self._report = None
+        elif self._outcome.rows:  # otherwise the first epoch has not begun
+            self._outcome = Outcome(rows=self._outcome.rows, lacks_site=self._outcome.lacks_site)
+            self.is_open = True
+            self.was_away = True
+            self._report = Report()
+            self._change = None
+
+    def _export(self) -> object:
+        last_round = _LastRound(
+            number=self.number,
+            outcome=self._outcome,
+            shared=self._mixer.shared,
+            site_weights=self._sectors.weights,
+        )
+        return messages.to_values(last_round)
+
+    def close(self, *, failed: bool) -> None:
+        """Leaves the run. Unless the script has ``failed``, it serves the ranks that lack the last round."""
+        failed |= self.is_open
+        if self._awaits_receipts and not failed:
+            with suppress(PeerError):
+                self._cluster.run(self._await_receipts)
+        self._links.close()
+        self._cluster.close(finished=not failed)

@@ -1,0 +1,287 @@
+"""The published rivals of AC-GAN and local SGD, against plain loops that compute the same in one process."""
+
+from __future__ import annotations
+
+import os
+import signal
+from copy import deepcopy
+from functools import partial
+
+import faults
+import pytest
+import simulated_gpu
+import torch
+import torch.distributed as dist
+from own_gans import adams, d_loss, descend, mlp
+from processes import run_once, run_ranks, wait_for
+from python_codecs import Halves
+from simulated_ranks import on_gpu
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+import dance
+from dance.distributed.members import Members
+from dance.gan import attach
+from dance.gan.attached.base.graphs import Graphs
+from dance.gan.attached.data_parallel.migration import convert_mean
+
+METHODS = ("fl-gan", "gossip-gan")
+RANKS, EPOCHS, STEPS, EVERY = 4, 2, 5, 2
+RATE = 0.05
+WIDTH = 4096  # which gives local SGD three shards
+# Twenty steps round each weight below 1 a few times in float32, and the losses do not amplify that much.
+ROUNDING = 1e-5
+
+
+class Site:
+    """Both networks, and the batches of one rank. Plain SGD has no state that a mean could leave behind."""
+
+    def __init__(self, rank, width=8, dtype=torch.float32):
+        torch.manual_seed(0)
+        self.rank = rank
+        self.dtype = dtype
+        self.g = mlp(4, width, 3).to(dtype)
+        self.d = mlp(3, width, 1).to(dtype)
+        self.optimizers = [torch.optim.SGD(net.parameters(), RATE / width**0.5) for net in (self.g, self.d)]
+
+    def draw(self, step, width):
+        generator = torch.Generator("cpu").manual_seed(100 * self.rank + step)
+        values = torch.randn(8, width, generator=generator, device="cpu") + self.rank
+        return values.to(self.g[0].weight.device, self.dtype)
+
+    def train(self, step, fake):
+        descend(self.optimizers[1], d_loss(self.d(self.draw(step, 3)), self.d(fake.detach())))
+        descend(self.optimizers[0], -self.d(fake).mean())
+
+    def read(self):
+        return parameters_to_vector([*self.g.parameters(), *self.d.parameters()]).detach().float()
+
+    def write(self, vector):
+        vector_to_parameters(vector.clone(), [*self.g.parameters(), *self.d.parameters()])
+
+
+def train(rank, *, epochs=EPOCHS, width=8, dtype=torch.float32, has_hub=False, loop="samples", **options):
+    site = Site(rank, width, dtype)
+    gan = attach(site.g, site.d, *site.optimizers, **{"codec": "none", "every": EVERY} | options)
+    torch.manual_seed(rank)
+    for epoch in range(gan.epoch, epochs):
+        loader = None if has_hub and rank == 0 else range(epoch * STEPS, (epoch + 1) * STEPS)
+        if loop == "samples":
+            for step, fake in gan.samples(loader, inputs=lambda step: site.draw(step, 4)):
+                site.train(step, fake)
+        else:
+            for step in gan.batches(loader):
+                site.train(step, site.g(site.draw(step, 4)))
+    gan.close()
+    return {"weights": site.read(), "history": gan.history, **gan.stats()}
+
+
+def mix_plainly(get_matrix, ranks=range(RANKS), width=8):
+    """Every `EVERY` steps and after each epoch, the sites multiply their weights by a round's matrix."""
+    sites = [Site(rank, width) for rank in ranks]
+    num_rounds = 0
+    for step in range(EPOCHS * STEPS):
+        for site in sites:
+            site.train(step, site.g(site.draw(step, 4)))
+        if (step % STEPS + 1) % EVERY == 0 or step % STEPS == STEPS - 1:
+            mixed = torch.tensor(get_matrix(num_rounds)).float() @ torch.stack(
+                [site.read() for site in sites]
+            )
+            for site, vector in zip(sites, mixed, strict=True):
+                site.write(vector)
+            num_rounds += 1
+    return [site.read() for site in sites]
+
+
+CASES = {
+    "fl-gan": {"method": "fl-gan"},
+    "fl-gan, hub": {"method": "fl-gan", "has_hub": True, "loop": "batches"},
+    "shards": {"layout": "data-parallel", "width": WIDTH},
+    "gossip-gan": {"method": "gossip-gan"},
+    "gossip-gan, hub": {"method": "gossip-gan", "has_hub": True, "topology": dance.topology.star(3)},
+    "gossip-gan, ring": {"method": "gossip-gan", "topology": "ring", "loop": "batches"},
+}
+CODECS = {"int8": "int8", "eden": "eden:bits=3", "Python": Halves(), "auto": "auto"}
+
+
+def train_cases(rank, _):
+    results = {name: train(rank, **options) for name, options in CASES.items()}
+    results["fl-gan, weights"] = train(rank, method="fl-gan", weight=1.0 + rank)
+    for method in METHODS:
+        results[method, "none"] = train(rank, method=method, width=256)
+        results[method, "bfloat16"] = train(rank, method=method, width=256, dtype=torch.bfloat16)
+        for name, codec in CODECS.items():
+            results[method, name] = train(rank, method=method, width=256, codec=codec)
+    return results
+
+
+def get_results(case, field="weights"):
+    return [results[case][field] for results in run_once(train_cases, RANKS)]
+
+
+def assert_equal_but_for_rounding(weights, expected):
+    torch.testing.assert_close(weights, expected, rtol=0, atol=ROUNDING)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("case", "shares", "width"),
+    [
+        ("fl-gan", [1 / 4] * 4, 8),
+        ("fl-gan, hub", [0, 1 / 3, 1 / 3, 1 / 3], 8),
+        ("fl-gan, weights", [0.1, 0.2, 0.3, 0.4], 8),
+        ("shards", [1 / 4] * 4, WIDTH),
+    ],
+)
+def test_a_mean_equals_federated_averaging(case, shares, width):
+    weights = get_results(case)
+    assert_equal_but_for_rounding(weights, mix_plainly(lambda _: [shares] * RANKS, width=width))
+    assert all(torch.equal(each, weights[0]) for each in weights)
+
+
+@pytest.mark.processes
+def test_a_site_of_fl_gan_sends_its_networks_once_in_each_round_and_shards_spare_the_hub():
+    rounds = EPOCHS * 3
+    nbytes = Site(0, 256).read().nbytes
+    hub, *sites = get_results(("fl-gan", "none"), "bytes_sent")
+    assert [sent / (rounds * nbytes) for sent in (hub / 3, *sites)] == pytest.approx([1] * RANKS, abs=0.15)
+    sent = get_results("shards", "bytes_sent")
+    assert max(sent) < 0.7 * 3 * rounds * Site(0, WIDTH).read().nbytes
+
+
+@pytest.mark.processes
+def test_gossip_gan_multiplies_the_weights_by_the_matrices_of_its_graph():
+    ring = [
+        [1 / 3, 1 / 3, 0, 1 / 3],
+        [1 / 3, 1 / 3, 1 / 3, 0],
+        [0, 1 / 3, 1 / 3, 1 / 3],
+        [1 / 3, 0, 1 / 3, 1 / 3],
+    ]
+    assert_equal_but_for_rounding(get_results("gossip-gan, ring"), mix_plainly(lambda _: ring))
+    pairs = dance.topology.random_matching(RANKS)
+    assert_equal_but_for_rounding(get_results("gossip-gan"), mix_plainly(pairs.weights))
+
+
+@pytest.mark.processes
+def test_a_rank_without_data_gets_the_networks_of_the_first_gossiping_site():
+    star = [[1 / 3, 1 / 3, 1 / 3], [1 / 3, 2 / 3, 0], [1 / 3, 0, 2 / 3]]
+    sites = mix_plainly(lambda _: star, ranks=range(1, RANKS))
+    assert_equal_but_for_rounding(get_results("gossip-gan, hub"), [sites[0], *sites])
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("codec", [*CODECS, "bfloat16"])
+@pytest.mark.parametrize("method", METHODS)
+def test_compressed_runs_stay_near_the_exact_one(method, codec):
+    """Three bits leave a fifth of a change as its error, and a run that learns nothing would be 1 away."""
+    exact = get_results((method, "none"))[0]
+    start = Site(0, 256).read()
+    error = (get_results((method, codec))[0] - exact).norm() / (exact - start).norm()
+    assert 0 < error < 0.35
+    if codec in ("int8", "eden", "Python"):
+        assert (
+            get_results((method, codec), "bytes_sent")[1]
+            < 0.65 * get_results((method, "none"), "bytes_sent")[1]
+        )
+    history = get_results((method, codec), "history")[1]
+    assert (history[-1]["step"], history[-1]["bytes"] > 0) == (EPOCHS * STEPS, True)
+
+
+def resume(rank, folder):
+    results = {}
+    for method in METHODS:
+        run = partial(train, rank, method=method, codec="int8")
+        run(epochs=1, checkpoints=folder / method)
+        results[method] = run(checkpoints=folder / method)["weights"], run()["weights"]
+    return results
+
+
+@pytest.mark.processes
+def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(tmp_path):
+    for results in run_ranks(resume, 3, tmp_path):
+        for method, (resumed, uninterrupted) in results.items():
+            assert torch.equal(resumed, uninterrupted), method
+
+
+def train_methods(rank):
+    return [train(rank, method=method, codec="int8", epochs=1)["weights"].cpu() for method in METHODS]
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_simulated_gpus_compute_what_the_cpu_does():
+    simulated_gpu.require()
+    assert_equal_but_for_rounding(run_ranks(partial(on_gpu, train_methods), 3), run_ranks(train_methods, 3))
+
+
+def train_as_member(method, victim, port, rank, say, hear):
+    os.environ["WORLD_SIZE"] = "3"
+    members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=faults.SILENCE_S)
+    site = Site(rank)
+    site.write(site.read() + 10 * hear())
+    gan = attach(site.g, site.d, *site.optimizers, method=method, every=EVERY, members=members)
+    for _ in range(gan.epoch, 4):
+        for step, fake in gan.samples(range(STEPS), inputs=lambda step: site.draw(step, 4)):
+            site.train(step, fake)
+            if (rank, gan.step) == (victim, 3):
+                say("trains")
+                hear()
+            if (rank, gan.step) == (1, 2 * STEPS):
+                say(gan.stats()["nodes"])
+                wait_for(members.waiting)
+    result = gan.step, gan.stats()["nodes"], site.read().abs().max().item()
+    gan.close()
+    say(result)
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize(("method", "victim"), [("fl-gan", 0), ("gossip-gan", 2)])
+def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method, victim):
+    with faults.nodes(partial(train_as_member, method, victim), 0, 1, 2) as running:
+        running.tell(0, 0, 1, 2)
+        assert running.next(victim) == ["trains"]
+        running.signal(signal.SIGKILL, victim)
+        assert running.next(1) == [tuple(rank for rank in range(3) if rank != victim)]
+        running.start(victim)
+        running.tell(1, victim)  # its own weights are 10 away
+        for step, nodes, largest_weight in running.next(0, 1, 2):
+            assert (step, nodes) == (4 * STEPS, (0, 1, 2))
+            assert largest_weight < 2
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"method": "fl-gan", "topology": "ring"}, "does not gossip"),
+        ({"method": "fl-gan", "layout": "model-parallel"}, "leave out the layout"),
+        ({"method": "gossip-gan", "topology": "rink"}, "unknown topology 'rink'; choose from ring"),
+        ({"method": "gossip-gan", "topology": 3}, "or a Topology, got 3"),
+        (
+            {"method": "gossip-gan", "topology": dance.topology.from_matrix([[1, 0], [0, 1]])},
+            "the sites agree",
+        ),
+        ({"method": "gossip-gan", "batch_norm": "all-nodes"}, "leaves the networks as they are"),
+    ],
+)
+def test_contradicting_options_are_refused(options, words):
+    networks = mlp(4, 3), mlp(3, 1)
+    with pytest.raises(ValueError, match=words):
+        attach(*networks, *adams(*networks), **options)
+
+
+def test_a_given_graph_loses_the_nodes_of_lost_sites_and_must_otherwise_fit():
+    make = partial(Graphs(dance.topology.ring(4)).make, default="ring")
+    path = make([1, 2, 4], is_fixed_group=False)
+    assert [path.neighbors(position) for position in range(3)] == [(1, 2), (0,), (0,)]
+    with pytest.raises(ValueError, match=r"ring of 4, but the run has the sites \[0, 1, 2\]"):
+        make([0, 1, 2], is_fixed_group=True)
+    assert Graphs("one-peer-exponential").make(range(3), "ring", is_fixed_group=False).num_nodes == 3
+
+
+def test_the_residuals_of_released_parts_join_into_one():
+    feedback = {
+        "residuals": {"weights_00002": torch.tensor([3.0, 4.0]), "weights_00000": torch.tensor([1.0])}
+    }
+    shared = {"weights": torch.arange(5.0), "is_moving": torch.tensor([1.0, 0.0, 1.0])}
+    state = convert_mean({"shared": deepcopy(shared), "local": {"feedback": feedback}}, [1, 2, 2])
+    torch.testing.assert_close(state, {"shared": shared, "residual": torch.tensor([1.0, 0.0, 0.0, 3.0, 4.0])})
