@@ -32,7 +32,7 @@ from dance.ddp.overlap import submit_bucket
 from dance.ddp.parameters import Rules, make_budget, named_parameters
 from dance.ddp.powersgd import LowRank
 from dance.ddp.powersgd_settings import PowerSGD
-from dance.ddp.snapshot import RankSnapshot, adopt_snapshot, check_model, reshard, unpack_snapshot
+from dance.ddp.snapshot import adopt_snapshot, check_model, reshard, unpack_snapshot
 from dance.distributed.group import get_group_and_state
 from dance.distributed.hierarchy import GroupLike, hierarchies, parse_sites
 from dance.distributed.settings_check import uses_nccl
@@ -354,7 +354,7 @@ class CompressionState(GroupMean):
 
         It holds the state of a policy, including that of "auto", but not the codec: residuals fit any.
         """
-        snapshot: RankSnapshot = {
+        snapshot: dict[str, Any] = {
             **self.save(),
             "step": self.step,
             "rank": self._rank,
@@ -366,7 +366,7 @@ class CompressionState(GroupMean):
         }
         if (norm_state := self.norms.state_dict()) is not None and self.step > 0:
             snapshot["batch_norm"] = (norm_state,)
-        return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
+        return wrap_snapshot(snapshot)  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank, or of all ranks (`full_state_dict`), and copies its tensors.

@@ -41,6 +41,6 @@ def is_pruned(weights: Tensor, grad: Tensor | None = None) -> bool:
 
 
 @torch.no_grad()
-def take_sample(values: Tensor) -> Tensor:
-    """Returns evenly spaced elements. The stride is odd, so that it seldom stays in one column."""
-    return values.flatten()[:: (values.numel() // _SAMPLED_NUMEL) | 1]
+def take_sample(values: Tensor, numel: int = _SAMPLED_NUMEL) -> Tensor:
+    """Returns about ``numel`` evenly spaced elements. The stride is odd, so it seldom stays in one column."""
+    return values.flatten()[:: (values.numel() // numel) | 1]

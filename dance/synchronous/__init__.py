@@ -21,11 +21,11 @@ Terms:
 
 The modules, in order:
 
-    ddp/              `dance.attach` with members: averages when the backward pass ends, as DDP does
-    run               `SynchronousRun`, which this package's `attach` builds (`attachment`)
-    watched           its lockstep, which averages when a `gradient_watch` sees the script read a gradient
+    ddp/              the run, which averages when the backward pass ends, as DDP does
+    attachment        this package's `attach`, which builds that run with other defaults than `dance.attach`
+    watched           a GAN's lockstep, which averages when a `gradient_watch` sees the script read a gradient
     migration         the states of earlier releases
-    loop              takes a node through its steps, for both
+    loop              takes a node into the run and out of it, and waits for a quorum
     lockstep          the rounds of a step, for one or several groups of parameters
     averager          triggers a group's `GradientMean`, which `compression` sends in a round
     memory            bounds the rate by the free memory of the GPU
@@ -46,6 +46,7 @@ from dance.errors import needed_by
 with needed_by(__name__):
     from dance.synchronous.attachment import attach
     from dance.synchronous.ddp.run import ElasticRun
-    from dance.synchronous.run import SynchronousRun
+
+SynchronousRun = ElasticRun  # the name under which the manual of version 0.13 shows the result of `attach`
 
 __all__ = ["ElasticRun", "SynchronousRun", "attach"]

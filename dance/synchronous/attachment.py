@@ -1,4 +1,4 @@
-"""`attach`: checks the arguments, and builds a `SynchronousRun`."""
+"""`attach`: builds the run of `dance.attach` for a plain model, with a least number of nodes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ from dance.distributed.members import Members
 from dance.lowrank.look_ahead import Length, LookAhead
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import parse_gradient_codec
+from dance.synchronous.ddp.models import check_arguments, take_as_one
+from dance.synchronous.ddp.run import ElasticRun
+from dance.synchronous.ddp.worker import Worker
 from dance.synchronous.loop import Quorum
-from dance.synchronous.run import SynchronousRun
-from dance.synchronous.training_state import TrainingState, list_params
-
-_ADVICE = ". With dance.attach(model, optimizer, members=members), gradients behave as under DDP"
 
 
 def attach(
@@ -31,10 +30,11 @@ def attach(
     min_ranks: int = 1,
     wait_s: float = 600.0,
     save: Callable[[int], object] | None = None,
-) -> SynchronousRun:
+) -> ElasticRun:
     """Trains ``model`` on the mean gradient of the nodes that are alive. Every node calls it.
 
-    It sends nothing: the first step joins the run, with whatever the script has loaded by then.
+    It sends nothing: the first step joins the run, with whatever the script has loaded by then. When
+    ``backward()`` returns, the gradients are the mean, unless it is under ``run.no_sync()``.
 
     Args:
         model: The model, without a DDP wrapper.
@@ -49,7 +49,7 @@ def attach(
         save: Writes a checkpoint, given the number of steps done; such as the method of `Checkpoints`.
 
     Returns:
-        The object whose `SynchronousRun.steps` drives the loop.
+        The object whose `ElasticRun.steps` drives the loop.
 
     Raises:
         ValueError: An argument is invalid, or the model is wrapped or sharded.
@@ -62,61 +62,37 @@ def attach(
             ...
     """
     quorum = Quorum(min_nodes=choose_min_nodes(min_nodes, "min_ranks", min_ranks), wait_s=wait_s, save=save)
-    return SynchronousRun(make_state(model, optimizer, members, codec, look_ahead, quorum), members, quorum)
+    optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+    return make_run(model, optimizers, members, codec, look_ahead, quorum, equal_buffers=False)
 
 
-def make_state(
+def make_run(
     model: nn.Module,
-    optimizer: Optimizer | Sequence[Optimizer],
+    optimizers: Sequence[Optimizer],
     members: Members,
     codec: Like,
     look_ahead: Length | None,
     quorum: Quorum,
-) -> TrainingState:
-    """Checks the arguments of `attach`, and returns the state that they describe."""
-    optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+    *,
+    equal_buffers: bool,
+) -> ElasticRun:
+    """Checks the arguments of `attach`, and returns a run that has not joined the others yet."""
     check_arguments(model, optimizers, members)
     if any(isinstance(layer, nn.parallel.DistributedDataParallel) for layer in model.modules()):
         raise ValueError(
             "attach: DistributedDataParallel is tied to one process group, and cannot survive a lost node; "
             "pass the plain model, or call dance.attach"
         )
-    min_nodes = quorum.min_nodes
-    if isinstance(min_nodes, bool) or not isinstance(min_nodes, int) or min_nodes < 1:
-        raise ValueError(f"attach: expected min_nodes to be a number of nodes, at least 1, got {min_nodes!r}")
+    if members.machine.size > 1:
+        raise ValueError(
+            f"attach: each process is a node here, but this machine has {members.machine.size} ranks; pass "
+            "Members.from_env(), or call dance.attach"
+        )
     settings = parse_gradient_codec(codec)
     if look_ahead is None:
         look_ahead = "auto" if isinstance(settings, LowRankCodec) else 0
-    params = dict.fromkeys(param for each in optimizers for param in list_params(each))
-    groups = {"the model": params}
-    return TrainingState(
-        model, optimizers, groups, codec=settings, look_ahead=LookAhead(look_ahead), advice=_ADVICE
+    models = take_as_one(model, optimizers)
+    worker = Worker(
+        models, optimizers, members, settings, LookAhead(look_ahead), quorum, equal_buffers=equal_buffers
     )
-
-
-def check_arguments(model: nn.Module, optimizers: Sequence[object], members: object) -> None:
-    """Raises ValueError for what no run with members can train."""
-    if not isinstance(members, Members):
-        raise ValueError(f"attach: expected members such as Members.from_env(), got {members!r}")
-    has_optimizers = optimizers and all(isinstance(optimizer, Optimizer) for optimizer in optimizers)
-    if not isinstance(model, nn.Module) or not has_optimizers:
-        types = ", ".join(type(value).__name__ for value in (model, *optimizers))
-        raise ValueError(f"attach: expected a torch Module and its Optimizer, got {types}")
-    if any(isinstance(layer, nn.SyncBatchNorm) for layer in model.modules()):
-        raise ValueError(
-            "attach: SyncBatchNorm is tied to one process group, and cannot survive a lost node; pass the "
-            "plain model, with its BatchNorm layers"
-        )
-    for optimizer in optimizers:
-        if hasattr(optimizer, "consolidate_state_dict") and getattr(optimizer, "world_size", None) != 1:
-            raise ValueError(
-                f"attach: {type(optimizer).__name__} is sharded, so a lost node would take a part of its "
-                "state along; pass the optimizer that it wraps, or leave members out"
-            )
-    for name, param in model.named_parameters():
-        if nn.parameter.is_lazy(param):
-            raise ValueError(f"attach: {name} has no size yet; call the model once before attach")
-        if hasattr(param, "to_local"):
-            raise ValueError(
-                f"attach: {name} is sharded, so a lost node would take a part of it along; use dance.fsdp"
-            )
+    return ElasticRun(worker, entry="state")

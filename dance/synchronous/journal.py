@@ -17,12 +17,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from dance.distributed.optimizer_states import save_state
+from dance.lowrank.masks import take_sample
 from dance.synchronous.rounds import Outcome, RecordedRound
 from dance.synchronous.state_transfer import count_nbytes
 from dance.synchronous.training_state import Counters, TrainingState, list_device_paths, list_params
 
 _LOG = logging.getLogger("dance.synchronous")
-_SAMPLED_NUMEL = 1024
 _MAX_OBJECT_NBYTES = 1024  # of tensors; larger objects are compared when the node joins
 _ULPS = (0, 1, -1, 2, -2)  # by which a factor may differ from its estimate
 
@@ -81,12 +81,7 @@ def make_mark(state: TrainingState) -> Mark:
 
 def sample_gradients(params: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Returns copies of some elements of each gradient, on its device."""
-    samples = {}
-    for name, param in params.items():
-        if param.grad is not None:
-            stride = (param.numel() // _SAMPLED_NUMEL) | 1
-            samples[name] = param.grad.detach().flatten()[::stride].clone()
-    return samples
+    return {name: take_sample(param.grad).clone() for name, param in params.items() if param.grad is not None}
 
 
 def describe_step(state: TrainingState, index: int, means: Mapping[str, Tensor]) -> StepEntry | None:

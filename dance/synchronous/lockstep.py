@@ -68,7 +68,6 @@ class Lockstep:
     Attributes:
         rows: Those of the contributions to the last round of gradients, by node; none at a dropped node.
         in_step: Whether gradients are averaged now.
-        has_averaged: Whether the script has had its gradients in this step; a dropped node gets its own.
         step_nodes: The nodes whose gradients this step has used so far; none at a dropped node.
     """
 
@@ -77,7 +76,6 @@ class Lockstep:
         self._weight = 1.0  # the latest, by which the riders are averaged too
         self.rows: dict[int, list[float]] = {}
         self.in_step = False
-        self.has_averaged = False
         self.step_nodes: tuple[int, ...] = ()
         self._team: Team | None = None
         self._means = {name: averager.mean for name, averager in state.averagers.items()}
@@ -130,7 +128,6 @@ class Lockstep:
     def cancel_step(self) -> None:
         """Ends the step without counting it."""
         self.in_step = False
-        self.has_averaged = False
         self.step_nodes = ()
         self.rows = {}
         self._averaged_groups.clear()
@@ -229,7 +226,6 @@ class Lockstep:
             round_ = self._run(
                 f"the gradients of {name}", send, shares=self._are_riders_due(), is_routine=is_routine
             )
-            self.has_averaged = True
             if round_ is None:
                 self.rows = {}
                 return None

@@ -38,36 +38,36 @@ class Quorum:
     wait_s: float = 600.0
     save: Callable[[int], object] | None = None
 
+    def __post_init__(self) -> None:
+        if isinstance(self.min_nodes, bool) or not isinstance(self.min_nodes, int) or self.min_nodes < 1:
+            raise ValueError(
+                f"attach: expected min_nodes to be a number of nodes, at least 1, got {self.min_nodes!r}"
+            )
+
 
 class Loop:
     """Drives a ``lockstep`` among ``members``, and closes both when the script ends.
 
     Attributes:
         has_started: Whether the script has reached its first step.
-        last_nodes: Those whose gradients the last step has used; none if the others took it without this one.
+        is_connected: Whether it has entered the run.
     """
 
     def __init__(self, lockstep: Lockstep, members: Members, quorum: Quorum) -> None:
         self.lockstep = lockstep
         self.members = members
         self.has_started = False
-        self.last_nodes: tuple[int, ...] = ()
         self._state = lockstep.state
         self._quorum = quorum
-        self._is_connected = False
+        self.is_connected = False
         self._is_closed = False
         self._has_checked_scaler = False
         self._handles = [each.register_step_pre_hook(self._check_scaler) for each in self._state.optimizers]
         atexit.register(self._close_at_exit)
 
     @property
-    def steps_done(self) -> int:
-        """The steps that a checkpoint would have now. One counts once its gradients are averaged."""
-        return self._state.step + self.lockstep.has_averaged
-
-    @property
     def nodes(self) -> tuple[int, ...]:
-        return self.lockstep.team.nodes if self._is_connected else (self.members.node,)
+        return self.lockstep.team.nodes if self.is_connected else (self.members.node,)
 
     def connect(self) -> None:
         """Enters the run, with whatever the script has loaded by now."""
@@ -79,21 +79,33 @@ class Loop:
         tail = catch_up(self.members, self._state)
         recovery.enter()
         self.lockstep.connect(recovery, tail=tail)
-        self._is_connected = True
+        self.is_connected = True
 
-    def meet(self) -> None:
-        """Lets nodes leave and join, between two steps."""
+    def meet(self, total: float) -> None:
+        """Lets nodes leave and join, between two steps. Below ``total`` steps it waits for a quorum."""
         if self._is_closed:
             raise ValueError("attach: this run is closed; call close() only after the last step")
         if self.has_started:
             self.lockstep.meet()
-            return
+        else:
+            self._start()
+        if self._state.step < total and self._must_wait():
+            self._await_quorum()
+
+    def _start(self) -> None:
         if refusal := describe_unsendable(self._state.snapshot()):
-            warnings.warn(f"attach: no node can join or return: {refusal}", stacklevel=5)
-        if not self._is_connected:
+            warnings.warn(f"attach: no node can join or return: {refusal}", stacklevel=7)
+        joins_now = not self.is_connected
+        if joins_now:
             self.connect()
         self.has_started = True
         self.lockstep.meet()
+        if joins_now and self._state.step == 0 and self.lockstep.team.arrived is not None:
+            _LOG.warning(
+                "dance: node %d takes the initial weights of another only now, so copies that the script has "
+                "made keep its own. dance.attach gives all nodes equal weights before it returns",
+                self.members.node,
+            )
         look_ahead = "" if self._state.look_ahead.length == 0 else ", and a look-ahead in the optimizer"
         _LOG.warning(
             "dance: node %d trains from step %d with nodes %s; gradients travel as %s%s",
@@ -103,19 +115,6 @@ class Loop:
             self._describe_settings()["codec"],
             look_ahead,
         )
-
-    def begin_step(self, total: float) -> bool:
-        """Begins the run's step, if that is below ``total``. If not, all nodes end with equal tensors."""
-        while True:
-            self.meet()
-            if self._state.step >= total:
-                if self.equalize(total):
-                    return False
-            elif self._must_wait():
-                self._await_quorum()
-            else:
-                self.lockstep.begin_step()
-                return True
 
     def equalize(self, total: float) -> bool:
         """Ends a loop of ``total`` steps, just after `meet`. Returns False if this node must meet again."""
@@ -130,9 +129,8 @@ class Loop:
         return team.has_common_state
 
     def end_step(self) -> None:
-        """Ends the step of `begin_step`. It sends nothing."""
+        """Ends the lockstep's step. It sends nothing."""
         if self.lockstep.in_step:
-            self.last_nodes = self.lockstep.step_nodes
             self.lockstep.end_step()
             self._state.step += 1
 
@@ -146,7 +144,6 @@ class Loop:
             "look_ahead": state.look_ahead.length,
             "min_nodes": self._quorum.min_nodes,
             "model": _hash(layout),
-            "order of the optimizers' parameters, which dance.attach ignores": _hash([*averager.params]),
             "optimizers": [type(optimizer).__name__ for optimizer in state.optimizers],
         }
 
@@ -192,7 +189,7 @@ class Loop:
             )
 
     def stats(self) -> dict[str, object]:
-        traffic = self.lockstep.team.traffic if self._is_connected else Traffic()
+        traffic = self.lockstep.team.traffic if self.is_connected else Traffic()
         averager, *_ = self._state.averagers.values()
         mean = averager.mean
         stats: dict[str, object] = {
@@ -208,10 +205,10 @@ class Loop:
             stats["wait"] = mean.setting.wait
         return stats | link_stats(None)
 
-    def snapshot(self) -> LockstepState:
-        """Returns the state of this node after `steps_done`."""
+    def snapshot(self, steps_done: int) -> LockstepState:
+        """Returns the state of this node after so many steps, which may include the present one."""
         snapshot = self.lockstep.state_dict()
-        snapshot["method"]["step"] = self.steps_done
+        snapshot["method"]["step"] = steps_done
         steps_by_node = self._state.steps_by_node + Counter(self.lockstep.step_nodes)
         snapshot["method"]["steps_by_node"] = dict(steps_by_node)
         return snapshot

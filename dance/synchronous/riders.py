@@ -10,6 +10,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from dance.lowrank.masks import take_sample
+
 _LOG = logging.getLogger("dance.synchronous")
 _SAMPLED_NUMEL = 32  # of each parameter
 _FINGERPRINT_NUMEL = 3
@@ -152,10 +154,7 @@ class ChangingTensors:
 
 def make_fingerprint_table(params: Iterable[Tensor], rank: int, world: int) -> Tensor:
     """Returns a flat table with a row for each rank, of which this rank's has a fingerprint of ``params``."""
-    samples = []
-    for param in params:
-        stride = (param.numel() // _SAMPLED_NUMEL) | 1  # odd, so that it seldom stays in one column
-        samples.append(param.detach().flatten()[::stride])
+    samples = [take_sample(param, _SAMPLED_NUMEL) for param in params]
     sample = _download(samples, torch.float64).nan_to_num(0.0, 0.0, 0.0)
     table = torch.zeros(world, _FINGERPRINT_NUMEL, dtype=torch.float32, device="cpu")
     table[rank] = torch.stack([sample.norm(), sample[::2].sum(), sample[1::2].sum()])

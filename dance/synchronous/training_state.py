@@ -15,7 +15,7 @@ from torch.optim.optimizer import Optimizer, StateDict
 from dance.distributed.model_tensors import digest
 from dance.distributed.optimizer_states import load_state, save_state
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
-from dance.lowrank.settings import Setting
+from dance.lowrank.settings import Setting, may_be_late
 from dance.pace.report import Pace
 from dance.synchronous.averager import AveragerState, GradientAverager
 from dance.synchronous.compression import GradientCodec, RoundMean
@@ -114,6 +114,8 @@ class TrainingState:
             )
             for group, params in groups.items()
         }
+        if may_be_late(codec):  # late messages fill the link, so a longer journal would never get shorter
+            self.journal_nbytes = 1 << 22
         self.look_ahead = look_ahead
         self.is_replaying = False
         self.step = 0

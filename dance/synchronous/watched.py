@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Sequence
 from functools import partial
 
 from dance.synchronous.gradient_watch import GradientWatch
@@ -33,7 +32,6 @@ class WatchedLockstep(Lockstep):
         self.num_rounds: Counter[str] = Counter()
         self._rounds_at_step: dict[tuple[int, str], int] = {}  # by optimizer and group
         self._reported_habits: set[str] = set()
-        self._row: Sequence[float] = ()
         self._is_watching = True
         self._averaged_optimizers: set[int] = set()  # by `average_now`, until they step
         self._stepped_groups: set[str] = set()  # in this step
@@ -44,17 +42,9 @@ class WatchedLockstep(Lockstep):
             for params in self._params
         ]
 
-    @property
-    def weight(self) -> float:
-        return self._weight
-
     def set_weight(self, weight: float) -> None:
         """Sets this node's share in later rounds. The script's reads begin those, and cannot pass it."""
         self._weight = weight
-
-    def tell(self, row: Sequence[float]) -> None:
-        """Makes later rounds of gradients tell the other nodes these numbers."""
-        self._row = row
 
     def begin_step(self) -> None:
         super().begin_step()
@@ -84,7 +74,7 @@ class WatchedLockstep(Lockstep):
         watch = self._watches[name]
         if watch.has_missed_change():
             self._report("TorchScript or an extension has changed gradients before they were averaged")
-        round_ = self.average(name, watch.settle(), Contribution(weight=self._weight, row=self._row))
+        round_ = self.average(name, watch.settle(), Contribution(weight=self._weight))
         if round_ is None:
             return
         watch.keep_placeholders(self.state.averagers[name].averaged_params.values())

@@ -87,7 +87,6 @@ class Script:
 
     def backward(self, *grads):
         self.model(*grads).backward()
-        self.params[0].grad.sum()  # a synchronous run averages what is read
 
     def step(self):
         for optimizer in self.optimizers:

@@ -153,7 +153,7 @@ def _get_party(group: Group) -> Party:
 
 
 class SynchronousProgram(Program):
-    """Follows `SynchronousRun`. Every second step has another round before that of its gradients.
+    """Follows `ElasticRun`. Every second step has another round before that of its gradients.
 
     Two of three steps leave a late message in flight, and the name of each round has the fates of all.
     """

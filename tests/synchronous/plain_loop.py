@@ -8,7 +8,7 @@ import signal
 import threading
 import time
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -104,15 +104,15 @@ class Learner:
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)
         self.scaler = torch.amp.GradScaler("cpu", 64.0, growth_interval=3, enabled=script.has_scaler)
 
-    def compute(self, step, nodes):
+    def compute(self, step, nodes, before_backward=lambda: None):
         if self.script.habit == "discards":
             self.model(torch.ones(48)).sum().backward()
-            self.model[0].weight.grad.sum()  # a run averages what is read
             self.model.zero_grad()
         seeds = [torch.Generator().manual_seed(10 * step + node) for node in nodes]
         rows = torch.cat([torch.randn(8, 48, generator=seed) for seed in seeds]).to(self.script.dtype)
         loss = (self.model(rows) - rows).square().sum(1).mean()
         overflows = self.script.has_scaler and step % 4 == 3 and 0 in nodes
+        before_backward()
         self.scaler.scale(loss * (torch.inf if overflows else 1.0)).backward()
 
     def update(self, step):
@@ -157,11 +157,11 @@ def train(port, node, say, hear):
         while run.begin_step(course.total):
             computed.append(run.step)
             time.sleep(script.step_s)
-            learner.compute(run.step, [node])
-            strike_if_due()
+            with run.no_sync() if (run.step + 1) % script.accumulates else nullcontext():
+                learner.compute(run.step, [node], before_backward=strike_if_due)
             learner.update(run.step)
             run.end_step()
-            course.record(run.last_nodes, script.groups)
+            course.record(run.worker.last_nodes, script.groups)
             store.add("computed batches", 1)
     except (dance.errors.PeerError, ValueError) as error:
         say(error)

@@ -39,8 +39,6 @@ class Net(nn.Module):
 class Script:
     """One rank of a script that runs under DDP, or with members."""
 
-    has_older_entrance = False
-
     def __init__(self, rank, under_ddp, codec="none"):
         self.rank, self.under_ddp, self.codec = rank, under_ddp, codec
         if under_ddp:
@@ -199,7 +197,7 @@ def compiled_update(script):
     for step in script.attach():
         script.compute_loss(step).backward()
         script.update() if script.under_ddp or not script.rank else update()
-    assert script.has_older_entrance or max(graphs, default=0) <= 1
+    assert max(graphs, default=0) <= 1
 
 
 def decisions_by_collectives(script):
@@ -426,40 +424,59 @@ def test_what_cannot_work_names_its_remedy():
     direct(run_machines, refuse, (1,), {})
 
 
-def follow_old_habit(rank, habit):
-    """Runs a habit under `dance.synchronous.attach`, and returns the log and any error."""
+def follow_plain_habit(rank, habit, under_ddp):
+    """Runs a habit under `dance.synchronous.attach`, and returns the weights and the log."""
 
     def attach(params=None, **_):
         script.model = script.net
-        script.optimizer = torch.optim.SGD(script.net.parameters() if params is None else params, 0.5)
-        run = dance.synchronous.attach(script.net, script.optimizer, members=script.members, codec="none")
-        return run.steps(STEPS)
+        script.optimizer = torch.optim.SGD(script.net.parameters() if params is None else params, 0.5, 0.5)
+        script.run = dance.synchronous.attach(
+            script.net, script.optimizer, members=script.members, codec="none"
+        )
+        return script.run.steps(STEPS)
 
-    script = Script(rank, under_ddp=False)
-    script.attach = attach
-    script.has_older_entrance = True
-    logging.basicConfig(filename=f"said{rank}")
-    try:
-        HABITS[habit](script)
-    except ValueError as error:
-        return str(error)
-    return Path(f"said{rank}").read_text()
+    script = Script(rank, under_ddp)
+    KEPT_SCRIPTS.append(script)
+    if not under_ddp:
+        script.attach = attach
+    logging.basicConfig(filename=f"said{rank}", force=True)
+    HABITS[habit](script)
+    dist.destroy_process_group()
+    return flatten(script.net), Path(f"said{rank}").read_text()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("habit", "words"),
+    "habit",
     [
-        ("master_weights", "averaged only in optimizer.step()"),
-        ("no_backward_pass", "averaged only in optimizer.step()"),
-        ("torchscript", "TorchScript"),
-        ("teacher_copied_after_attach", "copies that the script has made"),
-        ("clipping_beyond_the_optimizer", "differ from the others'"),
-        ("optimizer_in_another_order", "order of the optimizers' parameters"),
-        ("continue", "step differently"),
+        "master_weights",
+        "no_backward_pass",
+        "torchscript",
+        "clipping_beyond_the_optimizer",
+        "optimizer_in_another_order",
+        "continue",
+        "decisions_by_collectives",
     ],
 )
-def test_the_older_entrance_says_where_it_differs_from_ddp(habit, words):
-    first, second = direct(run_machines, follow_old_habit, (1, 1), {"habit": habit})
-    assert any(words in line and "dance.attach" in line for line in second.splitlines())
-    assert "step differently" not in first
+def test_the_run_of_a_plain_model_has_the_weights_of_ddp_too(habit):
+    (expected, _), ((first, _), (second, _)) = direct(compare, follow_plain_habit, (1, 1), {"habit": habit})
+    assert first == second
+    assert first == pytest.approx(expected, abs=ROUNDING)
+
+
+@pytest.mark.slow
+def test_the_run_of_a_plain_model_says_that_it_joins_only_at_its_first_step():
+    options = {"habit": "teacher_copied_after_attach", "under_ddp": False}
+    _, (_, log) = direct(run_machines, follow_plain_habit, (1, 1), options)
+    assert "copies that the script has made keep its own. dance.attach" in log
+
+
+def attach_plain_model(rank):
+    script = Script(rank, under_ddp=False)
+    with pytest.raises(ValueError, match=r"this machine has 2 ranks.*from_env"):
+        dance.synchronous.attach(script.net, torch.optim.SGD(script.net.parameters()), members=script.members)
+
+
+@pytest.mark.slow
+def test_the_run_of_a_plain_model_refuses_a_machine_of_several_ranks():
+    direct(run_machines, attach_plain_model, (2,), {})

@@ -82,10 +82,12 @@ def step_wrongly(port, node, say, hear):
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     scaler = torch.amp.GradScaler("cpu")
     run = dance.synchronous.attach(model, optimizer, members=make_members(port, node))
-    scaler.scale(model(torch.ones(4)).sum()).backward()
-    with pytest.raises(ValueError, match="steps outside of the loop") as outside:
+    with run.no_sync():
+        scaler.scale(model(torch.ones(4)).sum()).backward()
+    with pytest.raises(ValueError, match=r"optimizer\.step\(\) is outside of a step") as outside:
         optimizer.step()
     run.begin_step(1)
+    scaler.scale(model(torch.ones(4)).sum()).backward()
     with pytest.raises(ValueError, match="not registered") as unregistered:
         scaler.step(optimizer)
     run.close()
@@ -187,7 +189,7 @@ def train_features(port, node, say, hear):
                 run.end_step()
                 if run.step == 3 and node == 0:
                     say("training")
-                if len(run.last_nodes) == 3:
+                if len(run.worker.last_nodes) == 3:
                     end.step = min(end.step, run.step + 2)
                 if has_seen_third and 2 not in members.alive():
                     end.step = min(end.step, 100 * (run.step // 100 + 2))

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from plain_loop import record_log
 from processes import run_ranks
 from torch import nn
 
@@ -78,3 +79,29 @@ def add_up_deliveries(rank):
 def test_a_step_that_leaves_a_gradient_zero_loses_no_residual():
     grads, delivered, residuals = map(torch.stack, zip(*run_ranks(add_up_deliveries, 2), strict=True))
     torch.testing.assert_close(delivered[0] + residuals.sum(0), grads.mean(0))
+
+
+def hide_gradients_from_the_watch(rank):
+    """Returns the log of a GAN that changes a gradient in TorchScript, and assigns one in the next step."""
+    clamp = torch.jit.CompilationUnit("def clamp(grad):\n    return grad.clamp_(-0.5, 0.5)\n").clamp
+    generator, critic = nn.Linear(1, 1), nn.Linear(3, 1)
+    g_sgd, sgd = (torch.optim.SGD(each.parameters(), 0.1) for each in (generator, critic))
+    gan = dance.gan.attach(generator, critic, g_sgd, sgd, method="synchronous", codec="none")
+    log = record_log()
+    for step, rows in enumerate(gan.batches(torch.ones(2, 4, 3))):
+        sgd.zero_grad()
+        if step == 0:
+            critic(rows).sum().backward()
+            clamp(critic.weight.grad)
+        else:
+            critic.weight.grad = torch.ones(1, 3)
+        sgd.step()
+    gan.close()
+    return str(log)
+
+
+@pytest.mark.processes
+def test_a_gan_is_told_of_gradients_that_are_averaged_too_late():
+    for log in run_ranks(hide_gradients_from_the_watch, 2):
+        assert "TorchScript or an extension has changed gradients" in log
+        assert "are averaged only in optimizer.step()" in log

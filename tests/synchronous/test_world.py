@@ -371,11 +371,12 @@ def make_impossible_calls(rank):
     for attach in (dance.attach, dance.synchronous.attach):
         with pytest.raises(ValueError, match="ZeroRedundancyOptimizer is sharded"):
             attach(script.net, sharded, members=script.members)
-    for _ in dance.synchronous.attach(script.net, script.optimizer, members=script.members).steps(1):
-        script.learn()
-        dist.barrier()
-        with pytest.raises(ValueError, match=r"only under dance\.attach"):
-            add_up(rank)
+    local = dance.local_sgd.LocalSGD(script.net, every=1, members=script.members)
+    script.learn()
+    local.step()
+    dist.barrier()
+    with pytest.raises(ValueError, match=r"only under dance\.attach"):
+        add_up(rank)
 
 
 @slow

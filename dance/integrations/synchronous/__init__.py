@@ -1,4 +1,4 @@
-"""Trainers with ``members`` and without ``every``: adapters of the runs in `dance.synchronous`.
+"""Trainers with ``members`` and without ``every``: adapters of the run in `dance.synchronous`.
 
 Each node's trainer is a single process, which evaluates and saves by itself.
 

@@ -160,7 +160,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
                 accelerator.step = 0  # counts the batches that `accumulate` has seen
                 try:
                     yield node.run.step
-                    node.catch_skipped_step()
+                    node.worker.average_missed()
                 finally:
                     node.end_step()
         except GeneratorExit:  # the script has left its loop
@@ -174,7 +174,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
                 "attach: with members the run drives the loop, or else this node would train alone; write "
                 "`for batch in attached.batches(loader, steps):` or `for step in attached.steps(steps):`"
             )
-        with nullcontext() if self._accelerator.sync_gradients else self._start().no_sync():
+        with nullcontext() if self._accelerator.sync_gradients else self._start().run.no_sync():
             original(*args, **kwargs)
 
     def _log(

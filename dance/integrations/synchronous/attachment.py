@@ -16,8 +16,7 @@ class SynchronousAttachment(Attachment):
     """One node of a run in which all step on their mean gradient.
 
     Attributes:
-        states: Its `dance.synchronous.SynchronousRun`, or under `dance.attach` its
-            `dance.synchronous.ElasticRun`; empty until training begins.
+        states: Its `dance.synchronous.ElasticRun`; empty until training begins.
     """
 
     def __init__(self, options: Options, node_type: type[Node] = ScheduledNode) -> None:
@@ -60,7 +59,7 @@ class SynchronousAttachment(Attachment):
         """Has no effect, since ``prepare`` shards loaders wherever the ranks are connected."""
 
     def stats(self) -> dict[str, Any]:
-        """Returns `dance.synchronous.SynchronousRun.stats`, ``ddp_bytes``, and the last step's ``ranks``."""
+        """Returns `dance.synchronous.ElasticRun.stats`, ``ddp_bytes``, and the last step's ``ranks``."""
         return {} if self._node is None else self._node.stats()
 
     def close(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager
 from fractions import Fraction
 from typing import Any
 
@@ -12,7 +11,7 @@ from torch.optim import Optimizer
 
 from dance.integrations.patching import warn
 from dance.integrations.synchronous import checkpoints
-from dance.integrations.synchronous.node import Node, Options, unwrap_optimizer
+from dance.integrations.synchronous.node import Node, Options
 from dance.synchronous import ElasticRun
 from dance.synchronous.ddp.reader import QueueReader
 from dance.synchronous.ddp.run import make_worker
@@ -22,37 +21,22 @@ class ElasticNode(Node):
     """One rank of a machine. It joins the run when it is made."""
 
     follows_world = True
-    run: ElasticRun
+    _reader: QueueReader | None = None
 
-    def __init__(
-        self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
-    ) -> None:
-        super().__init__(options, model, optimizers, slot_length)
-        plain_optimizers = [unwrap_optimizer(optimizer) for optimizer in optimizers]
+    def _make_run(self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer]) -> ElasticRun:
         look_ahead = "auto" if options.look_ahead is None else options.look_ahead
-        self._worker = make_worker(model, plain_optimizers, options.members, options.codec, look_ahead)
-        self.run = ElasticRun(self._worker)
-        self._slot_length = slot_length
-        self._reader: QueueReader | None = None
-
-    @property
-    def last_nodes(self) -> tuple[int, ...]:
-        return self._worker.last_nodes
-
-    @property
-    def steps_done(self) -> int:
-        return self._worker.steps_done
+        return ElasticRun(make_worker(model, optimizers, options.members, options.codec, look_ahead))
 
     @property
     def epoch(self) -> Fraction:
-        return self._worker.division.progress
+        return self.worker.division.progress
 
     def open_data(self, loader: Iterable[Any], seed: int) -> None:
-        self._reader = QueueReader(loader, self._worker.machine, self._number, seed)
+        self._reader = QueueReader(loader, self.worker.machine, self._number, seed)
 
     def begin_step(self, total: int) -> bool:
         self._end_epoch_if_over()
-        return self._worker.begin_step(total, self._reader)
+        return self.worker.begin_step(total, self._reader)
 
     def read_batches(self) -> list[Any]:
         reader = self._reader
@@ -65,36 +49,24 @@ class ElasticNode(Node):
         self.run.weight = num_examples
         return batches
 
-    def tell_tokens(self, num_tokens: int) -> None:
-        self._worker.tell_tokens(num_tokens)
-
-    def count_tokens(self) -> int:
-        return self._worker.total_tokens
-
-    def no_sync(self) -> AbstractContextManager[None]:
-        return self.run.no_sync()
-
-    def catch_skipped_step(self) -> None:
-        self._worker.average_missed()
-
     def end_step(self) -> None:
-        self._worker.end_step()
+        self.worker.end_step()
         self._end_epoch_if_over()
 
     def _end_epoch_if_over(self) -> None:
         reader = self._reader
-        division = self._worker.division
+        division = self.worker.division
         if reader is not None and division.is_over(drops_last=reader.drops_last):
             division.go_to_epoch(division.epoch + 1)
 
     def go_to(self, step: int, epoch: float | None = None) -> None:
-        self._worker.state.step = step
+        self.worker.state.step = step
         if epoch is not None:
-            self._worker.division.go_to_epoch(int(epoch))
+            self.worker.division.go_to_epoch(int(epoch))
 
     def describe_state(self) -> checkpoints.NodeState:
         return checkpoints.NodeState(
-            node=self._number, step=self.steps_done, run=self.run.state_dict(), schedule={}
+            node=self._number, step=self.run.steps_done, run=self.run.state_dict(), schedule={}
         )
 
     def load(self, state: checkpoints.NodeState) -> None:

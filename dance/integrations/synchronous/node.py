@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, fields
 from fractions import Fraction
 from pathlib import Path
@@ -19,7 +18,7 @@ from dance.distributed.members import Members
 from dance.integrations import report
 from dance.integrations.synchronous import checkpoints
 from dance.lowrank.look_ahead import Length
-from dance.synchronous import ElasticRun, SynchronousRun
+from dance.synchronous import ElasticRun
 from dance.synchronous.compression import parse_gradient_codec
 
 
@@ -64,7 +63,7 @@ class Options:
 
 
 class Node(ABC):
-    """This process in a run.
+    """This process in a run. Its subclasses divide the data in their own ways.
 
     Args:
         optimizers: With or without the wrappers of Accelerate.
@@ -72,29 +71,26 @@ class Node(ABC):
     """
 
     follows_world = False  # whether the collectives of a `World` know the steps of its run
-    run: SynchronousRun | ElasticRun
 
     def __init__(
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
     ) -> None:
+        self.run = self._make_run(options, model, [unwrap_optimizer(optimizer) for optimizer in optimizers])
+        self.worker = self.run.worker
         self._number = options.members.node
         self._is_delegate = options.members.machine.is_delegate
+        self._slot_length = slot_length
         self._has_ended = False
 
-    @property
     @abstractmethod
-    def last_nodes(self) -> tuple[int, ...]:
-        """Those whose gradients the last step has used; none if the others took it without this one."""
+    def _make_run(
+        self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer]
+    ) -> ElasticRun: ...
 
     @property
     def final_nodes(self) -> tuple[int, ...]:
         """Those that hold the trained model when the loop has ended; none if this one was left behind."""
-        return self.run.nodes if self.last_nodes else ()
-
-    @property
-    @abstractmethod
-    def steps_done(self) -> int:
-        """The steps that a checkpoint would have now."""
+        return self.run.nodes if self.worker.last_nodes else ()
 
     @property
     @abstractmethod
@@ -112,21 +108,6 @@ class Node(ABC):
     @abstractmethod
     def read_batches(self) -> list[Any]:
         """Returns this rank's batches of the step that has begun."""
-
-    @abstractmethod
-    def tell_tokens(self, num_tokens: int) -> None:
-        """Tells the others the tokens of those batches."""
-
-    @abstractmethod
-    def count_tokens(self) -> int:
-        """Returns the tokens that all ranks have told, once the gradients of the step are averaged."""
-
-    def no_sync(self) -> AbstractContextManager[None]:
-        """Returns the context of a backward pass that only accumulates."""
-        return nullcontext()
-
-    def catch_skipped_step(self) -> None:  # noqa: B027
-        """Call it when the script has run through a step, whether or not it has taken it."""
 
     @abstractmethod
     def end_step(self) -> None: ...
@@ -148,13 +129,13 @@ class Node(ABC):
 
     def record_checkpoint(self) -> None:
         """Makes a restart wait for the checkpoint that this node has just completed."""
-        self.run.members.record_checkpoint(self.steps_done)
+        self.run.members.record_checkpoint(self.run.steps_done)
 
     def stats(self) -> dict[str, Any]:
         figures = self.run.stats()
         if self._is_delegate:
             figures["ddp_bytes"] = figures["raw_bytes"]
-        figures["ranks"] = len(self.last_nodes or self.run.nodes)
+        figures["ranks"] = len(self.worker.last_nodes or self.run.nodes)
         return figures
 
     def make_log_entries(self, *, texts: bool) -> dict[str, object]:
@@ -163,7 +144,7 @@ class Node(ABC):
         entries = report.make_log_entries(figures, texts=texts)
         entries["dance/ranks"] = figures["ranks"]
         if texts:
-            entries["dance/nodes"] = ", ".join(map(str, self.last_nodes or self.run.nodes))
+            entries["dance/nodes"] = ", ".join(map(str, self.worker.last_nodes or self.run.nodes))
         return entries
 
     def close(self) -> None:

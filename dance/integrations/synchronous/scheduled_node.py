@@ -1,4 +1,4 @@
-"""`ScheduledNode`: the node of `dance.integrations.attach`, a `SynchronousRun` with a `Schedule`."""
+"""`ScheduledNode`: the node of `dance.integrations.attach`, which divides the data by a `Schedule`."""
 
 from __future__ import annotations
 
@@ -15,33 +15,22 @@ from torch.optim import Optimizer
 
 from dance.integrations import report
 from dance.integrations.synchronous import checkpoints
-from dance.integrations.synchronous.node import Node, Options, unwrap_optimizer
+from dance.integrations.synchronous.node import Node, Options
 from dance.integrations.synchronous.readers import Reader, make_reader
 from dance.integrations.synchronous.schedule import Schedule, Source
-from dance.synchronous import SynchronousRun
-from dance.synchronous.attachment import make_state
+from dance.synchronous import ElasticRun
+from dance.synchronous.attachment import make_run
 from dance.synchronous.loop import Quorum
-from dance.synchronous.watched import WatchedLockstep
+from dance.synchronous.migration import convert_node
 
 
 class ScheduledNode(Node):
     """It sends nothing before the first step."""
 
-    run: SynchronousRun
-
     def __init__(
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
     ) -> None:
         super().__init__(options, model, optimizers, slot_length)
-        quorum = Quorum(min_nodes=options.min_nodes, wait_s=options.wait_s, save=options.save)
-        plain_optimizers = [unwrap_optimizer(optimizer) for optimizer in optimizers]
-        state = make_state(
-            model, plain_optimizers, options.members, options.codec, options.look_ahead, quorum
-        )
-        self._lockstep = WatchedLockstep(state)
-        self.run = SynchronousRun(state, options.members, quorum, self._lockstep)
-        if options.equal_buffers:
-            self._lockstep.keep_buffers_equal()  # so that all nodes evaluate, and decide, alike
         self._schedule = Schedule(slot_length, self._find_source)
         self.run.register(dance_schedule=self._schedule)
         self._source: Source | None = None
@@ -52,13 +41,10 @@ class ScheduledNode(Node):
         self._batching = ""
         self._has_read = False
 
-    @property
-    def last_nodes(self) -> tuple[int, ...]:
-        return self.run.last_nodes
-
-    @property
-    def steps_done(self) -> int:
-        return self.run.steps_done
+    def _make_run(self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer]) -> ElasticRun:
+        quorum = Quorum(min_nodes=options.min_nodes, wait_s=options.wait_s, save=options.save)
+        settings = (options.members, options.codec, options.look_ahead, quorum)
+        return make_run(model, optimizers, *settings, equal_buffers=options.equal_buffers)
 
     @property
     def epoch(self) -> Fraction | None:
@@ -118,16 +104,10 @@ class ScheduledNode(Node):
                         "call dance.attach(trainer, members=members), which divides unequal batches"
                     )
 
-    def tell_tokens(self, num_tokens: int) -> None:
-        self._lockstep.tell([num_tokens])
-
-    def count_tokens(self) -> int:
-        return round(sum(num_tokens for (num_tokens,) in self._lockstep.rows.values()))
-
     def end_step(self) -> None:
         self.run.end_step()
-        if self._reader is not None and self.run.last_nodes:
-            self._schedule.advance(self.run.last_nodes)
+        if self._reader is not None and self.worker.last_nodes:
+            self._schedule.advance(self.worker.last_nodes)
         self._fresh_nodes.clear()
 
     def go_to(self, step: int, epoch: float | None = None) -> None:
@@ -149,7 +129,8 @@ class ScheduledNode(Node):
     def load(self, state: checkpoints.NodeState) -> None:
         if not state["schedule"]:
             raise ValueError("attach: dance.attach has saved this checkpoint; resume it with dance.attach")
-        self.run.load_state_dict(state["run"], with_residuals=state["node"] == self._number)
+        [saved] = state["run"]["state"]
+        self.run.load_state_dict({**state["run"], "state": (convert_node(saved, state["node"]),)})
         self._schedule.load_state_dict(state["schedule"])
         self._schedule.forget_nodes()
 

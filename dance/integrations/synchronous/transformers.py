@@ -222,12 +222,12 @@ class _TrainerAttachment(SynchronousAttachment):
         self._tokens_before_step = state.num_input_tokens_seen
         for batch in batches:
             self._trainer._track_num_input_tokens(batch)
-        self._started_node.tell_tokens(state.num_input_tokens_seen - self._tokens_before_step)
+        self._started_node.worker.tell_tokens(state.num_input_tokens_seen - self._tokens_before_step)
         state.num_input_tokens_seen = self._tokens_before_step
 
     def _backward(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
         is_synced = self._node is None or self._trainer.accelerator.sync_gradients
-        with nullcontext() if is_synced else self._started_node.no_sync():
+        with nullcontext() if is_synced else self._started_node.run.no_sync():
             original(*args, **kwargs)
 
     def _begin_step(self) -> bool:
@@ -253,10 +253,10 @@ class _TrainerAttachment(SynchronousAttachment):
         node = self._started_node
         epoch = int(node.epoch or 0)
         if self._tokens_before_step is not None:
-            self._trainer.state.num_input_tokens_seen = self._tokens_before_step + node.count_tokens()
+            self._trainer.state.num_input_tokens_seen = self._tokens_before_step + node.worker.total_tokens
         node.end_step()
         self._is_in_step = False
-        self._has_own_weights = not node.last_nodes
+        self._has_own_weights = not node.worker.last_nodes
         if int(node.epoch or 0) > epoch:
             self._trainer.control.should_epoch_stop = True
         self._follow_run()

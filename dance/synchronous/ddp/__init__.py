@@ -1,4 +1,4 @@
-"""`dance.attach` with members: DDP's contract, on the rounds and the recovery of `dance.synchronous`.
+"""The run with members: DDP's contract, on the rounds and the recovery of `dance.synchronous`.
 
 Each machine is a node. Its ranks add up their gradients at its delegate, which alone takes part in rounds.
 

@@ -9,12 +9,15 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from dance.distributed.members import Members
 from dance.synchronous.training_state import TrainingState, list_params
+
+_ONLY_GROUP = "the model"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Models:
-    """The result of `find_models`.
+    """The result of `find_models` or `take_as_one`.
 
     Attributes:
         root: Has all models without their wrappers, so that its names do not depend on these.
@@ -27,6 +30,41 @@ class Models:
     params: Mapping[str, list[Tensor]]
 
 
+def check_arguments(model: nn.Module, optimizers: Sequence[object], members: object) -> None:
+    """Raises ValueError for what no run with members can train."""
+    if not isinstance(members, Members):
+        raise ValueError(f"attach: expected members such as Members.from_env(), got {members!r}")
+    has_optimizers = optimizers and all(isinstance(optimizer, Optimizer) for optimizer in optimizers)
+    if not isinstance(model, nn.Module) or not has_optimizers:
+        types = ", ".join(type(value).__name__ for value in (model, *optimizers))
+        raise ValueError(f"attach: expected a torch Module and its Optimizer, got {types}")
+    if any(isinstance(layer, nn.SyncBatchNorm) for layer in model.modules()):
+        raise ValueError(
+            "attach: SyncBatchNorm is tied to one process group, and cannot survive a lost node; pass the "
+            "plain model, with its BatchNorm layers"
+        )
+    for optimizer in optimizers:
+        if hasattr(optimizer, "consolidate_state_dict") and getattr(optimizer, "world_size", None) != 1:
+            raise ValueError(
+                f"attach: {type(optimizer).__name__} is sharded, so a lost node would take a part of its "
+                "state along; pass the optimizer that it wraps, or leave members out"
+            )
+    for name, param in model.named_parameters():
+        if nn.parameter.is_lazy(param):
+            raise ValueError(f"attach: {name} has no size yet; call the model once before attach")
+        if hasattr(param, "to_local"):
+            raise ValueError(
+                f"attach: {name} is sharded, so a lost node would take a part of it along; use dance.fsdp"
+            )
+
+
+def take_as_one(model: nn.Module, optimizers: Sequence[Optimizer]) -> Models:
+    """Returns a plain model as a single group, even if it is a ModuleList, under its own names."""
+    optimized = [param for optimizer in optimizers for param in list_params(optimizer)]
+    params = list(dict.fromkeys([*model.parameters(), *optimized]))
+    return Models(root=model, called={_ONLY_GROUP: model}, params={_ONLY_GROUP: params})
+
+
 def find_models(model: nn.Module, optimizers: Sequence[Optimizer]) -> Models:
     """Each entry of a ModuleList or ModuleDict is a model of its own, like a separate DDP module."""
     is_container = type(model) in (nn.ModuleList, nn.ModuleDict)
@@ -37,7 +75,7 @@ def find_models(model: nn.Module, optimizers: Sequence[Optimizer]) -> Models:
     root = nn.ModuleList(plain_modules)
     if any(isinstance(layer, DistributedDataParallel) for layer in root.modules()):
         raise ValueError("attach: a DDP module lies inside the model; pass a list of the DDP modules instead")
-    names = ["the model"] if len(modules) == 1 else [f"model {index}" for index in range(len(modules))]
+    names = [_ONLY_GROUP] if len(modules) == 1 else [f"model {index}" for index in range(len(modules))]
     owners: dict[Tensor, str] = {}
     for name, module in zip(names, modules, strict=True):
         for param in module.parameters():
@@ -66,8 +104,6 @@ def _unwrap(module: nn.Module) -> nn.Module:
 
 class ModelState(TrainingState):
     """Leaves the parameters alone that only an optimizer has, such as master weights."""
-
-    journal_nbytes = 1 << 22  # late messages fill the link, so a longer journal would never get shorter
 
     def list_untrained(self) -> dict[str, Tensor]:
         foreign_names = self.params.keys() - dict(self.model.named_parameters()).keys()

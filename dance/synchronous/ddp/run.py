@@ -1,4 +1,4 @@
-"""`ElasticRun`, the result of `dance.attach` for a model with members."""
+"""`ElasticRun`, the result of `dance.attach` for a model with members, and of `dance.synchronous.attach`."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ from dance.codecs import Like
 from dance.distributed.members import Members
 from dance.lowrank.look_ahead import Length, LookAhead
 from dance.lowrank.settings import may_be_late
-from dance.synchronous.attachment import check_arguments
 from dance.synchronous.compression import parse_codec
 from dance.synchronous.ddp.enumeration import enumerate_epoch
-from dance.synchronous.ddp.models import find_models
+from dance.synchronous.ddp.models import check_arguments, find_models
 from dance.synchronous.ddp.reader import QueueReader, count_batches
 from dance.synchronous.ddp.sized import SizedGenerator, SizedIterable
-from dance.synchronous.ddp.worker import Worker, WorkerState
+from dance.synchronous.ddp.worker import Worker
+from dance.synchronous.loop import Quorum
+from dance.synchronous.migration import convert_node
 from dance.synchronous.training_state import Stateful
 
 _LOG = logging.getLogger("dance")
@@ -45,7 +46,10 @@ def make_worker(
     """Checks the arguments of `dance.attach`, joins the run, and says what it does."""
     check_arguments(model, optimizers, members)
     settings = parse_codec(codec)
-    worker = Worker(find_models(model, optimizers), optimizers, members, settings, LookAhead(look_ahead))
+    worker = Worker(
+        find_models(model, optimizers), optimizers, members, settings, LookAhead(look_ahead), Quorum()
+    )
+    worker.join()
     if not members.machine.is_delegate:
         return worker
     numel = sum(param.numel() for param in model.parameters() if param.requires_grad)
@@ -100,9 +104,12 @@ class ElasticRun:
         members: The nodes of the run. ``members.node`` is this machine.
     """
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: Worker, entry: str = "node") -> None:
         self.members = worker.members
-        self._worker = worker
+        self._entry = (
+            entry  # of its state; it tells the two `attach` apart, which name parameters differently
+        )
+        self.worker = worker
         self._epoch: int | None = None  # that `epochs` has yielded
         self._last_stop = 0  # of the script's earlier loops over epochs
         self._last_total = 0  # of those over steps
@@ -114,18 +121,23 @@ class ElasticRun:
 
         Set it before the loop, to continue from a checkpoint of plain DDP.
         """
-        return self._worker.state.step
+        return self.worker.state.step
 
     @step.setter
     def step(self, step: int) -> None:
-        if self._worker.has_started or step < 0:
+        if self.worker.has_started or step < 0:
             raise ValueError(f"attach: set run.step before the loop, and to at least 0; got {step!r}")
-        self._worker.state.step = operator.index(step)
+        self.worker.state.step = operator.index(step)
+
+    @property
+    def steps_done(self) -> int:
+        """The steps that a checkpoint would have now. One counts once its gradients are averaged."""
+        return self.worker.steps_done
 
     @property
     def nodes(self) -> tuple[int, ...]:
         """The nodes that train now."""
-        return self._worker.nodes
+        return self.worker.nodes
 
     @property
     def weight(self) -> float | None:
@@ -133,7 +145,7 @@ class ElasticRun:
 
         With None it is the number of examples from `batches`, and 1 in the other loops.
         """
-        return self._worker.weight
+        return self.worker.weight
 
     @weight.setter
     def weight(self, weight: float | None) -> None:
@@ -141,7 +153,7 @@ class ElasticRun:
             raise ValueError(
                 f"attach: expected a finite weight above 0, got {weight!r}; or call skip_batch()"
             )
-        self._worker.weight = None if weight is None else float(weight)
+        self.worker.weight = None if weight is None else float(weight)
 
     def register(self, **objects: object) -> None:
         """Names further state that a returning machine copies. Call it before a loop, or between two.
@@ -149,9 +161,9 @@ class ElasticRun:
         Args:
             **objects: Schedulers, a GradScaler, a moving average, or a dict of values such as the best loss.
         """
-        if self._epoch is not None or self._worker.is_in_step:
+        if self._epoch is not None or self.worker.is_in_step:
             raise ValueError("attach: call register before the loop")
-        register_objects(self._worker, objects)
+        register_objects(self.worker, objects)
 
     def epochs(self, start: int, stop: int | None = None) -> Iterator[int]:
         """Yields the run's epochs, like ``range``. They jump at a machine that returns.
@@ -159,7 +171,7 @@ class ElasticRun:
         A loaded checkpoint may start them later. At their end all ranks have equal weights and buffers.
         A further stage counts on: ``run.epochs(3, 5)`` follows ``run.epochs(3)``.
         """
-        worker = self._worker
+        worker = self.worker
         division = worker.division
         if stop is None:
             start, stop = 0, start
@@ -189,12 +201,12 @@ class ElasticRun:
 
     def _end_stage(self, stop: int) -> bool:
         """Equalizes the tensors, unless the others are elsewhere. Returns whether ``stop`` is reached."""
-        worker = self._worker
+        worker = self.worker
         division = worker.division
         division.ending_stage = stop
-        worker.meet()  # a machine that returns takes the others' value
+        worker.meet(total=0)  # a machine that returns takes the others' value
         while division.ending_stage == stop and not worker.equalize(self.step):
-            worker.meet()
+            worker.meet(total=0)
         division.ending_stage = None
         return division.epoch >= stop
 
@@ -223,7 +235,7 @@ class ElasticRun:
         return SizedIterable(partial(self._enumerate, loader, start), partial(len, cast(Sized, loader)))
 
     def _enumerate(self, loader: Iterable[_Batch], start: int) -> Iterator[tuple[int, _Batch]]:
-        worker = self._worker
+        worker = self.worker
         worker.end_accumulation()
         if worker.is_in_step or self._epoch not in (None, worker.division.epoch):
             raise ValueError(
@@ -265,7 +277,7 @@ class ElasticRun:
         return count_batches(loader, dist.get_world_size() if dist.is_initialized() else len(self.nodes))
 
     def _read_loader(self, loader: Iterable[Any]) -> Generator[Any, None, None]:
-        worker = self._worker
+        worker = self.worker
         epoch = self._epoch
         if epoch != worker.division.epoch:
             raise ValueError(
@@ -288,7 +300,7 @@ class ElasticRun:
         worker.division.go_to_epoch(epoch + 1)
 
     def _read_step(self, reader: QueueReader) -> Iterator[Any]:
-        worker = self._worker
+        worker = self.worker
         try:
             worker.open_step(reader)
             while not worker.has_used_gradients:
@@ -305,8 +317,13 @@ class ElasticRun:
         """Yields the run's steps below ``total``, for a script that chooses its own data.
 
         They jump at a machine that returns. At their end all ranks have equal weights and buffers.
+
+        Raises:
+            PeerError: Fewer than ``min_nodes`` nodes are left, and no other has come in time.
+            RunEndedError: The others have ended the run while this node was away.
+            ValueError: The nodes differ in their settings, or in the optimizer steps that they take.
         """
-        worker = self._worker
+        worker = self.worker
         if 0 < total <= min(self._last_total, self.step):
             raise ValueError(
                 f"attach: run.steps({total}) would be empty, since each step of a run passes only once. Give "
@@ -320,9 +337,21 @@ class ElasticRun:
             finally:
                 worker.end_step()
 
+    def begin_step(self, total: int) -> bool:
+        """Begins `step` if that is below ``total``, for a loop whose total may change; `end_step` ends it.
+
+        Returns:
+            Whether a step has begun. If not, all ranks have equal weights and buffers.
+        """
+        return self.worker.begin_step(total)
+
+    def end_step(self) -> None:
+        """Ends the step of `begin_step`. It sends nothing."""
+        self.worker.end_step()
+
     def no_sync(self) -> AbstractContextManager[None]:
         """Returns a context in which backward passes only accumulate. A DDP module's own works too."""
-        return self._worker.watch.no_sync()
+        return self.worker.watch.no_sync()
 
     def skip_batch(self, model: nn.Module | None = None) -> None:
         """Takes the place of ``backward()`` at a rank that has no loss, as after running out of memory.
@@ -335,7 +364,7 @@ class ElasticRun:
         error = sys.exc_info()[1]
         if isinstance(error, torch.cuda.OutOfMemoryError):  # its frames hold the activations
             traceback.clear_frames(error.__traceback__)
-        self._worker.skip_batch(model)
+        self.worker.skip_batch(model)
 
     def mean(self, value: _Metric, weight: float = 1.0) -> _Metric:
         """Returns the mean of a number or a small tensor over the ranks that are present.
@@ -348,20 +377,21 @@ class ElasticRun:
             raise ValueError(f"attach: expected a finite weight of at least 0, got {weight!r}")
         if not isinstance(value, Tensor):
             return float(
-                self._worker.collectives.mean(torch.tensor(value, dtype=torch.float64, device="cpu"), weight)
+                self.worker.collectives.mean(torch.tensor(value, dtype=torch.float64, device="cpu"), weight)
             )
         dtype = value.dtype if value.is_floating_point() else torch.float64
-        return self._worker.collectives.mean(value, weight).to(value.device, dtype)
+        return self.worker.collectives.mean(value, weight).to(value.device, dtype)
 
     def stats(self) -> dict[str, Any]:
         """Returns the counters of this machine. It sends nothing.
 
         Returns:
-            ``steps`` and ``nodes``. The first rank of a machine also has the other keys of
-            `dance.synchronous.SynchronousRun.stats`, and ``compute_s``, ``wait_s``, ``speedup`` and
-            ``progress``.
+            ``steps`` and ``nodes``. The first rank of a machine also has ``steps_by_node`` (in how many of
+            the run's steps each has taken part), ``rounds``, ``bytes_sent``, ``raw_bytes`` (the same without
+            compression), ``codec``, with "lowrank" ``bits``, ``compute_s``, ``wait_s``, ``speedup``,
+            ``progress``, and the keys that describe the links in `dance.distributed.stats`.
         """
-        return self._worker.stats()
+        return self.worker.stats()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the step, the place in the data and the unsent gradients, to be saved with the model.
@@ -369,7 +399,7 @@ class ElasticRun:
         The first rank of any machine may call it alone. A step counts once its gradients are averaged;
         under `enumerate`, once the optimizer has stepped.
         """
-        return {"version": _VERSION, "node": (self._worker.state_dict(),)}  # no library flattens a tuple
+        return {"version": _VERSION, self._entry: (self.worker.state_dict(),)}  # no library flattens a tuple
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a `state_dict` of any machine, after the optimizer's state and before the loop.
@@ -379,14 +409,14 @@ class ElasticRun:
         Raises:
             ValueError: The loop has begun, or the state is of something else.
         """
-        if self._worker.has_started:
+        if self.worker.has_started:
             raise ValueError("attach: load the state of the run before the loop")
-        if state.get("version") != _VERSION or "node" not in state:
+        if state.get("version") != _VERSION or self._entry not in state:
             raise ValueError(
-                f"attach: expected a state of version {_VERSION} from ElasticRun.state_dict(), got one with "
-                f"the keys {sorted(state)}"
+                f"attach: expected a state of version {_VERSION} from a run of the same attach function, got "
+                f"one with the keys {sorted(state)}"
             )
-        self._worker.load_state_dict(cast(WorkerState, state["node"][0]))
+        self.worker.load_state_dict(convert_node(state[self._entry][0], self.members.node))
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
         """The name under which `dance.elastic.Checkpoints` calls `load_state_dict`."""
@@ -394,5 +424,5 @@ class ElasticRun:
 
     def close(self) -> None:
         """Removes the hooks, and leaves the run. The end of the script does so, too."""
-        self._worker.report_pace()
-        self._worker.close()
+        self.worker.report_pace()
+        self.worker.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -51,7 +52,9 @@ class WorkerState(TypedDict):
 
 
 class Worker:
-    """Joins the run of ``members``, and has the weights of the others when it is made.
+    """Joins the run of ``members`` in `join`, or else at its first step.
+
+    With ``equal_buffers`` the buffers that change travel in every round, and else in every tenth step.
 
     Attributes:
         weight: This rank's share in the mean; None counts the examples from the reader.
@@ -67,6 +70,9 @@ class Worker:
         members: Members,
         codec: GradientCodec,
         look_ahead: LookAhead,
+        quorum: Quorum,
+        *,
+        equal_buffers: bool = True,
     ) -> None:
         self.members = members
         self.models = models
@@ -93,7 +99,7 @@ class Worker:
         for optimizer in optimizers:  # before the hooks that need the mean
             hook = torch.compiler.disable(partial(self._before_update, self._list_groups(optimizer)))  # type: ignore[no-untyped-call]
             self._patches.on_undo(optimizer.register_step_pre_hook(hook).remove)
-        self._loop = self._make_loop()
+        self._loop = self._make_loop(quorum, equal_buffers=equal_buffers)
         lockstep = None if self._loop is None else self._loop.lockstep
         self._averaging = Averaging(self.state, self.machine, lockstep)
         self.collectives = ScriptCollectives(members, lockstep, self.state.pace.clock)
@@ -104,24 +110,25 @@ class Worker:
             self._patches.set(dist.group.WORLD, "collectives", self.collectives)
             self._patches.set(dist.group.WORLD.board, "on_stall", self.collectives.follow_regrouping)
             self._patches.set(dist.group.WORLD.board, "time_wait", self.collectives.time_wait)
-        self._connect()
+        members.progress.count_wait()
+        self.machine.connect(next(iter(self.state.params.values())).device)
 
     def _list_groups(self, optimizer: Optimizer) -> list[str]:
         own_params = set(list_params(optimizer))
         return [name for name, params in self.models.params.items() if not own_params.isdisjoint(params)]
 
-    def _make_loop(self) -> Loop | None:
+    def _make_loop(self, quorum: Quorum, *, equal_buffers: bool) -> Loop | None:
         if not self.machine.is_delegate:
             self.state.start_look_ahead()
             self._patches.on_undo(self.state.look_ahead.close)
             return None
         lockstep = Lockstep(self.state)
-        lockstep.keep_buffers_equal()
-        return Loop(lockstep, self.members, Quorum())
+        if equal_buffers:
+            lockstep.keep_buffers_equal()
+        return Loop(lockstep, self.members, quorum)
 
-    def _connect(self) -> None:
-        self.members.progress.count_wait()
-        self.machine.connect(next(iter(self.state.params.values())).device)
+    def join(self) -> None:
+        """Takes the weights of the others, although the script may yet load a checkpoint."""
         if self._loop is not None:
             self._loop.connect()
             replaced = self._loop.lockstep.team.equalize()
@@ -154,7 +161,7 @@ class Worker:
     @property
     def has_just_joined(self) -> bool:
         """Whether the others wait for this node's first step. Only a delegate knows."""
-        return self._loop is not None and self._loop.lockstep.team.has_just_joined
+        return self._loop is not None and self._loop.is_connected and self._loop.lockstep.team.has_just_joined
 
     @property
     def has_used_gradients(self) -> bool:
@@ -175,8 +182,11 @@ class Worker:
         scale = step.overflowed_scale
         return step.has_update or scale is None or scale != self.state.read_loss_scale()
 
-    def meet(self) -> None:
-        """Lets nodes leave and join, between two steps. The step and the epoch may jump."""
+    def meet(self, total: float = math.inf) -> None:
+        """Lets nodes leave and join, between two steps. The step and the epoch may jump.
+
+        Below ``total`` steps it also waits while too few nodes are left.
+        """
         self.end_accumulation()
         self.members.progress.count_wait()
         gives_state = self._needs_state
@@ -186,10 +196,10 @@ class Worker:
             if self._own_start is not None:
                 self._own_start.restore()
                 self._own_start = None
+            if gives_state and self._loop.is_connected:
+                self._loop.lockstep.team.finish_late()
+            self._loop.meet(total)
             team = self._loop.lockstep.team
-            if gives_state:
-                team.finish_late()
-            self._loop.meet()
             gives_state |= team.arrived is not None
             if not team.has_just_joined:  # its script is where the others' are, so its next changes count
                 team.arrived = None
@@ -199,11 +209,11 @@ class Worker:
 
     def begin_step(self, total: float, reader: QueueReader | None = None) -> bool:
         """Begins the run's step, if that is below ``total``. If not, all ranks end with equal tensors."""
-        self.meet()
+        self.meet(total)
         while self.state.step >= total:
             if self.equalize(total):
                 return False
-            self.meet()
+            self.meet(total)
         self.open_step(reader)
         return True
 
@@ -333,11 +343,11 @@ class Worker:
     def _before_update(
         self,
         names: Sequence[str],
-        _optimizer: Optimizer,
+        optimizer: Optimizer,
         args: Sequence[object],
         kwargs: Mapping[str, object],
     ) -> None:
-        if self.state.is_replaying:
+        if self.state.is_replaying or (self._step is None and _only_makes_state(optimizer)):
             return
         step = self._require_step("optimizer.step()")
         step.has_update = True
@@ -405,9 +415,7 @@ class Worker:
         division = copy.deepcopy(self.division)
         if self.reader is not None and self.steps_done > self.state.step and self._averaging.reports:
             _advance(division, self.reader, self._averaging.reports)
-        lockstep = None if self._loop is None else self._loop.snapshot()
-        if lockstep is not None:
-            lockstep["method"]["step"] = self.steps_done
+        lockstep = None if self._loop is None else self._loop.snapshot(self.steps_done)
         return WorkerState(node=self.members.node, data=division.state_dict(), lockstep=lockstep)
 
     def load_state_dict(self, saved: WorkerState) -> None:
@@ -421,7 +429,7 @@ class Worker:
                 "the rank with LOCAL_RANK 0"
             )
         lockstep = self._loop.lockstep
-        if lockstep.team.has_joined:
+        if self._loop.is_connected and lockstep.team.has_joined:
             lockstep.team.refuse_newer_step(lockstep_state["method"]["step"], self.state.step)
             return
         if saved["node"] != self.members.node:
@@ -440,6 +448,12 @@ class Worker:
         if self._loop is not None:
             self._loop.close(finished=sys.exc_info()[1] is None)
         self.machine.close()
+
+
+def _only_makes_state(optimizer: Optimizer) -> bool:
+    """Checkpoint libraries make an optimizer's state by a step at the rate 0."""
+    has_rate = any(group.get("lr") != 0 for group in optimizer.param_groups)
+    return not has_rate or all(param.grad is None for param in list_params(optimizer))
 
 
 def _advance(division: Division, reader: Reader, reports: Mapping[int, Report]) -> None:
