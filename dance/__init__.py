@@ -2,9 +2,12 @@
 
 A C++ and CUDA core compresses what `torch.distributed` sends, and a bandwidth estimator chooses the codec.
 
-- Compress collectives with `dance.distributed`, as in ``all_reduce(grad, codec="auto")``.
-- Run microbenchmarks with the command ``dance bench``, also on a GPU.
-- Train a GAN from Python with `dance.gan.attach`. The command ``dance fit`` trains one on folders.
+- Train your GAN over sites with `dance.gan.attach`, which runs AC-GAN in your own script. The command
+  ``dance fit`` trains one on folders.
+- Compress collectives with `dance.distributed`, as in ``all_reduce(grad, codec="auto")``. Its `report` says
+  what they have measured, chosen and saved.
+- Run microbenchmarks with `dance.bench.run` or the command ``dance bench``, also on a GPU.
+- Try your own idea as a subclass of `dance.Codec`, or of `dance.policy.Policy` for a rule that chooses one.
 
 `import dance` needs only NumPy. Submodules such as `dance.gossip`, which may need torch, are imported when
 they are first used.
@@ -30,6 +33,7 @@ from dance.errors import DanceError, DeviceError, FrameError, NonFiniteError, Pe
 
 if TYPE_CHECKING:
     from dance import bandwidth as bandwidth
+    from dance import bench as bench
     from dance import codecs as codecs
     from dance import data as data
     from dance import ddp as ddp
@@ -55,8 +59,9 @@ else:
         __name__,
         {"attaching": ["attach"], "distributed.members": ["Members"], "gossip": ["ChocoGossip"]},
         submodules=(
-            "bandwidth", "codecs", "data", "ddp", "distributed", "elastic", "errors", "fsdp", "gan", "gossip",
-            "integrations", "local_sgd", "operators", "patches", "plan", "policy", "synchronous", "topology",
+            "bandwidth", "bench", "codecs", "data", "ddp", "distributed", "elastic", "errors", "fsdp", "gan",
+            "gossip", "integrations", "local_sgd", "operators", "patches", "plan", "policy", "synchronous",
+            "topology",
         ),
     )  # fmt: skip
 

@@ -72,6 +72,7 @@ MODULES = [
     "dance.plan",
     "dance.topology",
     "dance.bandwidth",
+    "dance.bench",
     "dance.data",
     "dance.gan",
     "dance.gan.styled",

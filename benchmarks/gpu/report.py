@@ -21,9 +21,9 @@ import torch
 import dance
 from benchmarks import markdown
 from benchmarks.gpu.checks import Verdict, format_verdicts, list_checks, run_check
-from dance.cli import bench
-from dance.cli.bench.output import gpu_notes, marks
-from dance.cli.roofline import torch_with_gpu
+from dance import bench
+from dance.bench.output import gpu_notes, marks, report
+from dance.bench.roofline import torch_with_gpu
 from dance.codecs import CODECS
 
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
@@ -143,7 +143,7 @@ def add_speeds(page: Page, config: bench.BenchConfig) -> bool:
         page.add("speeds", f"The speed was not measured: {error!r:.200}")
         return False
     page.sections["notes"] = "\n".join(f"- {note}" for note in gpu_notes(run))
-    page.add("speeds", "\n\n".join(speed_sections(run)), bench=bench.report(config, run))
+    page.add("speeds", "\n\n".join(speed_sections(run)), bench=report(config, run))
     return not run.failed
 
 

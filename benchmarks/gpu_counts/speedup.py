@@ -19,7 +19,7 @@ from statistics import mean
 from benchmarks.gpu_counts.dry_run import Tally
 from benchmarks.gpu_counts.llama import LATE_CODEC, NUMEL, count_steps
 from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S
-from dance.cli.bench.llama import LLAMA_1B, TOKENS
+from dance.bench.llama import LLAMA_1B, TOKENS
 from dance.lowrank.wait_choice import WORTH
 
 _MEMORY_BYTES_PER_S = 1.3e12

@@ -19,8 +19,8 @@ from torch import Tensor
 from benchmarks.findings import describe_machine
 from benchmarks.images.tasks import crop_photographs
 from benchmarks.markdown import table, write_page
-from dance.cli.bench.images import COLUMNS, SHAPE, ImageCase, list_image_cases, prepare_case, time_cases
-from dance.cli.roofline import CpuMachine
+from dance.bench.images import COLUMNS, SHAPE, ImageCase, list_image_cases, prepare_case, time_cases
+from dance.bench.roofline import CpuMachine
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding
 
 _ROUNDS = 25

@@ -26,7 +26,7 @@ from benchmarks import peers
 from benchmarks.findings import RESULTS, Findings, findings, heading, say
 from benchmarks.kernels.tensors import make_files
 from benchmarks.markdown import table, write_page
-from dance.cli.bench import Bed, CpuMachine
+from dance.bench import Bed, CpuMachine
 from dance.codecs.rice import ERROR_RANGE
 
 MODULE = "benchmarks.kernels.equal_error"

@@ -19,7 +19,7 @@ from unittest import mock
 import dance
 from benchmarks.findings import RESULTS, Findings, cpu_name, findings, heading
 from benchmarks.markdown import table, write_page
-from dance.cli import bench
+from dance import bench
 
 MODULE = "benchmarks.kernels.performance"
 KERNELS = {

@@ -27,7 +27,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks
 import dance.ddp
 from benchmarks.outside import peak_nbytes
 from benchmarks.wide_area.launch import side_by_side
-from dance.cli.bench.low_rank import LowRankStep
+from dance.bench.low_rank import LowRankStep
 
 _SHAPES = [torch.Size(shape) for shape in ((2304, 768), (768, 768), (3072, 768), (768, 3072))]
 _BLOCK_NUMEL = sum(shape.numel() for shape in _SHAPES)

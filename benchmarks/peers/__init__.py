@@ -26,7 +26,7 @@ from typing import Any
 import numpy as np
 
 import dance
-from dance.cli.roofline import TimedCall
+from dance.bench.roofline import TimedCall
 
 from . import cupy_formulas, formulas, libraries, papers, rows
 from .peer import BLOCK, PEERS, Arrays, Peer, Step

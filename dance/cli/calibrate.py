@@ -22,8 +22,8 @@ import dance
 from dance.bandwidth import Trace
 from dance.bandwidth.trace import cellular
 from dance.base.write_text import escape_invisible, print_rows
-from dance.cli.bench import codec_of, elements, sized
-from dance.cli.roofline import torch_with_gpu
+from dance.bench.config import codec_of, elements, sized
+from dance.bench.roofline import torch_with_gpu
 from dance.codecs import Codec, Uncompressed
 from dance.codecs.speed import CodecSpeed, measure_speed
 from dance.policy import Calibration, Send

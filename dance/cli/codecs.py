@@ -14,8 +14,8 @@ from rich.box import MARKDOWN
 
 import dance
 from dance.base.write_text import format_rows
-from dance.cli.bench import codec_of, default_codecs
-from dance.cli.tensor_files import as_float32, read_floats
+from dance.bench.config import codec_of, default_codecs
+from dance.bench.tensor_files import as_float32, read_floats
 from dance.codecs import Codec, Rice, _native
 from dance.codecs.arrays.bfloat16 import BITS
 from dance.codecs.speed import measure_speed

@@ -9,8 +9,8 @@ from typing import Any, Literal, get_args
 
 import shtab
 
+from dance import bench
 from dance.cli import (
-    bench,
     by_hand,
     calibrate,
     calibrate_gan,

@@ -7,9 +7,8 @@ so that the other commands start fast.
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import dance
 from dance.base.files import write_atomic
@@ -19,9 +18,6 @@ from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.parsing import parse
 from dance.errors import needed_by
-
-if TYPE_CHECKING:
-    from dance.cli.bench import BenchConfig, Measurements
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +53,8 @@ def show_info(arguments: list[str]) -> int:
 
 
 def run_bench(arguments: list[str]) -> int:
-    from dance.cli import bench
+    from dance.bench.config import BenchConfig
+    from dance.bench.suite import print_suite
 
     description = """Measure the speed of the codecs on this machine. The baseline is a bare pass: plain loops
 of NumPy (on a GPU, of torch) that read and write the same arrays once and compute nothing.
@@ -87,62 +84,8 @@ examples:
   dance bench --images                # only the codecs of a GAN's images
   dance bench --device cuda --numel 64Mi --json > bench.json
   dance bench --device cuda --llama   # only that step"""
-    config = parse(bench.BenchConfig, "dance bench", description, arguments)
-
-    skips_codecs = config.llama or config.images
-    if config.json:
-        report = {} if skips_codecs else bench.report(config, bench.measure(config))
-        print(json.dumps(report | _report_images(config) | _report_llama(config), indent=1))
-        return 0
-    measurements = None if skips_codecs else _print_codecs(config)
-    try:
-        if config.includes_images:
-            from dance.cli.bench import images  # it needs torch
-
-            images.print_images(config, images.measure_images(config))
-        if config.includes_llama:
-            print(bench.measure_llama(config).describe(), end="\n" if config.llama else "\n\n")
-    finally:
-        if measurements is not None and not config.ac_gan:
-            print(bench.summarize(config, measurements))
+    print_suite(parse(BenchConfig, "dance bench", description, arguments))
     return 0
-
-
-def _report_images(config: BenchConfig) -> dict[str, object]:
-    if not config.includes_images:
-        return {}
-    from dance.cli.bench import images  # it needs torch
-
-    try:
-        return {"images": [asdict(result) for result in images.measure_images(config)]}
-    except Exception as error:
-        if config.images:
-            raise
-        return {"images": {"failed": str(error)}}  # the results of the codecs must not get lost
-
-
-def _report_llama(config: BenchConfig) -> dict[str, object]:
-    from dance.cli import bench
-
-    try:
-        return {"llama": asdict(bench.measure_llama(config))} if config.includes_llama else {}
-    except Exception as error:
-        if config.llama:
-            raise
-        return {"llama": {"failed": str(error)}}  # the results of the codecs must not get lost
-
-
-def _print_codecs(config: BenchConfig) -> Measurements:
-    from rich.console import Console
-
-    from dance.cli import bench
-
-    with Console(stderr=True).status("measuring") as status:
-        measurements = bench.measure(
-            config, lambda case: status.update(f"measuring {case.codec} {case.operation}")
-        )
-    bench.print_table(config, measurements)
-    return measurements
 
 
 def compare_codecs(arguments: list[str]) -> int:

@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from python_codecs import Top
 
 import dance
-from dance import cli
-from dance.cli import bench, roofline
-from dance.cli.bench import BenchConfig, Case
+from dance import bench, cli
+from dance.bench import BenchConfig, Case, output, roofline
 from dance.codecs import CODECS
 from dance.errors import UnavailableError
 
@@ -49,7 +49,7 @@ def test_every_codec_and_operation_is_measured() -> None:
         assert entry["read_ratio"] == (
             pytest.approx(sum(reads) / 2) if entry["operation"] == "encode" else None
         )
-    json.dumps(bench.report(QUICK, run), allow_nan=False)
+    json.dumps(output.report(QUICK, run), allow_nan=False)
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
@@ -144,7 +144,7 @@ def test_the_bare_pass_moves_each_array_once(operation: str, arrays: int, packet
 
 def test_seconds_runs_what_comes_before_every_call() -> None:
     events: list[str] = []
-    work = bench.TimedCall(call=lambda: events.append("call"), before=lambda: events.append("before"))
+    work = roofline.TimedCall(call=lambda: events.append("call"), before=lambda: events.append("before"))
     bench.CpuMachine().seconds(work, 1)
     assert events == ["before", "call"]
     events.clear()
@@ -233,7 +233,7 @@ def test_cuda(capsys: pytest.CaptureFixture[str]) -> None:
     for result in run.results:
         assert result.gb_s > 0
         assert len(result.eager_s) == 2
-    bench.print_table(config, run)
+    output.print_table(config, run)
     assert "of the memory's peak" in " ".join(capsys.readouterr().out.split())
 
 
@@ -333,7 +333,7 @@ def test_help_explains_the_baseline(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_peers_need_the_source_tree(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(bench.timing, "__file__", str(tmp_path / "dance" / "cli" / "bench" / "timing.py"))
+    monkeypatch.setattr(bench.timing, "__file__", str(tmp_path / "dance" / "bench" / "timing.py"))
     bench.load_peers.cache_clear()
     with pytest.raises(UnavailableError, match="run from the source tree"):
         bench.load_peers()
@@ -448,3 +448,37 @@ def test_images_have_their_own_cases(capsys):
     code, _, error = run_cli(capsys, "--images", "--codec", "int8")
     assert code != 0
     assert "leave out --codec" in error
+
+
+def test_run_takes_single_values_and_prints_a_table() -> None:
+    result = dance.bench.run("int8", numel=4096, operation="encode", repetitions=1)
+    header, line = str(result).splitlines()
+    assert header.split()[:4] == ["codec", "operation", "elements", "GB/s"]
+    name, operation, size, speed, _, nbytes, _ = line.split()
+    assert (name, operation, size) == ("int8:block=256", "encode", "4Ki")
+    assert nbytes == f"{(64 + 4096 + 4 * 16) / 4096:.3f}"  # header, codes and scales
+    assert speed == f"{result.rows[0]['gb_s']:.2f}"
+
+
+def test_run_takes_lists_objects_and_a_codec_in_python() -> None:
+    torch = pytest.importorskip("torch")
+    options = {"device": torch.device("cpu"), "dtype": torch.bfloat16, "repetitions": 1}
+    rows = dance.bench.run([Top(0.5), dance.codec("sign")], numel=[64, "1Ki"], **options).rows
+    assert {(row["codec"], row["numel"]) for row in rows} == {
+        (codec, numel) for codec in ("Top:ratio=0.5", "sign:block=256") for numel in (64, 1024)
+    }
+    assert rows[0]["bytes_per_element"] == (64 + len(":ratio=0.5\n") + 32 * 8) / 64
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"numel": 1.5}, "expected 1 to 1Gi elements"),
+        ({"device": "tpu"}, "expected cpu or cuda, got 'tpu'"),
+        ({"dtype": "int8"}, "expected dtype float32"),
+        ({"operation": "zip"}, "unknown operation 'zip'"),
+    ],
+)
+def test_run_names_a_wrong_argument(options: dict[str, object], words: str) -> None:
+    with pytest.raises(ValueError, match=words):
+        dance.bench.run("int8", **options)

@@ -21,10 +21,11 @@ from processes import run_ranks
 
 import dance
 from benchmarks.gpu import report as gpu_report
-from dance import cli
-from dance.cli import bench, measuring
+from dance import bench, cli
+from dance.bench import suite
+from dance.bench.roofline import TimedCall
+from dance.cli import measuring
 from dance.cli.parsing import parse
-from dance.cli.roofline import TimedCall
 from dance.codecs import _native
 from dance.gan import FitConfig
 
@@ -106,7 +107,7 @@ def bench_with_errors():
     with (
         mock.patch.object(dance, "encode", encode),
         mock.patch.object(bench.BenchConfig, "includes_llama", new=True),
-        mock.patch.object(bench, "measure_llama", side_effect=RuntimeError("CUDA error")),
+        mock.patch.object(suite, "measure_llama", side_effect=RuntimeError("CUDA error")),
     ):
         with redirect_stdout(io.StringIO()) as table, pytest.raises(RuntimeError):
             measuring.run_bench(words.split()[1:])
@@ -119,7 +120,7 @@ def bench_with_errors():
 
 def observe(rank):
     simulated_gpu.start(simulated_gpu.build())
-    dance.cli.roofline._WARM_UP_S = 0.0
+    dance.bench.roofline._WARM_UP_S = 0.0
     found = {}
     with TemporaryDirectory() as folder, mock.patch.dict(os.environ, PATH=folder, COLUMNS="200"):
         for name, (answer, _) in DRIVERS.items():
@@ -258,7 +259,7 @@ def bench_on_small_card(_):
     """The card has 64 times its L2 cache, as 4 GB beside 64 MB. The large size fits nowhere."""
     simulated_gpu.start(simulated_gpu.build())
     simulated_gpu.MEMORY_NBYTES = 64 * simulated_gpu.L2_NBYTES
-    dance.cli.roofline._WARM_UP_S = 0.0
+    dance.bench.roofline._WARM_UP_S = 0.0
 
     def check_memory(_):
         if torch.cuda.mem_get_info()[0] < 0:
@@ -280,10 +281,10 @@ def test_cycles_fit_the_free_memory_and_a_failed_row_leaves_the_others():
 
 def time_a_small_llama(_):
     """Returns the outputs with much memory, with too little for the whole model, and with none to spare."""
-    from dance.cli.bench import llama
+    from dance.bench import llama
 
     simulated_gpu.start(simulated_gpu.build())
-    dance.cli.roofline._WARM_UP_S = 0.0
+    dance.bench.roofline._WARM_UP_S = 0.0
     llama.LLAMA_1B = llama.Llama(width=64, key_width=16, hidden_width=256, vocabulary=4096)
     llama.TOKENS = 8
     words = "bench --device cuda --repetitions 1 --llama"
@@ -394,3 +395,41 @@ def test_the_notebook_writes_a_whole_page_although_a_check_fails(tmp_path, monke
     assert figures["compared"] == 2 * 3 * 6 * sum(len(kind.examples) for kind in dance.codecs.CODECS)
     for words in ("equal those of the CPU", "driver 550.54.15", "throttled", "**dance**", "torch, in place"):
         assert words in page
+
+
+def run_pytest_benchmark(_, has_gpu):
+    """Returns the exit code, the output and the results of the GPU's cases of int8; then a table of `run`."""
+    if has_gpu:
+        simulated_gpu.start(simulated_gpu.build())
+        dance.bench.roofline._WARM_UP_S = 0.0
+    os.environ.update(DANCE_BENCH_NUMEL="512Ki", CUDA_VISIBLE_DEVICES="")
+    with TemporaryDirectory() as folder, redirect_stdout(io.StringIO()) as out:
+        path = Path(folder, "results.json")
+        options = ["-k", "cuda and int8 and not peer", "-rs", f"--benchmark-json={path}"]
+        options += ["--benchmark-max-time=0.01", "-p", "no:cacheprovider"]
+        code = pytest.main([str(ROOT / "benchmarks/kernels/bench_codecs.py"), *options])
+        results = json.loads(path.read_text())["benchmarks"] if has_gpu else []
+    table = str(dance.bench.run("int8", numel=NUMEL, device="cuda", repetitions=1)) if has_gpu else ""
+    return int(code), out.getvalue(), results, table
+
+
+def test_pytest_benchmark_and_run_measure_a_gpu():
+    simulated_gpu.require()
+    [(code, output, results, table)] = run_ranks(run_pytest_benchmark, 1, True)
+    assert code == 0, output
+    assert len(results) == len(bench.OPERATIONS)  # a copy in place of mix
+    assert {each["group"] for each in results} == {"cuda 512Ki int8:block=256"}
+    assert all(each["extra_info"]["gb_s"] > 0.0 for each in results)
+    assert [line.split()[1] for line in table.splitlines()[1:]] == [
+        "encode",
+        "encode_feedback",
+        "decode",
+        "reduce",
+    ]
+
+
+def test_pytest_benchmark_skips_a_missing_gpu():
+    [(code, output, _, _)] = run_ranks(run_pytest_benchmark, 1, False)
+    assert code == 0, output
+    assert "8 skipped" in output
+    assert "--device cuda: " in output

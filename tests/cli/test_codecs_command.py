@@ -13,11 +13,11 @@ import pytest
 
 import dance
 from dance import cli
+from dance.bench.tensor_files import read_floats
 from dance.cli import codecs
 from dance.cli.codecs import CodecsConfig
 from dance.cli.help import format_help
 from dance.cli.parsing import parse
-from dance.cli.tensor_files import read_floats
 
 torch = pytest.importorskip("torch")
 safetensors = pytest.importorskip("safetensors.torch")

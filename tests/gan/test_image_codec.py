@@ -15,7 +15,7 @@ import torch
 from grains import small_grains
 
 import dance
-from dance.cli.bench.images import draw_images
+from dance.bench.images import draw_images
 from dance.codecs import _native
 from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.coding.columns import ColumnCodec, Leaf

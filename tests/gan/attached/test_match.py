@@ -11,7 +11,7 @@ from processes import run_ranks
 from torch import nn
 from torch.nn import functional
 
-from dance.cli.bench.images import draw_images
+from dance.bench.images import draw_images
 from dance.gan import attach
 from dance.gan.attached.links.link_rates import LinkRates
 

@@ -13,7 +13,7 @@ from dance.errors import UnavailableError, needed_by
 with needed_by(__name__):
     import torch
 
-from dance.cli.bench.low_rank import LowRankStep
+from dance.bench.low_rank import LowRankStep
 from dance.ddp.low_rank import MAX_MESSAGES, list_message_ends
 from dance.lowrank.budget import Budget
 

@@ -14,8 +14,8 @@ with needed_by(__name__):
 
 import dance
 from dance.base.write_text import print_full_width
-from dance.cli.bench.config import BenchConfig, cases
-from dance.cli.roofline import CpuMachine, CudaMachine, Machine, TimedCall
+from dance.bench.config import BenchConfig, cases
+from dance.bench.roofline import CpuMachine, CudaMachine, Machine, TimedCall
 from dance.codecs import _native
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding

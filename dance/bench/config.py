@@ -1,7 +1,8 @@
-"""The flags of `dance bench`, and the cases that they name."""
+"""The options of a benchmark, and the cases that they name."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Literal
 
 import dance
 from dance.codecs import CODECS, Codec
+from dance.codecs.base import DTYPES
 from dance.lowrank.settings import LowRankCodec, is_low_rank
 
 SUMS = ("reduce", "reduce_scatter")
@@ -59,6 +61,13 @@ class BenchConfig:
     """Time only the codecs of a GAN's images, from tensors to bytes and back; it needs torch. They follow
     the other codecs with --ac-gan, or if you name no codecs, operations or sizes."""
 
+    def __post_init__(self) -> None:
+        """Takes one value or several, and also codecs and numbers in place of their texts."""
+        for name, convert in (("codec", str), ("operation", str), ("numel", str), ("data", Path)):
+            value = getattr(self, name)
+            values = value if isinstance(value, Iterable) and not isinstance(value, str) else [value]
+            object.__setattr__(self, name, tuple(map(convert, values)))
+
     @property
     def names_cases(self) -> bool:
         return bool(self.codec) or self.operation != OPERATIONS or self.numel != BenchConfig.numel
@@ -87,6 +96,11 @@ def cases(config: BenchConfig) -> list[Case]:
         if operation not in OPERATIONS:
             raise ValueError(
                 f"bench: --operation: unknown operation {operation!r}; choose from {', '.join(OPERATIONS)}"
+            )
+    for name, choices in (("device", ("cpu", "cuda")), ("dtype", DTYPES)):
+        if getattr(config, name) not in choices:
+            raise ValueError(
+                f"bench: --{name}: expected {' or '.join(choices)}, got {getattr(config, name)!r}"
             )
     for name in ("threads", "repetitions"):
         if getattr(config, name) < 1:

@@ -19,17 +19,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 import dance
-from dance.cli.bench import gpu
-from dance.cli.bench.bed import Bed
-from dance.cli.bench.config import STEP, BenchConfig, Case, cases
-from dance.cli.bench.results import Measurement, Measurements
-from dance.cli.roofline import CpuMachine, CudaMachine, Machine, TimedCall
-from dance.cli.tensor_files import as_float32, read_floats
-from dance.codecs import _native
+from dance.bench import gpu
+from dance.bench.bed import Bed
+from dance.bench.config import STEP, BenchConfig, Case, cases
+from dance.bench.results import Measurement, Measurements
+from dance.bench.roofline import CpuMachine, CudaMachine, Machine, TimedCall
+from dance.bench.tensor_files import as_float32, read_floats
+from dance.codecs import Like, _native
+from dance.codecs.base import DTYPES, dtype_number
 from dance.errors import UnavailableError
 
 if TYPE_CHECKING:
-    from dance.cli.bench.llama import StepTimes
+    from dance.bench.llama import StepTimes
 
 # The minimum duration of one timing: several calls are timed together where one is too short for the clock.
 _MIN_TIMING_S = 1e-3
@@ -55,6 +56,46 @@ class _Row:
     read: TimedCall | None  # for an encode on the CPU
 
 
+def run(
+    codec: Like | Sequence[Like] = (),
+    *,
+    numel: int | Sequence[int] = 1 << 20,
+    operation: str | Sequence[str] = ("encode", "encode_feedback", "decode", "reduce"),
+    device: object = "cpu",
+    dtype: object = "float32",
+    data: str | Path | Sequence[str | Path] = (),
+    threads: int = 1,
+    repetitions: int = 9,
+) -> Measurements:
+    """Measures the speed, the size and the error of codecs on this machine.
+
+    Args:
+        codec: One or several codecs or their texts, also your own; by default all built-in ones.
+        numel: One or several numbers of elements.
+        operation: One or several of encode, encode_feedback, encode_difference, decode, decode_add, reduce,
+            reduce_scatter and mix.
+        device: "cpu", or "cuda" for the current GPU.
+        dtype: That of the input: float32, float16 or bfloat16, by name or of torch.
+        data: Files whose tensors replace the Gaussian input; they are cut or repeated to each size.
+        threads: Of the CPU.
+        repetitions: Rounds over all cases; the median counts.
+
+    Returns:
+        The results, which print as a table.
+
+    Raises:
+        ValueError: An argument is invalid.
+        UnavailableError: The GPU cannot be used; the message says why.
+
+    Example:
+        >>> result = dance.bench.run(["int8", "sign"], numel=1 << 16)
+        >>> fastest = max(result.rows, key=lambda row: row["gb_s"])
+    """
+    options: dict[str, Any] = {"codec": codec, "numel": numel, "operation": operation, "data": data}
+    options |= {"device": str(device), "dtype": DTYPES[dtype_number("bench", dtype)]}
+    return measure(BenchConfig(**options, threads=threads, repetitions=repetitions))
+
+
 def measure(
     config: BenchConfig,
     on_case: Callable[[Case], None] | None = None,
@@ -70,29 +111,31 @@ def measure(
     machine: Machine = CudaMachine() if config.device == "cuda" else CpuMachine(config.threads)
     peers = load_peers() if config.peers else None
     data = as_float32(read_floats(config.data, partial(print, file=sys.stderr))) if config.data else None
-    run = Measurements(peak_gb_s=machine.peak_gb_s)
+    measurements = Measurements(peak_gb_s=machine.peak_gb_s)
     try:
         with _native.num_threads(config.threads):
             if peers is not None:
                 peers.set_num_threads(config.threads)
             for numel in dict.fromkeys(case.numel for case in all_cases):
                 sized_cases = [case for case in all_cases if case.numel == numel]
-                _measure_size(machine, config, sized_cases, peers, data=data, run=run, on_case=on_case)
+                _measure_size(
+                    machine, config, sized_cases, peers, data=data, measurements=measurements, on_case=on_case
+                )
     finally:
         machine.close()
-    if not run.results:
-        _, reason = [*run.failed, *run.not_built][0]
+    if not measurements.results:
+        _, reason = [*measurements.failed, *measurements.not_built][0]
         raise UnavailableError(f"bench: nothing could be measured; the first reason: {reason}")
     if isinstance(machine, CudaMachine):
-        return replace(run, gpu=gpu.describe(machine.torch))
-    return run
+        return replace(measurements, gpu=gpu.describe(machine.torch))
+    return measurements
 
 
 def measure_llama(config: BenchConfig) -> StepTimes:
     """Times a step of "lowrank" on a Llama's shapes, or on the part of them that the GPU can hold."""
     cases(config)  # raises for invalid flags
     CudaMachine().warm_up()  # raises without a usable GPU
-    from dance.cli.bench import llama  # it needs torch
+    from dance.bench import llama  # it needs torch
 
     return llama.measure_step(llama.LLAMA_1B, config.repetitions)
 
@@ -104,10 +147,10 @@ def _measure_size(
     peers: Any,
     *,
     data: NDArray[np.float32] | None,
-    run: Measurements,
+    measurements: Measurements,
     on_case: Callable[[Case], None] | None,
 ) -> None:
-    """Adds cases of one size to ``run``. On a GPU, a case that fails does not end the others."""
+    """Adds the cases of one size. On a GPU, a case that fails does not end the others."""
     bed = None
     cpu_rows: list[_Row] = []
     for case in sized_cases:
@@ -117,20 +160,20 @@ def _measure_size(
             if bed is None:
                 bed = Bed(machine, case.numel, config.dtype, data=data)
             if isinstance(machine, CudaMachine):
-                run.results.extend(_measure_on_gpu(machine, bed, case, peers, config.repetitions))
+                measurements.results.extend(_measure_on_gpu(machine, bed, case, peers, config.repetitions))
             else:
                 cpu_rows += _prepare_rows([bed], case, peers, "cpu")
         except UnavailableError as error:
-            run.not_built.append((case, str(error)))
+            measurements.not_built.append((case, str(error)))
         except Exception as error:  # a faulty kernel can cause any error
             if not isinstance(machine, CudaMachine):
                 raise
             reason = str(error).partition("\n")[0] or repr(error)
             if isinstance(error, (MemoryError, machine.torch.OutOfMemoryError)):
                 reason = "out of memory; pass a smaller --numel, or end other programs on this GPU"
-            run.failed.append((case, reason))
+            measurements.failed.append((case, reason))
     _time_rows(machine, cpu_rows, config.repetitions)
-    run.results.extend(row.result for row in cpu_rows)
+    measurements.results.extend(row.result for row in cpu_rows)
 
 
 def _measure_on_gpu(machine: CudaMachine, bed: Bed, case: Case, peers: Any, rounds: int) -> list[Measurement]:
@@ -267,7 +310,7 @@ def _choose_num_calls(machine: Machine, work: TimedCall, min_calls: int) -> int:
 @lru_cache(maxsize=1)
 def load_peers() -> Any:
     """Returns the package benchmarks/peers of the source tree; UnavailableError where there is none."""
-    roots = [Path.cwd(), Path(__file__).resolve().parents[3]]
+    roots = [Path.cwd(), Path(__file__).resolve().parents[2]]
     for folder in (root / "benchmarks" / "peers" for root in roots):
         # Loaded by path: other distributions also install a module named benchmarks.
         init = folder / "__init__.py"

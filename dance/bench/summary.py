@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from dance.base.write_text import format_rows
-from dance.cli.bench.config import OPERATIONS, STEP, BenchConfig, sized
-from dance.cli.bench.results import Measurement, Measurements
+from dance.bench.config import OPERATIONS, STEP, BenchConfig, sized
+from dance.bench.results import Measurement, Measurements
 
 _MAIN_OPERATIONS = ("encode", "encode_feedback", "decode", "reduce")
 
@@ -51,8 +51,6 @@ def _shorten(codecs: Sequence[str]) -> list[str]:
 
 def _format_cells(by_operation: dict[str, Measurement], operations: Sequence[str]) -> list[str]:
     first = by_operation.get("encode") or next(iter(by_operation.values()))
-    return [
-        "" if first.bytes_per_element is None else f"{first.bytes_per_element:.3f}",
-        "" if first.relative_error is None else f"{first.relative_error:.1e}",
-        *(f"{by_operation[name].gb_s:.2f}" if name in by_operation else "" for name in operations),
-    ]
+    _, _, size, error = first.format_cells()
+    speeds = [f"{by_operation[name].gb_s:.2f}" if name in by_operation else "" for name in operations]
+    return [size, error, *speeds]

@@ -1,4 +1,4 @@
-"""The results of `dance bench`."""
+"""The results of a benchmark."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from dance.cli.bench.config import Case
-from dance.cli.bench.gpu import Clocks
+from dance.base.write_text import format_rows
+from dance.bench.config import Case, sized
+from dance.bench.gpu import Clocks
 
 
 @dataclass(kw_only=True)
@@ -71,6 +72,15 @@ class Measurement:
         """The speed relative to a pass that only reads the input."""
         return statistics.median(self.ratios(self.reads_s)) if self.reads_s else None
 
+    def format_cells(self) -> list[str]:
+        """Returns the texts of the speed, its ratio to the bare pass, the bytes per element and the error."""
+        return [
+            f"{self.gb_s:.2f}",
+            f"{self.roof_share:.2f}",
+            "" if self.bytes_per_element is None else f"{self.bytes_per_element:.3f}",
+            "" if self.relative_error is None else f"{self.relative_error:.1e}",
+        ]
+
     def entry(self) -> dict[str, Any]:
         """Returns the measurement as a JSON object."""
         ratios = self.memcpy_ratios
@@ -92,15 +102,29 @@ class Measurement:
         }
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class Measurements:
-    """Results of one call of `measure`, with the reasons of cases that are not built or have failed."""
+    """The results of `run`, with the reasons of cases that are not built or have failed; prints a table."""
 
     results: list[Measurement] = field(default_factory=list)
     peak_gb_s: float | None = None  # of a GPU's memory by its data sheet
     not_built: list[tuple[Case, str]] = field(default_factory=list)
     failed: list[tuple[Case, str]] = field(default_factory=list)
     gpu: dict[str, Any] | None = None  # its name and sizes, and the versions of its software
+
+    def __repr__(self) -> str:
+        columns = ["codec", "operation", "elements", "GB/s", "x bare pass", "B/elem.", "error"]
+        rows = [
+            [each.peer or each.case.codec, each.case.operation, sized(each.case.numel), *each.format_cells()]
+            for each in self.results
+        ]
+        missing = [f"{case.codec} {case.operation}: {why}" for case, why in self.failed + self.not_built]
+        return "\n".join([format_rows(columns, rows), *missing])
+
+    @property
+    def rows(self) -> list[dict[str, Any]]:
+        """A dictionary for each case, as `pandas.DataFrame` takes them and ``dance bench --json`` prints."""
+        return [result.entry() for result in self.results]
 
     @property
     def roofs(self) -> dict[int, float]:

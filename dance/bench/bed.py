@@ -10,12 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 import dance
-from dance.cli.bench.config import STEP, SUMS, Case
-from dance.cli.roofline import REDUCED, Machine, TimedCall, element_nbytes
+from dance.bench.config import STEP, SUMS, Case
+from dance.bench.roofline import REDUCED, Machine, TimedCall, element_nbytes
 from dance.codecs.sparse import SPARSE
 
 if TYPE_CHECKING:
-    from dance.cli.bench.low_rank import LowRankStep
+    from dance.bench.low_rank import LowRankStep
 
 _SECTOR_NBYTES = 32  # the least that a GPU reads from its memory
 
@@ -177,7 +177,7 @@ class Bed:
         return TimedCall(call=lambda: dance.reduce(shares, codec=codec, nonfinite="zero", out=total))
 
     def _get_low_rank_step(self, codec: str) -> LowRankStep:
-        from dance.cli.bench.low_rank import LowRankStep  # it needs torch
+        from dance.bench.low_rank import LowRankStep  # it needs torch
 
         if codec not in self._low_rank_steps:
             self._low_rank_steps[codec] = LowRankStep(codec, self.x)

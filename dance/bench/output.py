@@ -5,15 +5,14 @@ The *roof* of a size is the speed of its fastest bare pass.
 
 from __future__ import annotations
 
-import statistics
 from dataclasses import asdict
 from typing import Any
 
 import dance
 from dance.base.write_text import print_full_width
-from dance.cli.bench.config import BenchConfig, sized
-from dance.cli.bench.gpu import Clocks
-from dance.cli.bench.results import Measurement, Measurements
+from dance.bench.config import BenchConfig, sized
+from dance.bench.gpu import Clocks
+from dance.bench.results import Measurement, Measurements
 
 _COLUMNS = ("GB/s", "x bare pass", "min..max", "B/elem.", "error")
 _GPU_COLUMNS = ("eager GB/s", "marks")
@@ -44,7 +43,7 @@ def report(config: BenchConfig, run: Measurements) -> dict[str, Any]:
         "gpu": run.gpu,
         "peak_gb_s": run.peak_gb_s,
         "roof": [{"numel": numel, "gb_s": gb_s} for numel, gb_s in run.roofs.items()],
-        "results": [result.entry() for result in run.results],
+        "results": run.rows,
         "not_built": [{**asdict(case), "reason": reason} for case, reason in run.not_built],
         "failed": [{**asdict(case), "reason": reason} for case, reason in run.failed],
     }
@@ -114,14 +113,9 @@ def _print_size(config: BenchConfig, run: Measurements, numel: int) -> None:
 
 def _format_cells(result: Measurement) -> list[str]:
     ratios = result.ratios(result.bare_s)
-    return [
-        f"  {result.case.operation}" if result.peer is None else f"    {result.peer}",
-        f"{result.gb_s:.2f}",
-        f"{statistics.median(ratios):.2f}",
-        f"{ratios[0]:.2f}..{ratios[-1]:.2f}",
-        "" if result.bytes_per_element is None else f"{result.bytes_per_element:.3f}",
-        "" if result.relative_error is None else f"{result.relative_error:.1e}",
-    ]
+    name = f"  {result.case.operation}" if result.peer is None else f"    {result.peer}"
+    speed, ratio, size, error = result.format_cells()
+    return [name, speed, ratio, f"{ratios[0]:.2f}..{ratios[-1]:.2f}", size, error]
 
 
 def marks(result: Measurement) -> list[str]:
