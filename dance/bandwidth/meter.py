@@ -12,9 +12,10 @@ from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple, Protocol
 
 from dance.bandwidth.migration import convert_attributes
-from dance.bandwidth.units import mbps_of, seconds_per_byte
+from dance.bandwidth.units import format_mbps, mbps_of, seconds_per_byte
 from dance.base.moved import offer_moved_classes
 from dance.base.tcp.meter import PathEstimate
+from dance.base.write_text import format_seconds
 from dance.codecs._native import Meter
 
 _WINDOW = 24  # deliveries in a fit: more would add little accuracy, and follow drift more slowly
@@ -148,6 +149,15 @@ class LinkMeter:
         self._window = window
         self._waiting: deque[tuple[int, float]] = deque(maxlen=backlog)
         self._core = Meter(window)
+
+    def __repr__(self) -> str:
+        return f"LinkMeter({self})"
+
+    def __str__(self) -> str:
+        if self.rate_mbps is None:
+            return "nothing measured yet"
+        rate = f"{'at least ' if self.is_lower_bound else ''}{format_mbps(self.rate_mbps)}"
+        return f"{rate}, latency {format_seconds(self.latency_s)}; deliveries: {self.num_observations}"
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_waiting": self._waiting.copy(), "_core": self._core.state_dict()}

@@ -85,3 +85,8 @@ def parse_seconds(text: str) -> float | None:
     if match is None or match["unit"] not in _UNITS_S:
         return None
     return float(match["number"]) * _UNITS_S[match["unit"]]
+
+
+def format_mbps(rate_mbps: float) -> str:
+    """Returns a rate with three digits and without an exponent, such as "0.512 Mbit/s" or "12300 Mbit/s"."""
+    return f"{float(f'{rate_mbps:.3g}'):.12g} Mbit/s"

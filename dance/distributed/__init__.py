@@ -71,7 +71,7 @@ with needed_by(__name__):
     )
     from dance.distributed.gathers import all_gather, all_gather_into_tensor, broadcast
     from dance.distributed.pairwise import all_to_all_single, neighbor_exchange
-    from dance.distributed.stats import links, policy, probe, stats
+    from dance.distributed.stats import links, policy, probe, report, stats
     from dance.distributed.work import Work
 
 # The names in torch 2.13, which has the older ones too.
@@ -94,6 +94,7 @@ __all__ = [
     "probe",
     "reduce_scatter_single",
     "reduce_scatter_tensor",
+    "report",
     "stats",
 ]
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 
+from dance.base.write_text import format_bytes, format_seconds
 from dance.distributed.bypass import bypass
 from dance.distributed.connections import link_stats
 from dance.distributed.execution import submit
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     from dance.bandwidth import LinkMeter
     from dance.policy import Policy
 
+_REPORTED_DECISIONS = 5  # of each policy
 _PROBES = 3  # of each size
 _PROBE_NUMELS = (1 << 14, 1 << 18)  # 64 KiB and 1 MiB: two sizes separate latency from rate
 
@@ -35,6 +38,56 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
     torch_group, state = get_group_and_state(process_group(group))
     state.side_stream.collect()  # adds the calls that a GPU has done meanwhile
     return state.totals.read() | link_stats(torch_group)
+
+
+def report(group: GroupLike = None) -> str:
+    """Returns a text of what the collectives of this rank have measured, chosen and saved in ``group``.
+
+    It sends nothing, so one rank may call it alone. `stats`, `links` and a policy's ``log`` have the numbers.
+
+    Example:
+        >>> text = dd.report()
+    """
+    from dance.distributed.meters import read_meters
+
+    torch_group, state = get_group_and_state(process_group(group))
+    totals = stats(group)
+    policies = [agreement.policy for agreement in state.agreements.values()]
+    rates = [f"from rank {sender}: {meter}" for sender, meter in read_meters(torch_group).items()]
+    choices = [f"{codec}: {count} calls" for codec, count in totals["by_codec"].items()]
+    choices += [
+        f"none, because of {reason!r}: {count} calls" for reason, count in totals["by_reason"].items()
+    ]
+    sections = {
+        "Measured": rates or ["nothing: only compressed calls over gloo and probe() show their deliveries"],
+        "Chosen": [*choices, *(line for each in policies for line in _describe_decisions(each))],
+        "Saved": [_describe_saving(totals)],
+    }
+    duration = format_seconds(totals["seconds"])
+    lines = [f"Rank {state.rank} of {state.world} has made {totals['calls']} calls in {duration}."]
+    for title, section in sections.items():
+        lines += [f"{title}:", *(f"  {line}" for line in section or ["nothing"])]
+    return "\n".join(lines)
+
+
+def _describe_decisions(chooser: Policy) -> list[str]:
+    """Returns a line for each of the latest changes of a codec."""
+    lines = []
+    for decision in chooser.log[-_REPORTED_DECISIONS:]:
+        subject = f"{decision.kind} of {decision.target!r}" if decision.target else decision.kind
+        lines.append(
+            f"{type(chooser).__name__}, from its call {decision.round}: {decision.codec} for {subject}"
+        )
+    return lines
+
+
+def _describe_saving(totals: Mapping[str, Any]) -> str:
+    sent_nbytes, raw_nbytes = totals["bytes_sent"], totals["raw_bytes"]
+    if not raw_nbytes:
+        return "nothing was sent"
+    sizes = f"sent {format_bytes(sent_nbytes)} in place of {format_bytes(raw_nbytes)}"
+    coding = format_seconds(totals["encode_s"] + totals["decode_s"])
+    return f"{1.0 - sent_nbytes / raw_nbytes:.1%}: {sizes}, for {coding} of encoding and decoding"
 
 
 def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:

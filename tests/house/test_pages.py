@@ -89,7 +89,19 @@ def test_gossip_sends_few_bytes(tmp_path):
 @pytest.mark.processes
 def test_each_rank_prints_the_link_from_the_other(tmp_path):
     for rank, (printed, _) in enumerate(run(tmp_path, block("docs/bandwidth.md", "dd.probe()"))):
-        assert re.fullmatch(rf"from rank {1 - rank}: \d+ Mbit/s, [\d.]+ ms\n", printed)
+        link = rf"from rank {1 - rank}: (at least )?[\d.]+ Mbit/s, latency [\d.]+ ms; deliveries: 6\n"
+        assert re.match(rf"{link}Rank {rank} of 2 has made 6 calls .*\nMeasured:\n  {link}", printed)
+
+
+@pytest.mark.processes
+def test_the_rule_and_the_codec_of_the_manual_run(tmp_path):
+    codes = block("docs/bandwidth.md", "class Rule"), block("docs/codecs.md", "class Uniform")
+    (printed, _), _ = run(tmp_path, *codes, block("docs/kernels.md", "dance.bench.run"))
+    assert "Rule, from its call 1: bf16 for all_reduce of 'w'" in printed
+    assert re.search(r"Rule, from its call 3: (int8|sign)", printed)
+    errors = re.findall(r"^(?:Uniform|int8)\S* +encode +64Ki .* (\S+)$", printed, re.MULTILINE)
+    fine, coarse, _ = map(float, errors)
+    assert coarse / fine == pytest.approx(127 / 7, rel=0.1)
 
 
 @pytest.mark.parametrize(

@@ -83,6 +83,8 @@ def _follow_the_slower_rank(rank: int) -> dict[str, Any]:
         "own_mbps": dd.links(group)[1 - rank].rate_mbps,
         "seen": [(send.kind, send.round, send.rate_mbps) for send in rule.sends],
         "readings": rule.readings,
+        "report": dd.report(group),
+        "stats": dd.stats(group),
     }
 
 
@@ -176,6 +178,29 @@ def test_ranks_whose_meters_differ_see_the_same_steps_and_link() -> None:
     assert [(kind, step) for kind, step, _ in fast["seen"]] == [("all_reduce", n) for n in range(1, 47)]
     assert [fast["used"][step] for step in (0, 5, -1)] == ["sign", "int8", "sign"]
     assert fast["readings"][-1].rate_mbps == pytest.approx(0.008)
+
+
+@pytest.mark.processes
+def test_the_report_says_what_was_measured_chosen_and_saved() -> None:
+    _, slow = _results("_follow_the_slower_rank")
+    text, used, stats = slow["report"], slow["used"], slow["stats"]
+    assert text.startswith("Rank 1 of 2 has made 46 calls in ")
+    assert "Measured:\n  from rank 0: " in text
+    assert f"{slow['own_mbps']:.3g} Mbit/s" in text
+    assert f"  sign:block=256: {used.count('sign')} calls\n" in text
+    last_change = len(used) - used[::-1].index("int8") + 1
+    assert f"  ByRate, from its call {last_change}: sign:block=256 for all_reduce\nSaved:" in text
+    raw_nbytes = 46 * 4 * NUMEL
+    assert f"  {1 - stats['bytes_sent'] / raw_nbytes:.1%}: sent " in text
+    assert f" in place of {raw_nbytes / 1e6:.2f} MB" in text
+
+
+def test_a_meter_prints_its_estimate() -> None:
+    meter = dance.bandwidth.LinkMeter()
+    assert repr(meter) == "LinkMeter(nothing measured yet)"
+    for num_bytes in [200_000_000, 1_000_000_000] * 10:
+        meter.observe(num_bytes, seconds=0.02 + 8e-6 * num_bytes / 7300)
+    assert repr({0: meter}) == "{0: LinkMeter(7300 Mbit/s, latency 20 ms; deliveries: 20)}"
 
 
 @pytest.mark.processes
