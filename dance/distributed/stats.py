@@ -54,10 +54,9 @@ def report(group: GroupLike = None) -> str:
     totals = stats(group)
     policies = [agreement.policy for agreement in state.agreements.values()]
     rates = [f"from rank {sender}: {meter}" for sender, meter in read_meters(torch_group).items()]
-    choices = [f"{codec}: {count} calls" for codec, count in totals["by_codec"].items()]
-    choices += [
-        f"none, because of {reason!r}: {count} calls" for reason, count in totals["by_reason"].items()
-    ]
+    reasons = ", ".join(f"{reason}: {count}" for reason, count in totals["by_reason"].items())
+    notes = {"none": f" ({reasons})"} if reasons else {}
+    choices = [f"{codec}: {count} calls{notes.get(codec, '')}" for codec, count in totals["by_codec"].items()]
     sections = {
         "Measured": rates or ["nothing: only compressed calls over gloo and probe() show their deliveries"],
         "Chosen": [*choices, *(line for each in policies for line in _describe_decisions(each))],

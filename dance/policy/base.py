@@ -364,6 +364,11 @@ def ask(policy: Policy, send: Send) -> Codec:
     """Returns the codec that ``policy`` chooses for ``send``; counts the round, and logs a change."""
     codec = policy.choose(send)
     if not isinstance(codec, Codec):
+        if codec == "auto":
+            raise ValueError(
+                f"{type(policy).__name__}.choose returned 'auto', which is no codec; derive from "
+                "dance.policy.Auto, and return super().choose(send)"
+            )
         with add_error_context(f"{type(policy).__name__}.choose returned {reprlib.repr(codec)}: "):
             codec = to_codec(codec)
     policy = policy._get_inner(send)

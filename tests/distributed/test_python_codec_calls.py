@@ -98,9 +98,9 @@ def nan_is_reported_at_all_ranks(rank, world, device, group):
 
 
 def training_follows_float32(rank, world, device, group):
-    def train(method, codec):
+    def train(method, codec, device):
         torch.manual_seed(0)
-        model = net = torch.nn.Linear(160, 160).to(device)
+        model = net = torch.nn.Linear(160, 160, bias=False).to(device)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         if method == "ddp":
             net = DistributedDataParallel(model, process_group=group)
@@ -119,10 +119,56 @@ def training_follows_float32(rank, world, device, group):
         return (model.weight.detach() - start).cpu()
 
     for method in ("ddp", "local", "gossip"):
-        exact, ours = train(method, "none"), train(method, "Halves")
+        exact, ours = train(method, "none", "cpu"), train(method, "Halves", device)
         # Four roundings to 11 bits, which the steps do not amplify; gossip first rounds the weights.
         scale = exact.norm() + (8.0 if method == "gossip" else 0.0)
         assert 0.0 < (ours - exact).norm() < 4 * 2.0**-11 * scale, method
+
+
+def large_calls_and_rules(rank, world):
+    """A tensor of several chunks, options that change in every call, and a candidate of `Auto`."""
+
+    class Shrinking(dance.policy.Policy):
+        def choose(self, send):
+            return Top(1 / (1 + send.round))
+
+    x = torch.full((world * 600_000,), rank + 1.0)
+    dd.all_reduce(x, codec=Halves())
+    assert (x == world * (world + 1) / 2).all()
+    rule, auto = Shrinking(), dance.policy.Auto([Halves(), "int8"], max_error=0.001)
+    for step in range(1, 5):
+        x = draw(0)
+        dd.broadcast(x, 0, codec=rule)
+        assert x.count_nonzero() == NUMEL / (1 + step)
+        dd.all_reduce(x, codec=auto)
+    for policy in (rule, auto):
+        policy.load_state_dict(policy.state_dict())
+    assert [each.codec for each in auto.log] == ["Halves"]
+
+
+def resumed_training_is_exact(rank, world):
+    """Gossip and local SGD, with the step size and the feedback that dance derives."""
+    for make in (
+        lambda model: dance.ChocoGossip(model, dance.topology.ring(world), Top(0.1)),
+        lambda model: LocalSGD(model, every=1, codec=Top(0.1)),
+    ):
+        weights = []
+        for stop in (None, 1):
+            torch.manual_seed(0)
+            model = torch.nn.Linear(160, 160)
+            method = make(model)
+            for step in range(4):
+                with torch.no_grad():
+                    model.weight += 0.01 * draw(world * step + rank, 160 * 160).view(160, 160)
+                method.step()
+                if step == stop:
+                    model_state, state = copy.deepcopy((model.state_dict(), method.state_dict()))
+                    model = torch.nn.Linear(160, 160)
+                    method = make(model)
+                    model.load_state_dict(model_state)
+                    method.load_state_dict(state)
+            weights.append(model.weight.detach())
+        assert torch.equal(*weights)
 
 
 def nccl_names_the_remedy(rank, world):
@@ -132,7 +178,10 @@ def nccl_names_the_remedy(rank, world):
 
 def run_cases(rank, world, transport):
     device, group = "cpu", dist.new_group()
-    if transport != "gloo":
+    if transport == "gloo":
+        large_calls_and_rules(rank, world)
+        resumed_training_is_exact(rank, world)
+    else:
         simulated_gpu.start(simulated_gpu.build())
         device = "cuda"
     if transport == "gloo beside NCCL":

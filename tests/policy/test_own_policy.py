@@ -253,6 +253,8 @@ def test_mistakes_name_their_remedy() -> None:
     send = Send(kind="image", round=1, numel=100)
     with pytest.raises(ValueError, match=r"Silent\.choose returned None: codec: expected a text"):
         ask(Silent(), send)
+    with pytest.raises(ValueError, match=r"derive from dance\.policy\.Auto"):
+        ask(type("Lazy", (Policy,), {"choose": lambda self, send: "auto"})(), send)
     with pytest.raises(NotImplementedError, match=r"implement choose\(self, send\)"):
         ask(Policy(), send)
     with pytest.raises(ValueError, match=r"define choose in a subclass of dance\.policy\.Policy"):
