@@ -69,7 +69,7 @@ class ErrorFeedback(HasRankState):
 
     def __init__(
         self,
-        codec_or_text: Like | Any = "auto",
+        codec_or_text: Any = "auto",
         *,
         momentum: float = 0.0,
         masking: bool = True,
@@ -79,16 +79,13 @@ class ErrorFeedback(HasRankState):
         undo: bool = True,
     ) -> None:
         is_chosen = codec_or_text == "auto" or hasattr(codec_or_text, "choose")
-        self.codec: Any = codec_or_text if is_chosen else codec(codec_or_text)
+        self.codec: Any = codec_or_text
         if is_chosen and (momentum or warmup):
             raise ValueError(
                 f"ErrorFeedback: momentum and warmup need a sparse codec such as dgc, got {codec_or_text!r}"
             )
-        if not is_chosen and not self.codec.bounded:
-            raise ValueError(
-                f"ErrorFeedback: the residuals of {self.codec} have no bound; choose a codec with a "
-                "contraction such as int8, sign or topk, or more levels or smaller blocks"
-            )
+        if not is_chosen:
+            self.codec = _parse_bounded(codec_or_text)
         check_momentum(self.codec, momentum)
         self._dtype: int = dtype_number("ErrorFeedback", residual_dtype)
         if momentum and self.residual_dtype != "float32":
@@ -414,6 +411,16 @@ class ErrorFeedback(HasRankState):
     def _get_slots(self, name: str) -> dict[str | None, Array]:
         """Returns the residuals by key if ``name`` is "residual", else the velocities."""
         return self._residuals if name == "residual" else self._velocities
+
+
+def _parse_bounded(codec_or_text: Like) -> Codec:
+    parsed = codec(codec_or_text)
+    if not parsed.bounded:
+        raise ValueError(
+            f"ErrorFeedback: the residuals of {parsed} have no bound; choose a codec with a "
+            "contraction such as int8, sign or topk, or more levels or smaller blocks"
+        )
+    return parsed
 
 
 def _derive_step_seed(key: str, step: int) -> int:

@@ -111,7 +111,7 @@ def _choose_codec(
     send = _describe_send(bundle, request, state, num_shares)
     if id(policy) not in state.agreements:  # a user's policy need not be hashable
         state.agreements[id(policy)] = Agreement(policy, send)
-    choice = state.agreements[id(policy)].choose(send)
+    choice: Choice = state.agreements[id(policy)].choose(send)
     choice.path = state.path()
     request.check_codec(choice.codec)
     return choice
