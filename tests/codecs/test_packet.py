@@ -78,7 +78,7 @@ def test_parts_travel_apart(codec: str) -> None:
         ({"version": 0}, "version 0"),
         ({"version": 255}, "version 255"),
         ({"codec": 77}, "codec 77"),
-        ({"codec": 255}, "codec 255"),
+        ({"codec": 254}, "codec 254"),
         ({"dtype": 3}, "dtype 3"),
         ({"flags": 1}, "flags"),
         ({"flags": 128}, "flags"),

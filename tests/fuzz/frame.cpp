@@ -44,7 +44,8 @@ extern "C" int LLVMFuzzerTestOneInput(const uint8_t* data, std::size_t size) {
   } catch (const FrameError&) {
     return 0;
   }
-  if (header.numel > 1 << 16) return 0;
+  // The general kernels cannot decode these two.
+  if (header.codec.id == kLosslessId || header.codec.id == kPythonId || header.numel > 1 << 16) return 0;
   const Encoded received{header.codec, header.dtype, header.numel, header.seed, payload, {}};
   const Array out(header.dtype, header.numel);
   decode(decode_request(received, out, false, 1.0f));
