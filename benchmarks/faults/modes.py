@@ -71,7 +71,7 @@ def gan(
     told: called after each round for what else to say. settings: others of the run.
     """
     from dance.gan import RunConfig, run
-    from dance.gan.builtin.runner.replica import GanReplica
+    from dance.gan.builtin.session.reports import Reports
 
     os.environ |= {
         "RANK": str(node),
@@ -80,13 +80,15 @@ def gan(
         "MASTER_PORT": str(port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",  # node 0 shall not make one
     }
-    end_round = GanReplica.end_round
+    show_progress = Reports.show_progress
 
-    def end(replica: GanReplica) -> None:
-        end_round(replica)
-        say(replica.loop.rounds_done, replica.rendezvous.recovery.roster.nodes, told())
+    def show(reports: Reports, rounds_done: int) -> None:
+        show_progress(reports, rounds_done)
+        rendezvous = reports._session.rendezvous
+        assert rendezvous is not None
+        say(rounds_done, rendezvous.recovery.roster.nodes, told())
 
-    GanReplica.end_round = end  # type: ignore[method-assign]
+    Reports.show_progress = show  # type: ignore[method-assign, assignment]
     wanted = {"layout": "model-parallel", "evaluate_every": 0, "evaluate_images": 16, "checkpoint_every": 5}
     wanted |= {"d_nodes": len(nodes) - 1, "rounds": 10_000_000, "local_steps": every}
     run(RunConfig(**{**wanted, **settings}), progress=False)

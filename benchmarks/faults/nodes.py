@@ -55,7 +55,7 @@ class Run:
                 "torch._dynamo",
                 "dance.elastic",
                 "dance.gossip",
-                "dance.gan.builtin.runner.engine",
+                "dance.gan.builtin.launch.engine",
                 "benchmarks.faults.scripts",
                 *preloaded,
             ]

@@ -18,11 +18,13 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig
 from dance.gan.builtin.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.builtin.algorithms.base import build
-from dance.gan.builtin.algorithms.experts.summary import CLASS_SIZE, SIZE
+from dance.gan.builtin.algorithms.network import Network
 from dance.gan.builtin.algorithms.standalone import Standalone
 from dance.gan.builtin.config.image_blocks import image_block
-from dance.gan.builtin.nodes.network import Network
-from dance.gan.builtin.nodes.node import build_discriminator_net
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.models.build import build_discriminator_net
+from dance.gan.one_shot.experts.method import Experts
+from dance.gan.one_shot.experts.summary import CLASS_SIZE, SIZE
 
 PAGE = Path(__file__).parents[1] / "results" / "messages.md"
 N, B, ROUNDS, EPOCH = 8, 16, 20, 10
@@ -142,10 +144,15 @@ def table() -> list[str]:
     ]
     for name, config, formulas in rows():
         exchange = SimulatedExchange(config.num_nodes)
-        algorithm = build(config, exchange, parts)
-        for r in range(ROUNDS):
-            algorithm.round(r)
-        algorithm.collect(ROUNDS, "end")
+        if config.spec.is_one_shot:
+            experts = Experts(config, exchange, [NodeData(images=images) for images in parts])
+            experts.begin()
+            experts.train(ROUNDS)
+            experts.collect(ROUNDS)
+        else:
+            algorithm = build(config, exchange, parts)
+            for r in range(ROUNDS):
+                algorithm.round(r)
         counted = {kind: exchange.counts.of(kind=kind).sent_bytes for kind in exchange.counts.kinds}
         assert counted == {kind: value for kind, (_, value) in formulas.items()}, (name, counted)
         for kind, (text, value) in formulas.items():

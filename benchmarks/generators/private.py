@@ -26,9 +26,9 @@ from benchmarks.markdown import command_of, table, write_page
 from dance.data import ImageData, load
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig
-from dance.gan.builtin.algorithms.moments import Moments
-from dance.gan.builtin.algorithms.moments.terms import apply_implied_settings
-from dance.gan.builtin.nodes.node_data import divide_into_parts
+from dance.gan.builtin.data.node_data import divide_into_parts
+from dance.gan.one_shot.private.method import Moments
+from dance.gan.one_shot.private.terms import apply_implied_settings
 from dance.gan.scores.usefulness import membership
 
 RESULTS = Path(__file__).parents[1] / "results"
@@ -130,10 +130,10 @@ def measured(config: Config, data: ImageData, epsilon: float, seed: int) -> tupl
         data = part_of(data, 8 * config.images, seed)
     exchange = SimulatedExchange(9)
     nodes = Moments(run, exchange, divide_into_parts(run, data))
-    nodes.round(0)
+    nodes.begin()
     sent = sum(count.sent_bytes for (node, _), count in exchange.counts.items() if node)
-    found = membership(nodes.sample(5000), data)
-    return accuracy(nodes.module(), data, seed), sent / 8e3, math.nan if found is None else found
+    found = membership(nodes.generator.sample(5000), data)
+    return accuracy(nodes.generator.module(), data, seed), sent / 8e3, math.nan if found is None else found
 
 
 def main(config: Config) -> None:

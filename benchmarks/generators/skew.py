@@ -26,7 +26,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.builtin.algorithms.acgan import DataParallel
 from dance.gan.builtin.algorithms.acgan.adaptive import WINDOW, decides_after
-from dance.gan.builtin.nodes.node_data import divide_into_parts
+from dance.gan.builtin.data.node_data import divide_into_parts
 from dance.gan.skew import SIZE
 
 SEEDS = (0, 1)

@@ -21,7 +21,7 @@ from benchmarks.gpu_counts.count import Count
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.gan import AcganConfig, RunConfig, attach
 from dance.gan.builtin.algorithms.base import build
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
 
 RATIO = "PCIe bytes per network byte"
 WAITS = "host waits per step"

@@ -11,7 +11,7 @@ from torch import Tensor
 from benchmarks.paper.gans import Gan
 from benchmarks.paper.images import Images, load_dataset
 from benchmarks.paper.networks import make_dcgan
-from dance.gan.builtin.nodes.augment import augment_images
+from dance.gan.builtin.data.augment import augment_images
 
 BATCH = 8  # images of a site in a step
 _TEST_IMAGES = 2000

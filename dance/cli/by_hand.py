@@ -1,6 +1,6 @@
 """The commands `dance by-hand ...`: offline runs, whose nodes exchange files.
 
-`dance.gan.builtin.by_hand` does the work. It is imported after parsing, so that `--help` does not load torch.
+`dance.gan.by_hand` does the work. It is imported after parsing, so that `--help` does not load torch.
 """
 
 from __future__ import annotations

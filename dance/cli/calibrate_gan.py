@@ -192,8 +192,8 @@ def _time_round(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
     """
     import torch
 
-    from dance.gan.builtin.nodes.batches import Batches
-    from dance.gan.builtin.nodes.node import build_discriminator, build_generator
+    from dance.gan.builtin.data.batches import Batches
+    from dance.gan.builtin.steps.node import build_discriminator, build_generator
 
     with use_torch_threads(run.threads):
         images = torch.zeros((run.batch_size, *shape))

@@ -17,7 +17,7 @@ from dance.data.sets import cells, labs
 from dance.data.sets.sources import available, fetch
 
 if TYPE_CHECKING:
-    from dance.gan.builtin.algorithms.moments.account import Account
+    from dance.gan.one_shot.private.account import Account
 
 
 def _list_datasets(arguments: list[str]) -> int:
@@ -79,8 +79,8 @@ examples:
   dance data spent photos
   dance data spent photos --limit 3"""
     config = parse(SpentConfig, "dance data spent", description, arguments)
-    from dance.gan.builtin.algorithms.moments.account import Account, set_limit
-    from dance.gan.builtin.algorithms.moments.terms import checked_delta
+    from dance.gan.one_shot.private.account import Account, set_limit
+    from dance.gan.one_shot.private.terms import checked_delta
 
     delta = checked_delta(config.delta)
     path = os.path.expanduser(config.data)

@@ -74,7 +74,7 @@ def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judg
     """Trains on this machine or under torchrun, prints the results, and returns the exit code."""
     from dance.base.transcript import mute
     from dance.cli.run_summary import print_interruption, print_summary
-    from dance.gan.builtin.runner.engine import run
+    from dance.gan.builtin.launch.engine import run
 
     if not config.simulate:
         slurm.export_unless_sweep()
@@ -97,7 +97,7 @@ def _train_invited(file: Path, config: RunConfig, explicit_settings: Collection[
     """Connects the hub or site whose invitation is `file`, and trains there; returns the exit code."""
     if under_torchrun():
         raise ValueError("--invitation starts its own processes; run it without torchrun")
-    from dance.gan.builtin.runner.invited import make_job
+    from dance.gan.builtin.launch.invited import make_job
     from dance.sites import invitation, running
 
     running.before_torch()

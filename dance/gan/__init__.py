@@ -5,8 +5,9 @@
     clearing   `check` and `clear`: the tests of drawn samples before their publication
     attached   `attach`: AC-GAN and other methods in your own script
     builtin    `run` and `dance train`: an engine of its own, with further algorithms; it gets only repairs
+    one_shot   its methods that send a few messages once: experts, Gaussians, private sums, offline runs
 
-The last two do not load each other. All share `scores`, `common`, `noise` and `skew`.
+`attached` and `builtin` do not load each other. All share `scores`, `common`, `noise` and `skew`.
 `loading` opens the generator of a saved run, and `sampling` writes its images.
 `by_hand` and `models` have the public names for offline runs, and for your own networks in `run`.
 The *skew* says how much of the differences between the nodes' updates
@@ -34,9 +35,9 @@ if TYPE_CHECKING:
         GossipganConfig,
         MdganConfig,
     )
+    from dance.gan.builtin.launch.engine import run
     from dance.gan.builtin.output.judging import evaluate
-    from dance.gan.builtin.runner.engine import run
-    from dance.gan.builtin.runner.training import Result
+    from dance.gan.builtin.session.reports import Result
     from dance.gan.clearing.applying import clear
     from dance.gan.clearing.checking import check
     from dance.gan.clearing.config import CheckConfig
@@ -65,8 +66,8 @@ else:
                 "MdganConfig",
             ],
             "builtin.output.judging": ["evaluate"],
-            "builtin.runner.engine": ["run"],
-            "builtin.runner.training": ["Result"],
+            "builtin.launch.engine": ["run"],
+            "builtin.session.reports": ["Result"],
             "clearing.applying": ["clear"],
             "clearing.checking": ["check"],
             "clearing.config": ["CheckConfig"],

@@ -12,8 +12,8 @@ from dance.base.write_text import escape_invisible, make_stdout_lenient
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.named_settings import setting_types
-from dance.gan.builtin.runner.engine import train
-from dance.gan.builtin.runner.sharing import read_data_file, read_models_file
+from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.launch.sharing import read_data_file, read_models_file
 
 
 def main(arguments: list[str]) -> int:

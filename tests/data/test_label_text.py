@@ -14,7 +14,7 @@ from dance import cli
 from dance.data.common.label_text import keep_spellings
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator, run
-from dance.gan.builtin.nodes.node_data import run_data
+from dance.gan.builtin.data.node_data import run_data
 
 
 def write_table(folder, labels):

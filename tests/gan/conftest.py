@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dance.gan.builtin.algorithms.moments import noise
+from dance.gan.one_shot.private import noise
 
 
 @pytest.fixture(autouse=True)

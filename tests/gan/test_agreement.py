@@ -18,10 +18,10 @@ import dance
 from dance.data import ImageData
 from dance.errors import DanceError
 from dance.gan import AcganConfig, RunConfig
+from dance.gan.builtin.launch.rank import _all_gather
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.runner.agreement import agree_on_settings, check_data
-from dance.gan.builtin.runner.rank import _all_gather
-from dance.gan.builtin.runner.resuming import find_common_checkpoint
+from dance.gan.builtin.session.agreement import agree_on_settings, check_data
+from dance.gan.builtin.session.resuming import find_common_checkpoint
 from dance.local_sgd import LocalSGD
 
 pytestmark = pytest.mark.processes

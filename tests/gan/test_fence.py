@@ -16,7 +16,7 @@ pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 MAX_LINES = 72_000
 REPAIRS_ONLY = re.compile(
-    r"dance\.(gan\.builtin|attaching|ddp|elastic|fsdp|integrations|local_sgd|lowrank|pace|patches|race"
+    r"dance\.(gan\.builtin|gan\.one_shot|attaching|ddp|elastic|fsdp|integrations|local_sgd|lowrank|pace|patches|race"
     r"|gradients|synchronous)\b"
 )
 # Each module is recorded when it begins to run, because a forked rank ends without the handlers of atexit.

@@ -17,9 +17,9 @@ pytest.importorskip("asyncssh")
 from dance.base import site_names
 from dance.cli import main
 from dance.errors import DanceError
-from dance.gan.builtin.algorithms.moments.masks import Masks, sum_masked
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.runner.invited import SHARED, HubJob, SiteJob, make_job
+from dance.gan.builtin.launch.invited import SHARED, HubJob, SiteJob, make_job
+from dance.gan.one_shot.private.masks import Masks, sum_masked
 from dance.sites import invitation
 from dance.sites.plan import Plan
 

@@ -14,8 +14,9 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.builtin.algorithms.base import Algorithm, build
 from dance.gan.builtin.config.defaults import with_model_defaults
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.one_shot.experts.method import Experts
 
 CONVOLUTIONS = "convolutions, few photos"
 RUNS = {
@@ -50,11 +51,12 @@ _OWN = {
 CUSTOM = {f"custom networks, {name}": replace(SHORT[name], **_OWN) for name in ("hub", "experts")}
 ROUNDS = 4
 CLASSES = 4
+Nodes = Algorithm | Experts
 States = list[tuple[dict[str, Tensor], dict[str, Any]]]
 
 
 @plain_torch()
-def trained(name: str, device: str, states: States | None = None, rounds: int = ROUNDS) -> Algorithm:
+def trained(name: str, device: str, states: States | None = None, rounds: int = ROUNDS) -> Nodes:
     """Trains the run of that name for `rounds`, from the beginning or from the `states` of all its nodes."""
     config = replace((RUNS | PAINTERS | CUSTOM)[name], device=device, batch_size=5, num_classes=CLASSES)
     if config.algorithm == "ac-gan" and config.layout == "adaptive":  # switches within these rounds
@@ -68,26 +70,39 @@ def trained(name: str, device: str, states: States | None = None, rounds: int = 
         )
         for _ in range(1 if config.algorithm == "standalone" else config.d_nodes)
     ]
-    nodes = build(config, SimulatedExchange(config.num_nodes), parts)
+    is_one_shot = config.spec.is_one_shot
+    nodes = (Experts if is_one_shot else build)(config, SimulatedExchange(config.num_nodes), parts)
     for node, (tensors, meta) in enumerate(states or []):
         nodes.restore(node, {each: tensor.cpu() for each, tensor in tensors.items()}, meta)
     first = ROUNDS if states else 0
+    if is_one_shot:
+        if not states:
+            nodes.begin()
+        nodes.train(first + rounds)
+        nodes.collect(first + rounds)
+        nodes.finish()
+        return nodes
     if nodes.needs_sketches(first):
         nodes.share_sketches(nodes.network.d_ids)
     for round_index in range(first, first + rounds):
         nodes.round(round_index)
-    nodes.collect(first + rounds, "end")
-    nodes.finish(str)
     return nodes
 
 
-def states_of(nodes: Algorithm) -> States:
+def devices_of(nodes: Nodes) -> set[torch.device]:
+    """Returns the devices of all discriminators."""
+    if isinstance(nodes, Experts):
+        return {expert.d.device for expert in nodes.experts.values()}
+    return {discriminator.device for discriminator in nodes.discriminators.values()}
+
+
+def states_of(nodes: Nodes) -> States:
     """Returns the checkpoints of all nodes."""
-    return [nodes.state(node) for node in nodes.network.exchange.nodes]
+    return [nodes.state(node) for node in range(nodes.config.num_nodes)]
 
 
-def found(nodes: Algorithm) -> dict[str, Tensor]:
+def found(nodes: Nodes) -> dict[str, Tensor]:
     """Returns every tensor of every node's checkpoint, and images, all on the CPU."""
     states = enumerate(states_of(nodes))
     tensors = {f"{node}.{name}": each.cpu() for node, (own, _) in states for name, each in own.items()}
-    return {**tensors, "images": nodes.sample(20)}
+    return {**tensors, "images": nodes.generator.sample(20)}

@@ -34,9 +34,10 @@ from dance.distributed.members import Members
 from dance.distributed.recovery import Recovery
 from dance.gan import AcganConfig, RunConfig, load_generator
 from dance.gan.builtin.config.specs import SPECS
-from dance.gan.builtin.runner.engine import train
+from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.launch.resolving import resolve
 from dance.gan.builtin.runner.replica import GanReplica
-from dance.gan.builtin.runner.resolving import resolve
+from dance.gan.one_shot.runs import OneShotRun
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto
 
@@ -169,16 +170,25 @@ def images(tmp_path: Path, one_thread: None) -> None:
 
 
 def _gan(algorithm: str, folder: Path, node: int, before_round: Callable[..., None]) -> None:
-    begin_round = GanReplica.begin_round
+    begin_round, advance = GanReplica.begin_round, OneShotRun._advance
+
+    def disturb(done: int, recovery: Recovery, discriminator: Callable[[], Any]) -> None:
+        before_round(done, recovery)
+        if node == 1 and done == SPOILT and not (folder / "spoilt").exists():
+            (folder / "spoilt").touch()
+            discriminator().net.theta.fill_(torch.nan)
 
     def begin(replica: GanReplica) -> None:
-        before_round(replica.loop.rounds_done, replica.rendezvous.recovery)
-        if node == 1 and replica.loop.rounds_done == SPOILT and not (folder / "spoilt").exists():
-            (folder / "spoilt").touch()
-            replica.loop.algorithm.discriminators[node].net.theta.fill_(torch.nan)
+        loop = replica.loop
+        disturb(loop.rounds_done, replica.rendezvous.recovery, lambda: loop.algorithm.discriminators[node])
         begin_round(replica)
 
+    def begin_alone(run: Any) -> None:
+        disturb(run.rounds_done, run.attendance.rendezvous.recovery, lambda: run.method.experts[node].d)
+        advance(run)
+
     GanReplica.begin_round = begin  # type: ignore[method-assign]
+    OneShotRun._advance = begin_alone  # type: ignore[method-assign]
     train(_config(algorithm, folder / f"run-{node}"))
 
 

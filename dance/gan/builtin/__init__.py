@@ -1,11 +1,12 @@
 """`dance train` and `dance.gan.run`: complete programs that train the built-in networks and algorithms.
 
-    config                    the settings, and a record for each algorithm and model
-    models, nodes             networks, and the nodes that train them
-    algorithms                a file or a package for each algorithm
-    runner                    launch, the loop, stop, resume and recovery
-    output, compare           output and evaluation
-    by_hand                   runs that exchange files instead of messages
+    config              the settings, and a record for each algorithm and model
+    models, data        networks, and the nodes' images
+    steps               the training steps of one generator and one discriminator
+    output, compare     the run's folder, its generator, and comparisons of runs
+    session             meeting, saving, evaluating, stopping and resuming
+    algorithms, runner  the adversarial algorithms, and their round loop; nothing else needs these two
+    launch              `run`: it starts `runner`, or a method of `dance.gan.one_shot`
 
 G is a generator and D a discriminator. ``theta`` is the flat vector of a network's weights, and ``w`` that of
 a generator.

@@ -21,7 +21,7 @@ from dance.gan import attach
 from dance.gan.attached.coding import torch_columns
 from dance.gan.attached.coding.columns import Leaf, encode_all
 from dance.gan.attached.coding.headers import allocate
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.runner.regrouping import copy_state, rebuild_algorithm
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode

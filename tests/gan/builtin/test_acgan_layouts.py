@@ -18,11 +18,12 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.acgan import Adaptive, DataParallel, ModelParallel, acgan
 from dance.gan.builtin.algorithms.acgan.adaptive import decides_after
 from dance.gan.builtin.algorithms.acgan.average import FeedbackAverage
+from dance.gan.builtin.algorithms.network import Network
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
-from dance.gan.builtin.nodes.network import Network
-from dance.gan.builtin.nodes.node import build_discriminator_net, build_generator
-from dance.gan.builtin.nodes.optimizers import Adam, BlockAdam, compute_lr_scale
+from dance.gan.builtin.models.build import build_discriminator_net
+from dance.gan.builtin.steps.node import build_generator
+from dance.gan.builtin.steps.optimizers import Adam, BlockAdam, compute_lr_scale
 from dance.gan.skew import SIZE
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]

@@ -15,10 +15,10 @@ from torch import Tensor
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.acgan import ModelParallel, acgan
 from dance.gan.builtin.algorithms.acgan.low_rank import LowRankAverage
+from dance.gan.builtin.algorithms.network import Network
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
-from dance.gan.builtin.nodes.network import Network
-from dance.gan.builtin.nodes.node import build_discriminator_net
+from dance.gan.builtin.models.build import build_discriminator_net
 
 pytestmark = pytest.mark.medium
 

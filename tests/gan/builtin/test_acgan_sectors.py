@@ -24,7 +24,7 @@ def test_each_half_of_the_noise_learns_the_images_of_one_node(sign):
     nodes = ModelParallel(config, SimulatedExchange(3), images)
     for round_index in range(200):
         nodes.round(round_index)
-    dark, bright = nodes.module(raw=True)(sign * torch.tensor([[-1.0], [1.0]]))
+    dark, bright = nodes.generator.module(raw=True)(sign * torch.tensor([[-1.0], [1.0]]))
     assert dark.mean() < -0.3 < 0.3 < bright.mean()  # each is nearer to its node's images than to the blur
 
 

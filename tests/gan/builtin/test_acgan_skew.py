@@ -10,8 +10,8 @@ from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.acgan.average import FeedbackAverage
+from dance.gan.builtin.algorithms.network import Network
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.nodes.network import Network
 from dance.gan.skew import SIZE, Sketcher, skew
 
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ from dance.base import files
 from dance.base.store import CheckpointStore
 from dance.errors import DanceError
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.runner.resuming import find_common_checkpoint
+from dance.gan.builtin.session.resuming import find_common_checkpoint
 
 
 def state(seed: int = 0) -> dict[str, torch.Tensor]:

@@ -15,10 +15,10 @@ from dance.cli import main
 from dance.data import ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
-from dance.gan.builtin.nodes.node import GNode
+from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.output import collapse
+from dance.gan.builtin.output.finished import Finished
 from dance.gan.builtin.output.report import read_metrics
-from dance.gan.builtin.runner.engine import train
 from dance.gan.scores import evaluator
 from dance.gan.scores.classifier import FeatureNetwork
 from dance.gan.scores.evaluator import NOT_MEASURED, Evaluator
@@ -55,14 +55,14 @@ def test_the_rules(lines: list[dict[str, Any]], real: float | None, words: str |
 def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.builtin.runner.engine.export_run", lambda *_: None)  # which takes seconds
+    monkeypatch.setattr("dance.gan.builtin.launch.engine.export_run", lambda *_: None)  # which takes seconds
     real = load("digits").images
 
-    def sample(node: GNode, num_images: int, *, raw: bool = False) -> torch.Tensor:
+    def sample(generator: Finished, num_images: int, *, raw: bool = False) -> torch.Tensor:
         """Real digits, and from round 3 on only the first. When real training collapses is up to rounding."""
-        return real[torch.arange(num_images) * (node.ema.rounds < 3)]
+        return real[torch.arange(num_images) * (generator.tensors["ema.rounds"] < 3)]
 
-    monkeypatch.setattr(GNode, "sample", sample)
+    monkeypatch.setattr(Finished, "sample", sample)
     config = RunConfig(algorithm="standalone", rounds=2, ema=0, evaluate_images=200, out=str(tmp_path))
     assert "collapsed" not in train(config).summary
     good = load_generator(tmp_path).sample(10)

@@ -15,8 +15,8 @@ from PIL import Image
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
 from dance import data
-from dance.gan.builtin.nodes.node_data import RunData
-from dance.gan.builtin.runner.sharing import read_data_file, write_data_file
+from dance.gan.builtin.data.node_data import RunData
+from dance.gan.builtin.launch.sharing import read_data_file, write_data_file
 
 COLOUR = np.random.default_rng(0).integers(0, 256, (8, 12, 10, 3), dtype=np.uint8)
 IMAGES = torch.from_numpy(COLOUR).permute(0, 3, 1, 2)

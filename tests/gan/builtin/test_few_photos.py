@@ -17,10 +17,10 @@ from dance.data.common.picture import Fit, fit_image
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.builtin.algorithms.base import build
+from dance.gan.builtin.data.augment import augment_images, mirror_images
+from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.nodes.augment import augment_images, mirror_images
-from dance.gan.builtin.nodes.batches import Batches
-from dance.gan.builtin.nodes.node import DNode, build_discriminator_optimizer
+from dance.gan.builtin.steps.node import DNode, build_discriminator_optimizer
 
 Image = pytest.importorskip("PIL.Image")
 pytestmark = pytest.mark.usefixtures("one_thread")

@@ -11,10 +11,11 @@ from torch import nn
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.base import build
-from dance.gan.builtin.algorithms.experts.hub import Mixture
 from dance.gan.builtin.config import ALGORITHMS
 from dance.gan.builtin.models.from_noise import Choice
-from dance.gan.builtin.nodes.node import build_generator
+from dance.gan.builtin.models.mixture import Mixture
+from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.steps.node import build_generator
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 
@@ -27,7 +28,7 @@ def test_a_module_keeps_the_averaged_or_the_raw_generator(algorithm: str) -> Non
     nodes = build(config, SimulatedExchange(config.num_nodes), parts(config))
     for r in range(5):
         nodes.round(r)
-    averaged, raw = nodes.module(), nodes.module(raw=True)
+    averaged, raw = nodes.generator.module(), nodes.generator.module(raw=True)
     noise = torch.randn(7, averaged.noise_size, generator=torch.Generator().manual_seed(0))
     before = averaged(noise)
     assert before.shape == (7, *SHAPE)
@@ -41,7 +42,7 @@ def test_a_module_keeps_the_averaged_or_the_raw_generator(algorithm: str) -> Non
 
 def test_a_column_of_noise_chooses_the_class() -> None:
     config = replace(BASE, conditional=True, num_classes=3, label_shares=(1.0, 0.0, 3.0))
-    module = build_generator(config, SHAPE, 0).module()
+    module = Finished(config, SHAPE, build_generator(config, SHAPE, 0).state_dict()).module()
     assert module.noise_size == config.latent + 1
     noise = torch.randn(50, module.noise_size, generator=torch.Generator().manual_seed(0))
     labels = torch.where(noise[:, -1] < torch.special.ndtri(torch.tensor(0.25)), 0, 2)

@@ -18,12 +18,12 @@ from dance.gan.builtin.algorithms.acgan import ModelParallel
 from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.algorithms.flgan import Flgan
 from dance.gan.builtin.algorithms.mdgan import Mdgan, swap_pairs
+from dance.gan.builtin.algorithms.network import Network
 from dance.gan.builtin.algorithms.standalone import Standalone
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
-from dance.gan.builtin.nodes.network import Network
-from dance.gan.builtin.nodes.node import build_generator
-from dance.gan.builtin.nodes.optimizers import BlockAdam
+from dance.gan.builtin.steps.node import build_generator
+from dance.gan.builtin.steps.optimizers import BlockAdam
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, d_nodes=2, r1=0.5, r1_every=2)
@@ -47,7 +47,7 @@ def test_one_d_node_without_compression_is_standalone_bit_for_bit(optimizer: str
     assert isinstance(nodes, ModelParallel)
     assert torch.equal(nodes.discriminators[1].net.theta, alone.discriminators[0].net.theta)
     assert torch.equal(nodes.generators[0].net.theta, alone.generators[0].net.theta)
-    assert torch.equal(nodes.sample(7), alone.sample(7))
+    assert torch.equal(nodes.generator.sample(7), alone.generator.sample(7))
     assert nodes.losses(1) == alone.losses(0)
 
 

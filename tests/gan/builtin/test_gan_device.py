@@ -16,16 +16,16 @@ pytest.importorskip("torch")
 import simulated_gpu
 import tiny_resnet
 import torch
-from short_training import CONVOLUTIONS, CUSTOM, PAINTERS, RUNS, found, states_of, trained
+from short_training import CONVOLUTIONS, CUSTOM, PAINTERS, RUNS, devices_of, found, states_of, trained
 from torch._subclasses import FakeTensorMode
 
 from dance.gan import RunConfig
 from dance.gan.builtin.config.process import node_device
 from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.data.augment import augment_images
+from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.models.build import discriminator, generator
-from dance.gan.builtin.nodes.augment import augment_images
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.runner.engine import train
 
 pytestmark = pytest.mark.processes
 
@@ -36,7 +36,7 @@ WHOLE = "a run with files and evaluations"
 def differences(name: str) -> list[str]:
     """What differs between the devices after some rounds, and after more from the other's checkpoint."""
     on_cpu, on_gpu = trained(name, "cpu"), trained(name, GPU)
-    assert {d.net.theta.device for d in on_gpu.discriminators.values()} == {torch.device(GPU)}
+    assert devices_of(on_gpu) == {torch.device(GPU)}
     before, expected = found(on_cpu), found(trained(name, "cpu", states_of(on_cpu)))
     after = {
         "trained on a GPU": (before, found(on_gpu)),
@@ -61,9 +61,13 @@ def painted(name: str) -> list[str]:
         tiny_resnet.write(Path(folder), width=64)
         patch.setenv("DANCE_PRETRAINED", folder)
         on_gpu = trained(name, GPU, states_of(trained(name, "cpu")))
-        assert {d.net.theta.device for d in on_gpu.discriminators.values()} == {torch.device(GPU)}
+        assert devices_of(on_gpu) == {torch.device(GPU)}
         on_cpu = trained(name, "cpu", states_of(on_gpu), rounds=0)
-        return [] if torch.allclose(on_gpu.sample(8), on_cpu.sample(8), atol=1e-3) else ["images"]
+        return (
+            []
+            if torch.allclose(on_gpu.generator.sample(8), on_cpu.generator.sample(8), atol=1e-3)
+            else ["images"]
+        )
 
 
 def repeated(name: str) -> list[str]:

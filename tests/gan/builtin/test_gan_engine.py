@@ -23,9 +23,9 @@ from dance.base.launch import launch
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig, run
 from dance.gan.builtin.algorithms.acgan.recipes import Recipe, RecipeTable
+from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.report import RunWriter
-from dance.gan.builtin.runner.engine import train
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 TINY = RunConfig(

@@ -11,7 +11,7 @@ from torch.nn.functional import softplus
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.acgan import ModelParallel
-from dance.gan.builtin.nodes.node import build_discriminator, build_generator
+from dance.gan.builtin.steps.node import build_discriminator, build_generator
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, codec="none", g_optimizer="sgd", beta1=0.0)

@@ -19,7 +19,7 @@ from dance.gan.builtin.algorithms.acgan.forecast import Forecast, RoundTraffic
 from dance.gan.builtin.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 TINY = replace(BASE, d_nodes=2, codec="auto", simulate=True)

@@ -17,11 +17,11 @@ from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
 from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.data.batches import Batches
+from dance.gan.builtin.data.labels import cycle_labels, draw_labels
+from dance.gan.builtin.data.node_data import NodeData, adopt_num_classes, divide_into_parts, run_data
 from dance.gan.builtin.models.losses import r1_penalty
-from dance.gan.builtin.nodes.batches import Batches
-from dance.gan.builtin.nodes.labels import cycle_labels, draw_labels
-from dance.gan.builtin.nodes.node import build_discriminator, build_generator
-from dance.gan.builtin.nodes.node_data import NodeData, adopt_num_classes, divide_into_parts, run_data
+from dance.gan.builtin.steps.node import build_discriminator, build_generator
 
 CONFIG = RunConfig(
     layout="model-parallel",
@@ -167,7 +167,7 @@ def test_every_algorithm_gives_the_same_labels_to_both_sides(
     known = [(made[image], label) for image, label in told if image in made]
     assert len(known) >= 2 * 2 * config.batch_size / 2
     assert all(here == there for here, there in known)
-    assert algorithm.sample(5).shape == (5, 1, 3, 3)
+    assert algorithm.generator.sample(5).shape == (5, 1, 3, 3)
 
 
 def test_data_without_labels_is_refused() -> None:

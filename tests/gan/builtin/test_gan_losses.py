@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.builtin.config import Loss, RunConfig
+from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.models.losses import LOSSES, gradient_penalty, loss_named, r1_penalty
-from dance.gan.builtin.nodes.batches import Batches
-from dance.gan.builtin.nodes.node import build_discriminator
+from dance.gan.builtin.steps.node import build_discriminator
 
 # Those of one discriminator; test_two_discriminators.py has the other.
 ALONE = [name for name, loss in LOSSES.items() if loss.discriminators == 1]

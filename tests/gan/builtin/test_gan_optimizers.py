@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from dance.gan.builtin.nodes.optimizers import Adam, BlockAdam, Ema, Rates, Sgd
+from dance.gan.builtin.steps.optimizers import Adam, BlockAdam, Ema, Rates, Sgd
 
 RATES = Rates(learning_rate=0.01, beta1=0.5, beta2=0.9)
 SIZES = [4, 1, 6]
@@ -98,7 +98,7 @@ def test_sgd_is_torchs() -> None:
 
 @pytest.mark.parametrize("kind", ["block-adam", "adam", "sgd"])
 def test_a_restored_optimizer_goes_on_with_equal_bits_and_a_reset_one_is_new(kind: str) -> None:
-    from dance.gan.builtin.nodes.optimizers import make_optimizer
+    from dance.gan.builtin.steps.optimizers import make_optimizer
 
     g = torch.tensor(gradients(4, 1, 1)[:, 0, 0], dtype=torch.float32)
 

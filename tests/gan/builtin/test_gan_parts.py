@@ -18,10 +18,10 @@ from torch import nn
 from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, run
+from dance.gan.builtin.data.node_data import Folders, divide_into_parts, run_data
+from dance.gan.builtin.launch.rank import _all_gather
+from dance.gan.builtin.launch.sharing import read_data_file, write_data_file
 from dance.gan.builtin.models import Models, NetShape
-from dance.gan.builtin.nodes.node_data import Folders, divide_into_parts, run_data
-from dance.gan.builtin.runner.rank import _all_gather
-from dance.gan.builtin.runner.sharing import read_data_file, write_data_file
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -20,12 +20,12 @@ from dance.gan.builtin.algorithms.base import Algorithm, build
 from dance.gan.builtin.algorithms.flgan import Flgan, fegan_weights, participants
 from dance.gan.builtin.algorithms.gossipgan import Gossipgan, peer_of
 from dance.gan.builtin.algorithms.mdgan import Mdgan
+from dance.gan.builtin.algorithms.network import LINK, Network
 from dance.gan.builtin.algorithms.standalone import Standalone
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import FlganConfig, GossipganConfig, MdganConfig
+from dance.gan.builtin.data.node_data import NodeData, run_data
 from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.nodes.network import LINK, Network
-from dance.gan.builtin.nodes.node_data import NodeData, run_data
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, r1=0.5, r1_every=2)
@@ -64,7 +64,7 @@ def test_a_worker_alone_is_standalone_bit_for_bit(algorithm: str) -> None:
     ((node, d),) = nodes.discriminators.items()
     assert torch.equal(nodes.generators[node].net.theta, alone.generators[0].net.theta)
     assert torch.equal(d.net.theta, alone.discriminators[0].net.theta)
-    assert torch.equal(nodes.sample(3, raw=True), alone.sample(3, raw=True))
+    assert torch.equal(nodes.generator.sample(3, raw=True), alone.generator.sample(3, raw=True))
 
 
 # ---- FL-GAN ------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from dance.gan.builtin.algorithms.acgan import ModelParallel
 from dance.gan.builtin.config.settings import AcganConfig
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.models.losses import Weighting
-from dance.gan.builtin.nodes.node import build_generator
+from dance.gan.builtin.steps.node import build_generator
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, codec="none", g_optimizer="sgd", beta1=0.0)

@@ -18,7 +18,7 @@ from dance.errors import PeerError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig
 from dance.gan.builtin.algorithms.base import Algorithm, build
 from dance.gan.builtin.config.simulation import parse_lost_nodes
-from dance.gan.builtin.runner.engine import train
+from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.runner.regrouping import copy_state, rebuild_algorithm
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -42,7 +42,6 @@ RUNS = {
     "fl-gan": replace(BASE, algorithm="fl-gan"),
     "fl-gan, differences": replace(BASE, algorithm="fl-gan", flgan=FlganConfig(deltas=True)),
     "gossip-gan": replace(BASE, algorithm="gossip-gan", gossipgan=GossipganConfig(period=2)),
-    "experts": replace(BASE, algorithm="experts"),
 }
 
 
@@ -52,8 +51,6 @@ def _made(config: RunConfig, exchange: SimulatedExchange | None = None) -> Algor
 
 def _thetas(nodes: Algorithm) -> dict[tuple[str, int], Tensor]:
     """Every network of the nodes that are there, in memory of its own."""
-    for node in nodes.network.local_nodes:
-        nodes.state(node)  # experts may not have trained their last rounds yet
     both = {"g": nodes.generators, "d": nodes.discriminators}
     return {
         (kind, node): each.net.theta.clone() for kind, found in both.items() for node, each in found.items()
@@ -66,7 +63,7 @@ def _assert_equal(found: Algorithm, expected: Algorithm) -> None:
     assert [key for key in left if not torch.equal(left[key], right[key])] == []
 
 
-@pytest.mark.parametrize("name", [name for name in RUNS if name not in ("experts", "sectors")])
+@pytest.mark.parametrize("name", [name for name in RUNS if name != "sectors"])
 def test_the_others_train_like_a_run_that_never_had_the_lost_node(name: str) -> None:
     small = RUNS[name]
     large = replace(small, d_nodes=small.d_nodes + 1)

@@ -19,9 +19,9 @@ from torch import Tensor, nn
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.errors import DanceError
 from dance.gan import RunConfig
+from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.models import NetShape
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.runner.engine import train
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

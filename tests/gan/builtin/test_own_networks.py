@@ -21,15 +21,15 @@ from torch import Tensor, nn
 from torch.nn.functional import softplus
 
 from dance.gan import ExpertsConfig, RunConfig, load_generator, run
+from dance.gan.builtin.data.batches import Batches
+from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.build import seeded_discriminator, seeded_generator
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.copies import for_inference
 from dance.gan.builtin.models.custom import registered
-from dance.gan.builtin.nodes.batches import Batches
-from dance.gan.builtin.nodes.node import build_discriminator
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.runner.engine import train
+from dance.gan.builtin.steps.node import build_discriminator
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 

@@ -22,17 +22,18 @@ from dance.cli import main
 from dance.data import from_dataset
 from dance.errors import DanceError, UnavailableError
 from dance.gan import RunConfig, by_hand, load_generator, run
-from dance.gan.builtin.algorithms.experts.rounding import quantize_delta
 from dance.gan.builtin.config import AcganConfig, ExpertsConfig
 from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.data.batches import Batches
+from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.launch.resolving import Images, resolve
 from dance.gan.builtin.models import FlatModule, NetShape, gaussians, painter
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.checks import check_models
-from dance.gan.builtin.nodes.batches import Batches
-from dance.gan.builtin.nodes.node import GNode, build_discriminator
-from dance.gan.builtin.runner.engine import train
-from dance.gan.builtin.runner.resolving import Images, resolve
-from dance.gan.builtin.runner.stopping import Stop
+from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.session.stopping import Stop
+from dance.gan.builtin.steps.node import build_discriminator
+from dance.gan.one_shot.experts.rounding import quantize_delta
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 PAINTER = RunConfig(model="painter", algorithm="experts", d_nodes=2, rounds=2, batch_size=2, simulate=True)
@@ -85,7 +86,7 @@ def has_both_nodes(folder: Path) -> bool:
 @pytest.fixture
 def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
     """They take ten times as long as the rounds."""
-    monkeypatch.setattr(GNode, "sample", lambda _, count, **__: torch.zeros(count, 3, 28, 30))
+    monkeypatch.setattr(Finished, "sample", lambda _, count, **__: torch.zeros(count, 3, 28, 30))
 
 
 SWITCHES = AcganConfig(sync_period=1, switch_after=0, switch_above=-1e9)
@@ -335,7 +336,7 @@ def test_without_the_backbone_the_default_says_so_and_a_named_painter_is_refused
 ) -> None:
     (tmp_path / "resnet18.a1_in1k").mkdir()
     monkeypatch.setenv("DANCE_PRETRAINED", str(tmp_path))
-    monkeypatch.setattr("dance.gan.builtin.runner.engine.export_run", lambda *_: None)  # it takes seconds
+    monkeypatch.setattr("dance.gan.builtin.launch.engine.export_run", lambda *_: None)  # it takes seconds
     with pytest.raises(UnavailableError, match="lacks model"):
         run(on(photos, tmp_path / "named"))
     run(on(photos, tmp_path / "chosen", model="mlp"), choose=True)

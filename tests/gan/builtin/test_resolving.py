@@ -17,8 +17,8 @@ from dance.gan import ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
 from dance.gan.builtin.config import ALGORITHMS
 from dance.gan.builtin.config.defaults import default_text
 from dance.gan.builtin.config.specs import SPECS
+from dance.gan.builtin.launch.resolving import Images, resolve
 from dance.gan.builtin.models.build import d_learning_rate, g_learning_rate
-from dance.gan.builtin.runner.resolving import Images, resolve
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
@@ -120,12 +120,12 @@ def test_flags_merge_into_a_file_whose_paths_may_begin_at_home(
 
 
 def test_no_code_outside_of_the_algorithms_compares_with_one_of_their_names() -> None:
-    root, names = Path(dance.gan.__file__).parent, {*SPECS, *(spec.group for spec in SPECS.values())} - {None}
-    # `by_hand` has experts and moments, and `attach` has a method of its own that is named "ac-gan".
+    root, names = Path(dance.gan.__file__).parent, {*SPECS, "acgan", "mdgan", "flgan", "gossipgan"}
+    # `one_shot` has experts and moments, and `attach` has a method of its own that is named "ac-gan".
     found = [
         f"{path.relative_to(root)}:{node.lineno}"
         for path in root.rglob("*.py")
-        if {"algorithms", "by_hand", "attached"}.isdisjoint(path.relative_to(root).parts)
+        if {"algorithms", "one_shot", "attached"}.isdisjoint(path.relative_to(root).parts)
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Compare)
         and any(isinstance(each, ast.Constant) and each.value in names for each in ast.walk(node))
@@ -137,7 +137,7 @@ def test_no_code_outside_of_the_algorithms_compares_with_one_of_their_names() ->
 def test_a_flag_with_its_printed_default_changes_neither_algorithm_nor_model(
     shape: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.builtin.runner.resolving.resnet18", lambda: None)
+    monkeypatch.setattr("dance.gan.builtin.launch.resolving.resnet18", lambda: None)
 
     def chosen(*named: str) -> RunConfig:
         return resolve(RunConfig(), named, choose=True, images=Images(shape)).config

@@ -7,8 +7,8 @@ import pytest
 from PIL import Image
 
 from dance.gan import RunConfig
+from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.runner.engine import train
 
 pytestmark = pytest.mark.medium
 

@@ -12,12 +12,12 @@ from torch.nn.functional import cross_entropy, softplus
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
 from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.data.batches import Batches
+from dance.gan.builtin.data.labels import draw_labels
 from dance.gan.builtin.models.build import generator
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.losses import loss_named, r1_penalty, with_generator_classifier
-from dance.gan.builtin.nodes.batches import Batches
-from dance.gan.builtin.nodes.labels import draw_labels
-from dance.gan.builtin.nodes.node import build_discriminator
+from dance.gan.builtin.steps.node import build_discriminator
 
 pytestmark = [pytest.mark.slow]
 

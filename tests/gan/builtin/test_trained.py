@@ -229,3 +229,22 @@ def test_the_manual_opens_the_generator_of_a_default_run(
         assert names["images"].shape == (16, 1, 8, 8)
         monkeypatch.chdir(tmp_path / "runs/first")
     assert "algorithm: gaussians" in capsys.readouterr().out  # as in the quickstart
+
+
+LOAD = """
+import sys
+from dance.gan import load_generator
+for run in sys.argv[1:]:
+    load_generator(run).sample(1)
+print(*sys.modules)
+"""
+
+
+@pytest.mark.processes
+def test_loading_a_run_imports_no_algorithm_and_no_training_step() -> None:
+    release = Path(__file__).parents[2] / "released" / "0.13.0"
+    runs = [path.parent for path in release.glob("*/*/config.json") if (path.parent / "checkpoints").exists()]
+    assert {"adaptive", "experts", "distilled", "gaussians", "moments"} <= {run.name for run in runs}
+    modules = subprocess.check_output([sys.executable, "-c", LOAD, *runs], text=True, timeout=HANGS_S)
+    assert "dance.gan.builtin.output.finished" in modules
+    assert not re.findall(r"dance\.gan\.(?:one_shot|builtin\.(?:algorithms|runner|steps|session))", modules)

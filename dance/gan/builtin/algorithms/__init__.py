@@ -1,8 +1,8 @@
-"""The training algorithms, a file or a package for each; `dance.gan.builtin.config.specs` lists them.
+"""The adversarial algorithms, a file or a package for each; `dance.gan.builtin.config.specs` lists them.
 
 The hub is called the server in MD-GAN and FL-GAN, and its generator is the one that is evaluated.
 
     base, standalone                 the base class, and the reference for all other algorithms
     acgan, mdgan, flgan, gossipgan   AC-GAN, MD-GAN, FL-GAN and Gossip GAN
-    experts, gaussians, moments      nodes that send a generator, a mixture or noisy sums
+    network                          the messages between their nodes
 """

@@ -10,28 +10,26 @@ import math
 import pkgutil
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
-from torch import Tensor, nn
+from torch import Tensor
 
 from dance.distributed.exchange import Exchange
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.algorithms.network import Edge, Network
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.model_specs import model_of
 from dance.gan.builtin.config.process import node_device
+from dance.gan.builtin.data.batches import Batches
+from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.gaussians import CODECS
 from dance.gan.builtin.models.painter import Fit, layout
-from dance.gan.builtin.nodes.batches import Batches
-from dance.gan.builtin.nodes.network import HUB, Edge, Network
-from dance.gan.builtin.nodes.node import DNode, GNode, build_discriminator, build_generator
-from dance.gan.builtin.nodes.node_data import NodeData
-from dance.gan.builtin.nodes.painting import CriticNode
-from dance.gan.builtin.nodes.state import add_prefix, strip_prefix
-
-# An evaluation during the run, a stop on request, or the end of all rounds.
-When = Literal["preview", "stop", "end"]
+from dance.gan.builtin.models.state import add_prefix, strip_prefix
+from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.steps.node import DNode, GNode, build_discriminator
+from dance.gan.builtin.steps.painting import CriticNode
 
 _LOG = logging.getLogger("dance.gan")
 
@@ -44,24 +42,6 @@ class Stateful(Protocol):
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None: ...
 
     def admit(self, nodes: Collection[int]) -> None: ...
-
-
-class EvaluatedGenerator(Protocol):
-    """The generator that node 0 evaluates and exports. raw: without moving average or distillation."""
-
-    @property
-    def has_raw(self) -> bool:
-        """Whether `raw` gives another generator."""
-
-    def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
-        """Returns images on the CPU, from the same noise in each call."""
-
-    def module(self, *, raw: bool = False) -> nn.Module:
-        """Returns a copy on the CPU that maps noise to images, as `TrainedGenerator` describes."""
-
-    def state_dict(self) -> dict[str, Tensor]: ...
-
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None: ...
 
 
 class Algorithm(ABC):
@@ -83,19 +63,13 @@ class Algorithm(ABC):
         self.discriminators: dict[int, DNode] = {}
         self.averages: dict[str, Stateful] = {}
 
-    # Whether checkpoints include the results that `collect` sends to node 0.
-    keeps_collected = False
-
     @abstractmethod
     def round(self, round_index: int) -> None:
         """Trains one round; all nodes of the run call it together."""
 
     def needs_sketches(self, round_index: int) -> bool:
         """Returns whether to call `share_sketches` now: in round 0, if nodes share a painter."""
-        if round_index != 0 or not model_of(self.config).sketches:
-            return False
-        spec = self.config.spec
-        return not spec.own_models and "model" not in spec.ignores
+        return round_index == 0 and model_of(self.config).sketches
 
     def share_sketches(self, nodes: Collection[int]) -> None:
         """Sends the sketches of these D-Nodes to the G-Nodes, or to node 0. All nodes call it together."""
@@ -107,7 +81,7 @@ class Algorithm(ABC):
         for (source, target), fit in self._send_sketches(edges).items():
             self.generators[target].fits[source] = fit
 
-    def _send_sketches(self, edges: Sequence[Edge], round_index: int = 0) -> dict[Edge, Fit]:
+    def _send_sketches(self, edges: Sequence[Edge]) -> dict[Edge, Fit]:
         """Sends each source's Gaussians along the edges, and returns those that arrived here."""
         if not edges:
             return {}
@@ -122,7 +96,7 @@ class Algorithm(ABC):
         fit_layout = layout(net_shape(self.config, self.shape))
         for name, shape in fit_layout.shapes.items():
             outbox = {edge: fit[name] for edge, fit in local_fits.items()}
-            inbox = self.network.transfer(name, outbox, edges, shape, round_index, codec=CODECS[name])
+            inbox = self.network.transfer(name, outbox, edges, shape, 0, codec=CODECS[name])
             for edge, tensor in inbox.items():
                 received_fits[edge][name] = tensor
         return dict(received_fits)
@@ -136,30 +110,10 @@ class Algorithm(ABC):
         """Returns whether a round has communication, which the loss of a peer can interrupt."""
         return True
 
-    def collect(self, round_index: int, when: When) -> bool:
-        """Gathers the generator to evaluate after this round at node 0. Returns whether it is available.
-
-        All nodes of the run call it together, and get the same answer.
-        """
-        return True
-
-    def finish(self, print_line: Callable[[str], None]) -> bool:
-        """Does slow work at node 0 after `collect`, such as distillation. Returns whether there was any.
-
-        A stop may interrupt it; it is called again when the run is resumed.
-        """
-        return False
-
     @property
-    def evaluated_generator(self) -> EvaluatedGenerator:
-        """The generator of node 0."""
-        return self.generators[HUB]
-
-    def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
-        return self.evaluated_generator.sample(num_images, raw=raw)
-
-    def module(self, *, raw: bool = False) -> nn.Module:
-        return self.evaluated_generator.module(raw=raw)
+    def generator(self) -> Finished:
+        """The generator of node 0, until its next step."""
+        return Finished(self.config, self.shape, self.generators[HUB].state_dict())
 
     def losses(self, node: int) -> tuple[float, float] | None:
         """Returns the last losses of D and G at a D-Node."""
@@ -250,18 +204,9 @@ class Algorithm(ABC):
 
 def build(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> Algorithm:
     """Builds the config's algorithm with the nodes of this process."""
-    builder = pkgutil.resolve_name(f"{__package__}.{config.spec.builder}")
+    builder = pkgutil.resolve_name(f"dance.gan.{config.spec.builder}")
     algorithm: Algorithm = builder(config, exchange, parts)
     return algorithm
-
-
-def build_evaluated(config: RunConfig, shape: Sequence[int]) -> EvaluatedGenerator:
-    """Builds only node 0's generator, so that a saved state can be loaded into it."""
-    if config.spec.generator is None:
-        return build_generator(config, shape, HUB)
-    builder = pkgutil.resolve_name(f"{__package__}.{config.spec.generator}")
-    generator: EvaluatedGenerator = builder(config, shape)
-    return generator
 
 
 def epoch_rounds(config: RunConfig, parts: Sequence[NodeData]) -> int:

@@ -25,12 +25,11 @@ from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.gan.builtin.algorithms.acgan.average import ModelAverage
 from dance.gan.builtin.algorithms.base import Algorithm, epoch_rounds
-from dance.gan.builtin.algorithms.standalone import local_round
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.simulation import WHOLE
-from dance.gan.builtin.nodes.network import HUB
-from dance.gan.builtin.nodes.node import build_discriminator_net, build_generator
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.models.build import build_discriminator_net
+from dance.gan.builtin.steps.node import build_generator, local_round
 
 
 def participants(seed: int, period: int, workers: Sequence[int], share: float) -> list[int]:

@@ -19,13 +19,13 @@ import torch
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.gan.builtin.algorithms.base import Algorithm, epoch_rounds
-from dance.gan.builtin.algorithms.standalone import local_round
+from dance.gan.builtin.algorithms.network import Edge
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.simulation import WHOLE
+from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.nodes.network import Edge, decode_packet
-from dance.gan.builtin.nodes.node import build_generator
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.steps.node import build_generator, local_round
+from dance.gan.builtin.steps.packets import decode_packet
 
 
 def peer_of(seed: int, round_index: int, node: int, kind: str, num_nodes: int) -> int:

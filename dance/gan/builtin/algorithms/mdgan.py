@@ -19,11 +19,10 @@ from torch import Tensor
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.gan.builtin.algorithms.base import Algorithm, epoch_rounds
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.simulation import ABSORB, FEEDBACK, GENERATE, UPDATE
-from dance.gan.builtin.nodes.network import HUB
-from dance.gan.builtin.nodes.node import build_generator
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.steps.node import build_generator
 
 
 def swap_pairs(seed: int, round_index: int, nodes: Sequence[int]) -> list[tuple[int, int]]:

@@ -11,19 +11,8 @@ from collections.abc import Sequence
 from dance.distributed.exchange import Exchange
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.nodes.node import DNode, GNode, build_generator
-from dance.gan.builtin.nodes.node_data import NodeData
-
-
-def local_round(generator: GNode, discriminator: DNode, round_index: int) -> None:
-    """Trains a GAN on one node for a round: the discriminator's local steps, then one generator step.
-
-    The feedback is the gradient of the generator's loss with respect to the fake images.
-    """
-    fakes = generator.generate_for(discriminator, round_index)
-    discriminator.local_update(round_index, fakes)
-    discriminator.optimizer.end_round()
-    generator.step_from_feedback({discriminator.node: discriminator.feedback(fakes)}, len(fakes))
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.steps.node import build_generator, local_round
 
 
 class Standalone(Algorithm):

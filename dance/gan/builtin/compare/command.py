@@ -144,7 +144,7 @@ def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] 
 
 def _warn_of_unused_settings(runs: Sequence[PlannedRun], seed: int) -> None:
     """Warns of each method's settings that have no effect; once, by its run with `seed`."""
-    from dance.gan.builtin.runner.resolving import list_ineffective_settings
+    from dance.gan.builtin.launch.resolving import list_ineffective_settings
 
     for run in runs:
         if run.seed != seed or run.method.rival:
@@ -219,7 +219,7 @@ def _with_comparison_defaults(base: RunConfig, named: Collection[str]) -> RunCon
 
 def _select_rivals(runs: Sequence[PlannedRun], base: RunConfig) -> Iterator[Method]:
     """Yields the rivals that are not yet planned and accept the common settings; none if a run is private."""
-    from dance.gan.builtin.nodes.node_data import is_private
+    from dance.gan.builtin.data.node_data import is_private
 
     if any(is_private(run.config) for run in runs):
         return

@@ -87,7 +87,7 @@ def plan(
     Raises ValueError for a config that cannot run, before any run starts.
     """
     # It needs torch, which --help does not.
-    from dance.gan.builtin.algorithms.moments.terms import apply_implied_settings
+    from dance.gan.one_shot.private.terms import apply_implied_settings
 
     if not seeds or len(set(seeds)) != len(seeds):
         raise ValueError(f"compare: --seeds: expected different seeds, got {list(seeds)}")

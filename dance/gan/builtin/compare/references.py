@@ -17,13 +17,13 @@ import torch
 from torch import Tensor
 
 from dance.errors import DanceError
-from dance.gan.builtin.algorithms.gaussians import MEGABYTES
 from dance.gan.builtin.compare.folder import Finished
 from dance.gan.builtin.config.process import say
-from dance.gan.builtin.nodes.node_data import is_private, run_data
+from dance.gan.builtin.data.node_data import is_private, run_data
 from dance.gan.builtin.output.judging import evaluate
 from dance.gan.common.pictures import are_points
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.one_shot.gaussians import MEGABYTES
 from dance.gan.scores.classifier import BATCH
 from dance.gan.scores.evaluator import Evaluator
 from dance.gan.scores.judge import Judgement

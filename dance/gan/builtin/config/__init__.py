@@ -48,7 +48,9 @@ ALGORITHMS = tuple(name for name in get_args(Algorithm) if name not in ALIASES)
 # The models whose generators and discriminators can be combined.
 MODELS = tuple(name for name, spec in MODEL_SPECS.items() if not spec.sketches)
 
+HUB = 0  # the node that writes the run's folder
 AUTO = "auto"  # the value of `resume` that resumes `out` if it has a checkpoint
+ROUND_MS = 100.0  # the time budget of a round with the codec auto, unless `round_ms` sets one
 _PATH_FIELDS = ("data", "out", "resume", "table")
 # Images of so few elements are points in the plane, for which the 16 levels of int4 are too few.
 POINT_NUMEL = 2

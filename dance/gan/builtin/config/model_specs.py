@@ -26,7 +26,7 @@ class ModelSpec:
     learning_rate: float = 2e-4
     """The default learning rate. 2e-4 is that of Radford et al. 2016 and Miyato et al. 2018."""
     g_node: str = "node:GNode"
-    """The class that trains its generator, as module:name below `dance.gan.builtin.nodes`."""
+    """The class that trains its generator, as module:name below `dance.gan.builtin.steps`."""
     d_node: str = "node:DNode"
     """Likewise for its discriminator."""
     sides: range | None = None

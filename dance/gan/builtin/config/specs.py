@@ -21,9 +21,7 @@ class AlgorithmSpec:
     """The properties of one algorithm. Callables take a `RunConfig`; settings are named as its fields."""
 
     builder: str
-    """The callable that builds its nodes, as module:name below `dance.gan.builtin.algorithms`."""
-    generator: str | None = None
-    """The class of node 0's generator, named like `builder`, or None for that of a G-Node."""
+    """The callable that builds its nodes, as module:name below `dance.gan`."""
     settings: tuple[str, ...] = ()
     """Settings, and groups of them, that have no effect in algorithms that do not list them."""
     ignores: tuple[str, ...] = ()
@@ -71,10 +69,9 @@ class AlgorithmSpec:
         return reasons
 
     @property
-    def group(self) -> str | None:
-        """The field of `RunConfig` that holds the settings of this algorithm alone, if it has any."""
-        module_name, _, _ = self.builder.partition(":")  # a group has the name of its algorithm's module
-        return module_name if module_name in self.settings else None
+    def is_one_shot(self) -> bool:
+        """Whether it sends a few messages once, and so is a method of `dance.gan.one_shot`."""
+        return self.own_models or self.private
 
 
 def _acgan_phases(config: Config) -> int:
@@ -147,8 +144,7 @@ NETWORK_FIELDS = (
 # In the order in which `dance train` tries them where no algorithm is named.
 SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "experts": AlgorithmSpec(
-        builder="experts:Experts",
-        generator="experts.hub:Hub",
+        builder="one_shot.experts.method:Experts",
         settings=("experts",),
         refuses={
             "conditional": "experts train without labels, as a node may lack some classes; drop it, or use "
@@ -168,7 +164,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         resizable=lambda config: config.partition == "folders",  # else all nodes would get other images
     ),
     "ac-gan": AlgorithmSpec(
-        builder="acgan:acgan",
+        builder="builtin.algorithms.acgan:acgan",
         settings=("acgan", "layout", "topology", "g_nodes", "table", "stack"),
         codecs={
             "image": "int4",  # int8 for points in the plane
@@ -195,7 +191,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         resizable=lambda _: True,
     ),
     "md-gan": AlgorithmSpec(
-        builder="mdgan:Mdgan",
+        builder="builtin.algorithms.mdgan:Mdgan",
         settings=("mdgan", "stack"),
         codecs={"image": "none", "feedback": "none", "model": "lossless"},
         kinds=lambda _: ("image", "feedback", "model"),
@@ -206,7 +202,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         resizable=lambda _: True,
     ),
     "fl-gan": AlgorithmSpec(
-        builder="flgan:Flgan",
+        builder="builtin.algorithms.flgan:Flgan",
         settings=("flgan",),
         codecs={"model": "lossless", "average": "lossless"},
         kinds=lambda config: ("delta", "step") if config.flgan.deltas else ("model", "average"),
@@ -215,7 +211,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         d_optimizer="adam",
     ),
     "gossip-gan": AlgorithmSpec(
-        builder="gossipgan:Gossipgan",
+        builder="builtin.algorithms.gossipgan:Gossipgan",
         settings=("gossipgan",),
         codecs={"model": "lossless"},
         kinds=lambda config: (
@@ -226,8 +222,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         resizable=lambda _: True,
     ),
     "moments": AlgorithmSpec(
-        builder="moments:Moments",
-        generator="moments.generator:PrivateGenerator",
+        builder="one_shot.private.method:Moments",
         settings=("epsilon", "delta", "secure_sums", "public_test"),
         ignores=NETWORK_FIELDS,
         refuses=dict.fromkeys(("attention", "grow_rounds", "mixture"), "moments trains no networks; drop it"),
@@ -235,15 +230,14 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         private=True,
     ),
     "standalone": AlgorithmSpec(
-        builder="standalone:Standalone",
+        builder="builtin.algorithms.standalone:Standalone",
         ignores=("codec", "round_ms", "outlier"),
         refuses={"megabytes": "standalone sends nothing; drop it, and limit the run by --rounds"},
         sends_while_training=False,
         pooled=True,
     ),
     "gaussians": AlgorithmSpec(
-        builder="gaussians:SentOnce",
-        generator="gaussians:Hub",
+        builder="one_shot.gaussians:SentOnce",
         ignores=(*NETWORK_FIELDS, "batch_size", "label_shares", "codec", "round_ms", "outlier", "lose"),
         refuses=dict.fromkeys(
             ("attention", "grow_rounds", "mixture"), "gaussians trains no networks; drop it"

@@ -3,8 +3,9 @@
 build, checks                  the networks of a RunConfig, and whether they fit the images
 mlp, dcgan, sngan, growing     the architectures; `layers` has their building blocks
 gaussians, painter             a mixture of Gaussians, and the network that paints its sketches
+mixture, smoothed, normals     the generators of experts, of Gaussians and of private runs
 custom, adapting, from_noise   the user's own networks, and one interface for all generators
-flat, copies                   parameters as flat vectors, and copies of networks
+flat, state, copies            parameters as flat vectors, saved states, and copies of networks
 losses, manual_backward        losses and penalties, and the backward pass of an mlp
 """
 

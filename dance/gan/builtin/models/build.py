@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
 
+from dance.codecs.packet import derive_seed
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.model_specs import discriminator_of, generator_of
+from dance.gan.builtin.config.model_specs import CUSTOM, discriminator_of, generator_of
+from dance.gan.builtin.config.settings import refusal
 from dance.gan.builtin.models import growing
 from dance.gan.builtin.models.adapting import build_adapted
 from dance.gan.builtin.models.flat import FlatModule
@@ -123,3 +126,35 @@ def count_parameters(build: Builder, config: RunConfig, shape: Sequence[int]) ->
     with torch.device("meta"):
         net = build(config, shape)
     return sum(parameter.numel() for parameter in net.parameters())
+
+
+def build_generator_net(
+    config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
+) -> FlatModule:
+    """Returns the generator that all G-Nodes of a run start from, by default on the CPU."""
+    return seeded_generator(derive_seed(config.seed, 0, 0, "w", "init"), config, image_shape, device)
+
+
+def build_discriminator_net(
+    config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
+) -> FlatModule:
+    """Returns the discriminator that all D-Nodes of a run start from, by default on the CPU."""
+    return seeded_discriminator(derive_seed(config.seed, 0, 0, "theta", "init"), config, image_shape, device)
+
+
+def build_student(
+    config: RunConfig, image_shape: Sequence[int], num_experts: int, device: torch.device | None = None
+) -> FlatModule:
+    """Returns an untrained generator that takes an expert's number as its label.
+
+    Its first layer has weights for each expert, and all others are shared. Custom networks get a class.
+    """
+    seed = derive_seed(config.seed, 0, 0, "w", "init")
+    if generator_of(config) is not CUSTOM:
+        return seeded_generator(seed, replace(config, mixture=num_experts), image_shape, device)
+    config = replace(config, conditional=True, num_classes=num_experts)
+    try:
+        return seeded_generator(seed, config, image_shape, device)
+    except ValueError as error:
+        text = f"the generator must take an expert's number as a label if shape.classes is {num_experts}"
+        raise refusal("experts.distil", f"{text}; drop it") from error

@@ -17,13 +17,13 @@ from torch import Tensor, nn
 from dance.base.files import to_json_value, write_atomic, write_file, write_private_file
 from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError
-from dance.gan.builtin.algorithms.base import EvaluatedGenerator
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import PRIVATE, hide_data, make_placeholder
 from dance.gan.builtin.config.process import say
-from dance.gan.builtin.nodes.labels import cycle_labels
-from dance.gan.builtin.nodes.node_data import FOLDERS
+from dance.gan.builtin.data.labels import cycle_labels
+from dance.gan.builtin.data.node_data import FOLDERS
 from dance.gan.builtin.output import collapse
+from dance.gan.builtin.output.finished import Finished
 from dance.gan.builtin.output.following import Board, OnEvaluation
 from dance.gan.builtin.output.report import RunWriter
 from dance.gan.builtin.output.rows import scores
@@ -87,9 +87,7 @@ class RunFolder(RunWriter):
         if self.set_aside is not None:
             say(f"the earlier run in {self.out} is now in {self.set_aside}")
 
-    def evaluate(
-        self, generator: EvaluatedGenerator | None, line: Mapping[str, Any], *, final: bool = False
-    ) -> None:
+    def evaluate(self, generator: Finished | None, line: Mapping[str, Any], *, final: bool = False) -> None:
         """Samples and scores the generator, if there is one, and appends `line` with the scores.
 
         A failure is reported, and a stop drops the evaluation; only NonFiniteError is raised.
@@ -129,7 +127,7 @@ class RunFolder(RunWriter):
 
     def end(
         self,
-        generator: EvaluatedGenerator,
+        generator: Finished,
         line: Mapping[str, Any],
         about: Mapping[str, Any],
         *,
@@ -179,7 +177,7 @@ class RunFolder(RunWriter):
                 self.curves()
         return summary
 
-    def _check_collapse(self, generator: EvaluatedGenerator, *, final: bool) -> None:
+    def _check_collapse(self, generator: Finished, *, final: bool) -> None:
         """Notes in `last_line` if the generator has collapsed, and keeps it if it is the best so far."""
         rounds_done = self.last_line["round"]
         real_batch = self._pick_real_images(_IMAGES)
@@ -195,11 +193,11 @@ class RunFolder(RunWriter):
         elif collapse.is_best(self.last_line, history) and not self.config.spec.private:  # which trains once
             try:
                 meta = {"config": hide_data(self.config.to_json(), self.out), "images": self.image_meta}
-                collapse.keep(self.out, generator.state_dict(), meta, rounds_done)
+                collapse.keep(self.out, generator.tensors, meta, rounds_done)
             except DanceError as error:  # a full disk
                 say(f"the best generator so far is not kept: {error}")
 
-    def _add_scores(self, evaluator: Evaluator, generator: EvaluatedGenerator) -> None:
+    def _add_scores(self, evaluator: Evaluator, generator: Finished) -> None:
         """Adds the scores of the generator and of its raw version to `last_line`, with any caveat."""
         with self.guard.allow_interruption():
             evaluation = self._score(evaluator, generator, raw=False)
@@ -210,13 +208,13 @@ class RunFolder(RunWriter):
         if doubt:
             self.last_line["fid_doubt"] = doubt
 
-    def _score(self, evaluator: Evaluator, generator: EvaluatedGenerator, *, raw: bool) -> Evaluation:
+    def _score(self, evaluator: Evaluator, generator: Finished, *, raw: bool) -> Evaluation:
         """Samples all images at once, and hands them to the evaluator batch by batch."""
         batches = iter(torch.split(generator.sample(evaluator.num_images, raw=raw), BATCH))
         return evaluator.evaluate(lambda _: next(batches))
 
     def _measure_accuracy(
-        self, evaluator: Evaluator, generator: EvaluatedGenerator, rounds_done: int
+        self, evaluator: Evaluator, generator: Finished, rounds_done: int
     ) -> dict[str, float]:
         """Returns the test accuracy of a classifier trained on samples, and the membership test."""
         config = self.config
@@ -255,7 +253,7 @@ class RunFolder(RunWriter):
             return None
         return real_images(self.picture_data, count, by_class=bool(self.image_meta["class_names"]))
 
-    def _draw_latest(self, generator: EvaluatedGenerator, rounds_done: int) -> Tensor:
+    def _draw_latest(self, generator: Finished, rounds_done: int) -> Tensor:
         """Writes latest.png, a copy in pictures/, and one beside real images. Returns the generated ones."""
         names = self.image_meta["class_names"]
         title = f"generated, after round {rounds_done}"
@@ -277,7 +275,7 @@ class RunFolder(RunWriter):
             write_private_file(self.out / PRIVATE / "latest.png", draw(self._pick_real_images(len(images))))
         return images
 
-    def _draw_samples(self, generator: EvaluatedGenerator) -> None:
+    def _draw_samples(self, generator: Finished) -> None:
         """Writes samples.png, private/real.png and interpolation.png."""
         names = self.image_meta["class_names"]
         is_scatter_plot = are_points(self.image_meta["shape"])

@@ -25,7 +25,7 @@ from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import make_placeholder
 from dance.gan.builtin.config.settings import format_flag
-from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
+from dance.gan.builtin.data.node_data import FOLDERS, is_private
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.trained import load_trained
 from dance.gan.common.devices import choose_device

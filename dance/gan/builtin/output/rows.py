@@ -10,16 +10,17 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, Protocol, TypedDict
 
 import torch
 
+import dance
 from dance.base.files import write_atomic
 from dance.base.write_text import format_bytes
-from dance.gan.builtin.algorithms.base import Algorithm
-from dance.gan.builtin.config import RunConfig
+from dance.distributed.exchange import Exchange, Expected, Message
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.process import say
-from dance.gan.builtin.nodes.network import HUB
+from dance.gan.builtin.steps.packets import NONE, decode_packet
 from dance.gan.scores.evaluator import NOT_MEASURED, Evaluation
 
 # The JSON row that a node reports at an evaluation, one byte per element.
@@ -85,17 +86,35 @@ class _Traffic(TypedDict):
     content: str
 
 
-def gather_rows(algorithm: Algorithm, round_index: int) -> list[Row]:
+class Reporter(Protocol):
+    """The nodes of this process, as they describe their training."""
+
+    def losses(self, node: int) -> tuple[float, float] | None:
+        """Returns the last losses of D and G at a node that trains."""
+
+    def codecs(self, node: int) -> dict[str, str]:
+        """Returns the codec that a node last used for each kind of message."""
+
+    def metrics(self) -> dict[str, Any]:
+        """Returns the algorithm's own entries of metrics.jsonl, as known at node 0."""
+
+
+def gather_rows(exchange: Exchange, reporter: Reporter) -> list[Row]:
     """Returns the nodes' rows, in order: at node 0 those of all nodes, elsewhere of this process's."""
-    network = algorithm.network
-    exchange = algorithm.network.exchange
-    rows = {node: _make_row(algorithm, node) for node in exchange.nodes}
+    rows = {node: _make_row(exchange, reporter, node) for node in exchange.nodes}
     if len(rows) < exchange.num_nodes:
-        edges = [(node, HUB) for node in range(1, exchange.num_nodes) if node not in exchange.lost]
-        outbox = {(node, HUB): _encode_row(row) for node, row in rows.items() if node != HUB}
-        inbox = network.transfer(REPORT, outbox, edges, (_ROW_NUMEL,), round_index)
-        for (node, _), tensor in inbox.items():
-            rows[node] = _decode_row(tensor)
+        outbox = []
+        expected = []
+        for node in sorted(set(range(1, exchange.num_nodes)) - exchange.lost):
+            if node in rows:
+                packet = dance.encode(_encode_row(rows[node]), NONE)
+                outbox.append(Message(source=node, target=HUB, kind=REPORT, packet=packet))
+            elif HUB in rows:
+                expected.append(
+                    Expected(source=node, target=HUB, kind=REPORT, shape=(_ROW_NUMEL,), codec=NONE)
+                )
+        for message in exchange.deliver(outbox, expected):
+            rows[message.source] = _decode_row(decode_packet(message.packet))
     return [rows[node] for node in sorted(rows)]
 
 
@@ -112,9 +131,8 @@ def _decode_row(tensor: torch.Tensor) -> Row:
     return row
 
 
-def _make_row(algorithm: Algorithm, node: int) -> Row:
+def _make_row(exchange: Exchange, reporter: Reporter, node: int) -> Row:
     """Returns the report of a local node, without the values that are not finite, which JSON lacks."""
-    exchange = algorithm.network.exchange
     counts = {
         kind: [count.sent_bytes, count.received_bytes, count.raw_sent_bytes]
         for (counted_node, kind), count in exchange.counts.items()
@@ -122,12 +140,12 @@ def _make_row(algorithm: Algorithm, node: int) -> Row:
     }
     rates = {source: meter.rate_mbps for (source, target), meter in exchange.links.items() if target == node}
     links = [(rate, source) for source, rate in rates.items() if rate and math.isfinite(rate)]
-    losses = algorithm.losses(node)
+    losses = reporter.losses(node)
     return {
         "node": node,
         "counts": counts,
         "losses": losses if losses and all(map(math.isfinite, losses)) else None,
-        "codecs": algorithm.codecs(node),
+        "codecs": reporter.codecs(node),
         "rates": {str(source): round(rate, 3) for rate, source in sorted(links)[:_MAX_RATES]},
     }
 
@@ -208,14 +226,14 @@ def scores(evaluation: Evaluation, raw_evaluation: Evaluation, fid_real: float |
     return values | {"fid_real": fid_real, "fid_raw": raw_evaluation.fid, "score_raw": raw_evaluation.score}
 
 
-def _count_traffic(algorithm: Algorithm, node: int) -> dict[str, _Traffic]:
+def _count_traffic(exchange: Exchange, reporter: Reporter, node: int) -> dict[str, _Traffic]:
     """Returns an entry for each kind of message that a local node has sent."""
-    codecs = algorithm.codecs(node)
+    codecs = reporter.codecs(node)
     contents = dict(_CONTENTS)
-    if algorithm.losses(node) is None:
+    if reporter.losses(node) is None:
         contents[REPORT] = "bytes and link rates"
     traffic = {}
-    for (sender, kind), count in algorithm.network.exchange.counts.items():
+    for (sender, kind), count in exchange.counts.items():
         if sender == node and count.sent_messages:
             traffic[kind] = _Traffic(
                 messages=count.sent_messages,
@@ -238,10 +256,9 @@ def _describe_traffic(node: int, traffic: Mapping[str, _Traffic]) -> str:
     return f"node {node} sent {format_bytes(total)} in {count:,} messages: {parts}"
 
 
-def write_sent(algorithm: Algorithm, folder: Path, *, tell: bool) -> None:
+def write_sent(exchange: Exchange, reporter: Reporter, folder: Path, *, tell: bool) -> None:
     """Writes the traffic of this process's nodes to sent.json or sent-NODE.json; `tell` also prints it."""
-    exchange = algorithm.network.exchange
-    traffic_by_node = {node: _count_traffic(algorithm, node) for node in exchange.nodes}
+    traffic_by_node = {node: _count_traffic(exchange, reporter, node) for node in exchange.nodes}
     name = "sent.json" if len(traffic_by_node) == exchange.num_nodes else f"sent-{exchange.nodes[0]}.json"
     write_atomic(folder / name, (json.dumps(traffic_by_node, indent=2) + "\n").encode())
     if tell:

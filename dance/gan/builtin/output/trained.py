@@ -9,62 +9,21 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from torch import nn
 
-from dance.data import ImageData
 from dance.errors import DanceError
-from dance.gan.builtin.algorithms.base import build_evaluated
-from dance.gan.builtin.algorithms.experts.hub import Mixture
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.custom import is_known, registered
 from dance.gan.builtin.models.from_noise import Choice
-from dance.gan.builtin.nodes.node_data import NodeData, RunData, declared_range, is_private
+from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.finished import Finished
 from dance.gan.builtin.output.migration import RELATIVE, infer_shape
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator, export
-
-
-def describe_images(config: RunConfig, data: RunData) -> dict[str, Any]:
-    """Returns a checkpoint's metadata about the run's images: shape, classes and range."""
-    datasets = []
-    if data.real is not None:
-        datasets.append(data.real)
-    if data.folders is not None:
-        datasets.extend(data.folders.nodes.values())
-    value_range = _find_value_range(config, datasets)
-    return {
-        "shape": list(data.parts[0].shape[1:]),
-        "class_names": _find_class_names(config, [*datasets, *data.parts]),
-        "range": None if value_range is None else list(value_range),
-        RELATIVE: True,
-    }
-
-
-def _find_class_names(config: RunConfig, datasets: Sequence[ImageData | NodeData]) -> list[str]:
-    """Returns the classes of a conditional run: from the first dataset that names all, or as numbers."""
-    if not config.conditional:
-        return []
-    for dataset in datasets:
-        if len(dataset.class_names) == config.num_classes:
-            return list(dataset.class_names)
-    return [str(label) for label in range(config.num_classes)]
-
-
-def _find_value_range(config: RunConfig, datasets: Sequence[ImageData]) -> tuple[float, float] | None:
-    """Returns the values in the data that -1 and 1 stand for; None means 0 and 255."""
-    if is_private(config):  # a range measured on the images would reveal something about them
-        return declared_range(config)
-    if not datasets and config.image_range and config.image_range[1] > 255:
-        return config.image_range
-    for dataset in datasets:
-        if dataset.value_range:
-            return dataset.value_range
-    return None
 
 
 @plain_torch()
@@ -90,9 +49,7 @@ def load_trained(
         shape = image_shape or image_meta["shape"]
         if not shape:
             shape = infer_shape(config, state.tensors["w"].numel(), folder)
-        generator = build_evaluated(dataclasses.replace(config, device="cpu"), shape)
-        generator.load_state_dict(state.tensors)
-        module = generator.module(raw=raw)
+        module = Finished(config, shape, state.tensors).module(raw=raw)
     if image_meta[RELATIVE]:
         _support_truncation(module, config)
 

@@ -2,8 +2,7 @@
 
 The algorithm is rebuilt for the current nodes, and each restores its state, as on resume. Restoring the state
 from the start of a round therefore rolls back an interrupted round. A joining node copies the state of a
-donor, which is always a D-Node, except for what is specific to that donor. With `own_models` nothing is
-copied.
+donor, which is always a D-Node, except for what is specific to that donor.
 """
 
 from __future__ import annotations
@@ -11,10 +10,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
-from torch import Tensor
 
 from dance.base.packing import pack, unpack
 from dance.distributed.exchange import ProcessGroupExchange
@@ -22,10 +20,8 @@ from dance.distributed.pieces import copy_each
 from dance.distributed.recovery import transfer
 from dance.errors import DanceError, PeerError
 from dance.gan.builtin.algorithms.base import Algorithm, suppress_warnings
-from dance.gan.builtin.nodes.node_data import NodeData
-from dance.gan.builtin.nodes.state import has_valid_values
-
-State = tuple[dict[str, Tensor], dict[str, Any]]  # the tensors and JSON metadata of `Algorithm.state`
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.models.state import State, has_valid_values
 
 JOINING = "joining"  # the kind of messages with a peer's state
 _METADATA_NBYTES = 1 << 22  # the allowance for a state's metadata
@@ -43,14 +39,14 @@ def rebuild_algorithm(
     """Builds the algorithm anew for the nodes that are not lost; all of them must call this together.
 
     `parts` are the images of the D-Nodes. `states` are those of this process's nodes, except for `new_nodes`,
-    which copy a peer's. If nodes have their own models, one that joins without a state starts from scratch.
+    which copy a peer's.
     """
     algorithm_class = type(algorithm)
     with suppress_warnings():  # Its warnings about settings were already printed.
         new_algorithm = algorithm_class(algorithm.config, algorithm.network.exchange, parts)
     for node, (tensors, meta) in states.items():
         new_algorithm.restore(node, tensors, meta)
-    if new_nodes and not new_algorithm.config.spec.own_models:
+    if new_nodes:
         _restore_from_donor(new_algorithm, states, sorted(new_nodes), round_index)
     new_algorithm.admit(new_nodes)
     return new_algorithm

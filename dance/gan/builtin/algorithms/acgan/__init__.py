@@ -26,7 +26,7 @@ from dance.gan.builtin.algorithms.acgan.data_parallel import DataParallel
 from dance.gan.builtin.algorithms.acgan.model_parallel import ModelParallel
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
 
 LAYOUTS: dict[str, type[Algorithm]] = {
     "adaptive": Adaptive,

@@ -23,10 +23,9 @@ from dance.distributed.exchange import Exchange
 from dance.gan.builtin.algorithms.acgan.data_parallel import DataParallel
 from dance.gan.builtin.algorithms.acgan.model_parallel import ModelParallel
 from dance.gan.builtin.algorithms.base import Algorithm
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
-from dance.gan.builtin.nodes.network import HUB
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
 
 _LOG = logging.getLogger("dance.gan")
 

@@ -27,8 +27,10 @@ from dance.distributed.exchange import Message
 from dance.distributed.pcie import move_packet
 from dance.distributed.pieces import divide_exactly
 from dance.gan.builtin.algorithms.acgan.gossip import MOMENT
-from dance.gan.builtin.nodes.network import HUB, Edge, Network, address_packets, decode_packet
-from dance.gan.builtin.nodes.node import DNode, GNode
+from dance.gan.builtin.algorithms.network import Edge, Network, address_packets
+from dance.gan.builtin.config import HUB
+from dance.gan.builtin.steps.node import DNode, GNode
+from dance.gan.builtin.steps.packets import decode_packet
 from dance.gan.skew import SIZE, Sketcher, skew
 
 SKETCH = "sketch"

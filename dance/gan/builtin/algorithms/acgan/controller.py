@@ -31,8 +31,9 @@ from dance.gan.builtin.algorithms.acgan.recipes import (
     RecipeTable,
     read_recipes,
 )
-from dance.gan.builtin.config import POINT_NUMEL, RunConfig
-from dance.gan.builtin.nodes.network import HUB, Network, address_packets, decode_packet, parse_image_codec
+from dance.gan.builtin.algorithms.network import Network, address_packets
+from dance.gan.builtin.config import HUB, POINT_NUMEL, RunConfig
+from dance.gan.builtin.steps.packets import decode_packet, parse_image_codec
 
 DWELL = 30  # a multiple of every period, so that each window has as many gossips per round
 RECIPE = "recipe"

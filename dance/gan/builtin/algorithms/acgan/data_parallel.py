@@ -25,8 +25,9 @@ from dance.gan.builtin.algorithms.acgan.gossip import Gossip
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.simulation import ABSORB, GENERATE
-from dance.gan.builtin.nodes.node import build_discriminator_net, build_generator
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.models.build import build_discriminator_net
+from dance.gan.builtin.steps.node import build_generator
 
 
 class DataParallel(Algorithm):

@@ -16,13 +16,13 @@ from dance.distributed.exchange import Expected, Message
 from dance.gan.builtin.algorithms.acgan.average import FeedbackAverage
 from dance.gan.builtin.algorithms.acgan.gossip import Gossip
 from dance.gan.builtin.algorithms.acgan.low_rank import LowRankAverage
+from dance.gan.builtin.algorithms.network import Network
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.simulation import FEEDBACK, UPDATE
 from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.nodes.network import Network
-from dance.gan.builtin.nodes.node import DNode
-from dance.gan.builtin.nodes.optimizers import BlockAdam
-from dance.gan.builtin.nodes.state import add_prefix, strip_prefix
+from dance.gan.builtin.models.state import add_prefix, strip_prefix
+from dance.gan.builtin.steps.node import DNode
+from dance.gan.builtin.steps.optimizers import BlockAdam
 
 
 class SyncedDiscriminators:

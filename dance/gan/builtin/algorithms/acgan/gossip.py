@@ -19,10 +19,11 @@ from torch import Tensor
 from dance import topology
 from dance.codecs import Codec
 from dance.distributed.exchange import Expected, Message
-from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.nodes.network import HUB, Edge, Network, address_packets, decode_packet
-from dance.gan.builtin.nodes.optimizers import BlockAdam
-from dance.gan.builtin.nodes.state import add_prefix, strip_prefix
+from dance.gan.builtin.algorithms.network import Edge, Network, address_packets
+from dance.gan.builtin.config import HUB, RunConfig
+from dance.gan.builtin.models.state import add_prefix, strip_prefix
+from dance.gan.builtin.steps.optimizers import BlockAdam
+from dance.gan.builtin.steps.packets import decode_packet
 from dance.gossip import GossipOptions
 from dance.gossip.hub import HubNode, HubRelay
 from dance.gossip.node import GossipNode

@@ -26,8 +26,10 @@ from dance.codecs.packet import derive_seed
 from dance.ddp.orthonormal import make_orthonormal
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.gan.builtin.algorithms.acgan.average import FeedbackAverage
+from dance.gan.builtin.algorithms.network import Network
+from dance.gan.builtin.config import HUB
 from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.nodes.network import HUB, Network, decode_packet
+from dance.gan.builtin.steps.packets import decode_packet
 
 LEFT = "d-factor-p"
 RIGHT = "d-factor-q"

@@ -30,17 +30,14 @@ from dance.gan.builtin.algorithms.acgan.controller import Controller
 from dance.gan.builtin.algorithms.acgan.data_parallel import DataParallel
 from dance.gan.builtin.algorithms.acgan.discriminators import SyncedDiscriminators
 from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.algorithms.network import Edge, address_packets
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.simulation import ABSORB, FEEDBACK, GENERATE
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.models.build import build_discriminator_net
 from dance.gan.builtin.models.losses import Weighting, loss_named
-from dance.gan.builtin.nodes.network import Edge, address_packets, decode_packet
-from dance.gan.builtin.nodes.node import (
-    GNode,
-    build_discriminator_net,
-    build_discriminator_optimizer,
-    build_generator,
-)
-from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.steps.node import GNode, build_discriminator_optimizer, build_generator
+from dance.gan.builtin.steps.packets import decode_packet
 from dance.gan.noise.sectors import Sectors
 
 # Replaces the D-Node's id in the noise seed when all D-Nodes get the same batch.

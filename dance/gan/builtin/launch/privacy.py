@@ -1,0 +1,118 @@
+"""The privacy side of a run: checks of ledgers before it starts, and what it may print, evaluate and show.
+
+A run is refused if it would exceed the limit in a ledger. An algorithm with `spec.private` adds noise, and
+one with `spec.pooled` sends nothing.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from dance.base.write_text import escape_invisible
+from dance.data import ImageData
+from dance.data.sets.sources import list_dataset_names
+from dance.gan.builtin.config import RunConfig, under_torchrun
+from dance.gan.builtin.config.settings import refusal
+from dance.gan.builtin.data.node_data import FOLDERS, Folders, RunData, is_one_node, is_private
+from dance.gan.builtin.output.commands import RUN
+from dance.gan.one_shot.private import account
+from dance.gan.one_shot.private.terms import describe_unprotected, params_of
+
+
+def rename_private_data(config: RunConfig, data: ImageData) -> ImageData:
+    """Returns a caller's images, in a private run under a name that no public dataset has."""
+    if not config.spec.private:
+        return data
+    if RUN in os.environ:  # the launching process has read them, and its config says whether they are public
+        return replace(data, name=config.data)
+    return replace(data, name=f"own {data.name}") if data.name in list_dataset_names() else data
+
+
+def check_before_reading(config: RunConfig, node: int, user_data: ImageData | Folders | None = None) -> None:
+    """Raises DanceError if a node with a limit is to run without noise, before it sends even a count."""
+    if config.spec.private or config.spec.pooled:
+        return
+    if isinstance(user_data, Folders):
+        sources = [data.source for data in user_data.nodes.values()]
+    elif user_data is not None:
+        sources = [user_data.source]
+    else:
+        sources = [_find_source(config, node)]
+    account.check(sources, None)
+
+
+def _find_source(config: RunConfig, node: int) -> Path | None:
+    """Returns the path that a node will read its images from; None for a public dataset or no images."""
+    root = Path(config.data).expanduser()
+    if not root.exists():
+        return None
+    if config.partition != FOLDERS:
+        return None if config.data in list_dataset_names() else root
+    first_node_with_images = config.num_nodes - config.d_nodes
+    if node < first_node_with_images:
+        return None
+    if any(root.glob("node-*")):
+        return root / f"node-{node - first_node_with_images + 1}"
+    return root
+
+
+def check_limits(config: RunConfig, data: RunData) -> None:
+    """Raises DanceError if a run of any algorithm would exceed a privacy limit; nothing is spent."""
+    sources = [part.source for part in data.parts]
+    if not config.spec.private:
+        if not config.spec.pooled:
+            account.check(sources, None)
+        return
+    if config.resume is not None:  # A resumed private run has nothing left to send.
+        return
+    if config.secure_sums and is_one_node(config):
+        raise refusal(
+            "secure_sums", "without --partition folders private images are one node; add that, or drop it"
+        )
+    account.check(sources, params_of(config, data.parts[0].shape[1:]))
+
+
+def redact(config: RunConfig, data: RunData) -> RunData:
+    """Removes the counts from a private run's description, and its real images unless they are public."""
+    if not is_private(config):
+        return data
+    # A hub without images of its own knows the class names only from the test images.
+    class_names: tuple[str, ...] = ()
+    if data.real is not None and data.real.num_classes == data.num_classes:
+        class_names = data.real.class_names
+    parts = [part if part.class_names else replace(part, class_names=class_names) for part in data.parts]
+    test_data = _select_test_data(config, data.real)
+    lines = tuple(_describe_private_run(config, data, has_test=test_data is not None))
+    return replace(data, parts=parts, real=test_data if config.public_test else None, lines=lines)
+
+
+def _select_test_data(config: RunConfig, data: ImageData | None) -> ImageData | None:
+    """Returns only those images of node 0 that nobody trains on, or None if there are none."""
+    if data is None or config.partition == FOLDERS:
+        return data
+    if data.test_images is data.images:
+        return None
+    return replace(data, images=data.test_images, labels=data.test_labels)
+
+
+def _describe_private_run(config: RunConfig, data: RunData, *, has_test: bool) -> Iterator[str]:
+    """Yields the lines that this process prints before the run; of local processes only the hub prints."""
+    is_hub = not under_torchrun() or os.environ["RANK"] == "0"
+    if not is_hub and RUN in os.environ:
+        return
+    owners = f"{len(data.parts)} nodes"
+    if is_one_node(config):
+        owners = "node 1 alone; --partition folders gives each node its own"
+    yield f"{escape_invisible(config.data)}: private images of {owners}"
+    yield describe_unprotected(data.parts[0].shape[1:], data.num_classes)
+    if not is_hub:
+        return
+    if not has_test:
+        yield "no test images: images are drawn, score and FID are not measured"
+    elif config.public_test:
+        yield "--public-test: the test images count as public; figures and pictures reveal them"
+    else:
+        yield "score and FID are not measured; if anybody may see the test images, add --public-test"

@@ -1,0 +1,168 @@
+"""The hub of experts: it plans, and merges the nodes' generators into a mixture or distills them into one.
+
+An expert's image is a function of its noise, so distillation has one right answer for every noise and expert.
+No mode is lost, as it may be with a discriminator.
+
+The *student* is the distilled generator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from dance.codecs import Codec
+from dance.codecs.packet import derive_seed
+from dance.gan.builtin.config import HUB, RunConfig
+from dance.gan.builtin.config.model_specs import model_of
+from dance.gan.builtin.config.process import node_device, say
+from dance.gan.builtin.models import FlatModule
+from dance.gan.builtin.models.build import (
+    build_generator_net,
+    build_student,
+    g_learning_rate,
+    net_shape,
+)
+from dance.gan.builtin.models.manual_backward import manual_generator
+from dance.gan.builtin.models.mixture import Mixture
+from dance.gan.builtin.models.painter import Fit, layout
+from dance.gan.builtin.models.state import (
+    G_STATE,
+    SKETCHES,
+    add_prefix,
+    flatten_fits,
+    strip_prefix,
+    unflatten_fits,
+)
+from dance.gan.builtin.output.finished import Finished, read_experts
+from dance.gan.builtin.steps.optimizers import Rates, compute_lr_scale, make_optimizer
+from dance.gan.common.torch_defaults import rng, seeded
+from dance.gan.one_shot.experts.plan import make_plan
+from dance.gan.one_shot.experts.summary import EXPERT, Summary
+from dance.gan.one_shot.messages import Form, Packets, Slot, decode, fit_form
+
+BATCH = 128
+# Factor on the GAN's learning rate: unlike a discriminator, the distillation target is fixed.
+_LEARNING_RATE_FACTOR = 3
+
+
+class Hub:
+    """Node 0, in a run over a network or offline. It has no images; the others are nodes 1 to N.
+
+    `sizes` are their numbers of images. A generator arrives as its difference to `initial_theta`, and
+    `thetas` has those that have arrived.
+    """
+
+    def __init__(self, config: RunConfig, shape: Sequence[int], sizes: Sequence[int] = ()) -> None:
+        self.config = config
+        self.shape = shape
+        self.sizes = sizes or [1] * config.d_nodes
+        self.shares = [size / sum(self.sizes) for size in self.sizes]
+        net = build_generator_net(config, shape)
+        self.initial_theta = net.theta
+        self.thetas: dict[int, Tensor] = {}
+        self._fixed_state = net.state()  # the initial buffers and the frozen parameters, which no node sends
+        self._fits: dict[int, Fit] = {}  # the sketches of painters
+        self._student: dict[str, Tensor] = {}
+
+    def plan(self, summaries: Mapping[int, Packets]) -> dict[int, Tensor]:
+        """Returns the weights of each node's clusters, and sets its share; a lost node keeps its own."""
+        sizes = [self.sizes[node - 1] for node in summaries]
+        seed = derive_seed(self.config.seed, 0, HUB, "centre", "plan")
+        min_images = self.config.experts.least_images
+        plan = make_plan(
+            list(map(Summary.decode, summaries.values())), sizes, min_images=min_images, seed=seed
+        )
+        for node, share in zip(summaries, plan.shares, strict=True):
+            self.shares[node - 1] = share * (sum(sizes) / sum(self.sizes))
+        return dict(zip(summaries, plan.weights, strict=True))
+
+    def generator_form(self, codec: Codec | None) -> Form:
+        """Returns the form of `Expert.encode_generator`."""
+        form = {EXPERT: Slot(codec, self.initial_theta.shape)}
+        if model_of(self.config).sketches:
+            form |= fit_form(layout(net_shape(self.config, self.shape)))
+        return form
+
+    def receive(self, generators: Mapping[int, Packets]) -> None:
+        """Adds these generators to those received earlier. It changes no dict, so a copy can preview some."""
+        thetas = dict(self.thetas)
+        fits = dict(self._fits)
+        for node, message in generators.items():
+            fits[node] = decode(message)
+            thetas[node] = self.initial_theta + fits[node].pop(EXPERT)
+        self.thetas = dict(sorted(thetas.items()))
+        self._fits = fits
+        self._student = {}
+
+    def finish(self) -> bool:
+        """Distills the mixture, if that is wanted and not done yet. Returns whether it did."""
+        config = self.config
+        if not config.experts.distil or self._student:
+            return False
+        say(f"distilling the experts into one generator, in {config.experts.distil:,} rounds")
+        device = node_device(config)
+        mixture = self.generator.module().to(device)
+        assert isinstance(mixture, Mixture)
+        with seeded(config.seed, device):
+            student = distill(mixture, config, self.shape)
+        self._student = {"student": student.theta, **add_prefix(f"student.{G_STATE}", student.state())}
+        return True
+
+    @property
+    def generator(self) -> Finished:
+        """The mixture, whose tensors are also the hub's state."""
+        state = {
+            "shares": torch.tensor(self.shares, dtype=torch.float64),
+            **flatten_fits(SKETCHES, self._fits),
+        }
+        if self.thetas:
+            state["received"] = torch.stack([*self.thetas.values()])
+            if len(self.thetas) < len(self.sizes):
+                state["received.nodes"] = torch.tensor([*self.thetas])
+        return Finished(
+            self.config, self.shape, state | self._student | add_prefix(G_STATE, self._fixed_state)
+        )
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Loads a state, also one of more or fewer nodes; new nodes are weighted by their images."""
+        saved_shares = state["shares"].tolist()
+        num_nodes = len(self.shares)
+        scale = 1.0
+        if len(saved_shares) != num_nodes:
+            # The nodes that remain divide their present total share in the saved proportions.
+            scale = sum(self.shares[: len(saved_shares)]) / sum(saved_shares[:num_nodes])
+        for index, share in enumerate(saved_shares[:num_nodes]):
+            self.shares[index] = scale * share
+        self.thetas = {node: theta for node, theta in read_experts(state).items() if node <= num_nodes}
+        self._fits = unflatten_fits(SKETCHES, state)
+        self._fixed_state = strip_prefix(G_STATE, state)
+        if len(saved_shares) == num_nodes:
+            self._student = {name: tensor for name, tensor in state.items() if name.startswith("student")}
+
+
+def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> FlatModule:
+    """Returns the generator after `config.experts.distil` rounds; the same for the same mixture and seed."""
+    net = build_student(config, image_shape, len(mixture.experts), node_device(config))
+    rounds = config.experts.distil
+    rates = Rates(learning_rate=_LEARNING_RATE_FACTOR * g_learning_rate(config), beta1=0.9, beta2=0.99)
+    optimizer = make_optimizer("adam", net.sizes, rates, net.theta.device)
+    manual_net = manual_generator(net)  # a faster backward pass without autograd, if the network has one
+    for round_index in range(rounds):
+        noise_rng = rng(config.seed, round_index, 0, "noise", "student")
+        noise = torch.randn(BATCH, mixture.noise_size, generator=noise_rng).to(net.theta.device)
+        with torch.no_grad():
+            targets = mixture(noise)
+        latents = noise[:, : mixture.latent]
+        expert_ids = mixture.choice(noise[:, mixture.latent])
+        # The gradient of the L1 loss: the squared loss tolerates small errors, which blurs images.
+        if manual_net is not None:
+            images = manual_net(latents, expert_ids)
+            manual_net.backward((images - targets).sign_() / BATCH)
+        else:
+            images = net.module(latents, expert_ids)
+            net.backward(images, (images.detach() - targets).sign_() / BATCH)
+        optimizer.step(net.theta, net.gradient, compute_lr_scale(round_index, rounds))
+    return net

@@ -1,0 +1,152 @@
+"""Gaussians: every node fits a mixture of low-rank Gaussians to its images, and sends it once.
+
+Nothing is trained. The hub samples from the clusters of all nodes.
+
+A node's message has three tensors with a row per cluster: "clusters" (number of images and class), "means"
+and "directions" (the principal directions; their number is the rank). A `Layout` gives their sizes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from dance.codecs.packet import derive_seed
+from dance.distributed.exchange import Exchange
+from dance.errors import DanceError
+from dance.gan.builtin.config import HUB, RunConfig
+from dance.gan.builtin.config.simulation import WHOLE
+from dance.gan.builtin.data.node_data import FOLDERS, NodeData, RunData
+from dance.gan.builtin.models.gaussians import (
+    IMAGES_PER_DIRECTION,
+    MIN_CLUSTER_IMAGES,
+    Layout,
+    fit,
+)
+from dance.gan.builtin.models.painter import Fit
+from dance.gan.builtin.models.state import FITS, State, flatten_fits, unflatten_fits
+from dance.gan.builtin.output.finished import Finished
+from dance.gan.one_shot.messages import decode, encode_fit, fit_form
+from dance.gan.one_shot.method import Method
+
+MEGABYTES = 0.248  # the default size of a fit
+RANK = 11  # the maximum number of directions per cluster
+_MAX_CLASSES = 50  # up to this many, the default size fits a multi-direction cluster per class
+_DATASET_SHAPES = {"digits": (1, 8, 8), "mnist": (1, 28, 28), "fashion-mnist": (1, 28, 28)}
+
+
+def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layout:
+    """Returns the layout of a node's message: as large as `megabytes` allow and its images can fill."""
+    nbytes = int((config.megabytes or MEGABYTES) * 1e6)
+    num_classes = max(1, config.num_classes) if config.conditional else 1
+    for rank in range(RANK, 0, -1):
+        layout = Layout.within(shape, nbytes, rank)
+        if layout.clusters >= num_classes and layout.nbytes <= nbytes:
+            min_cluster_size = max(MIN_CLUSTER_IMAGES, IMAGES_PER_DIRECTION * layout.rank)
+            max_clusters = num_images // min_cluster_size + num_classes
+            return replace(layout, clusters=min(layout.clusters, max_clusters))
+    min_megabytes = replace(layout, clusters=num_classes).nbytes / 1e6
+    raise ValueError(
+        f"gaussians: {nbytes / 1e6:g} MB per node hold no cluster for each class of these images; use "
+        f"--megabytes {4 * min_megabytes:.2g}, or a smaller --image-size"
+    )
+
+
+def shape_for(config: RunConfig, data: RunData | None) -> Sequence[int] | None:
+    """Returns the image shape; None if it is unknown, or class or node sizes do not suit Gaussians."""
+    if data is None:
+        return None if config.partition == FOLDERS else _DATASET_SHAPES.get(config.data)
+    if min(map(len, data.parts)) < MIN_CLUSTER_IMAGES:
+        return None
+    if config.conditional:
+        node_labels = [part.labels for part in data.parts if part.labels is not None]
+        counts = torch.stack([labels.bincount(minlength=data.num_classes) for labels in node_labels])
+        # A cluster needs enough images of one class at one node.
+        has_class_without_cluster = counts.amax(0).min() < MIN_CLUSTER_IMAGES
+        has_node_without_cluster = counts.amax(1).min() < MIN_CLUSTER_IMAGES
+        if has_class_without_cluster or has_node_without_cluster or data.num_classes > _MAX_CLASSES:
+            return None
+    return data.parts[0].shape[1:]
+
+
+def fit_node(config: RunConfig, data: NodeData, node: int) -> dict[str, Tensor]:
+    """Returns a node's message. Raises ValueError where it has too few images."""
+    layout = layout_of(config, data.shape[1:], len(data))
+    seed = derive_seed(config.seed, 0, node, "w", "fit")
+    return fit(data.images, layout, seed, data.labels if config.conditional else None, mirror=config.mirror)
+
+
+def merge(
+    config: RunConfig, shape: Sequence[int], fits: Mapping[int, Fit], class_names: Sequence[str] = ()
+) -> Finished:
+    """Returns the generator of the nodes' fits. Raises DanceError for an invalid one, or a missing class."""
+    num_classes = len(config.drawn_shares)
+    valid_labels = {0, *range(num_classes)}  # without classes all labels are 0
+    missing_labels = set(range(num_classes))
+    for node, node_fit in fits.items():
+        counts, labels = node_fit["clusters"].T
+        if counts.min() < 0 or not counts.any() or not valid_labels.issuperset(labels.tolist()):
+            raise DanceError(f"gaussians: node {node} sent clusters of no images or of unknown classes")
+        missing_labels.difference_update(labels[counts > 0].tolist())
+    if missing_labels:
+        label = min(missing_labels)
+        name = class_names[label] if class_names else label
+        raise DanceError(
+            f"gaussians: no node has sent class {name!r}, for which one needs {MIN_CLUSTER_IMAGES} "
+            f"images; add images, drop --conditional, or use --algorithm ac-gan"
+        )
+    return Finished(config, shape, flatten_fits(FITS, fits))
+
+
+class SentOnce(Method):
+    """Sends the fits to the hub at the beginning, and again after nodes have joined or left."""
+
+    def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
+        super().__init__(config, exchange, parts)
+        self._forms = {
+            node: fit_form(layout_of(config, self.shape, len(part))) for node, part in self.parts.items()
+        }
+        self._fits: dict[int, Fit] = {}  # at the hub
+        self._has_sent = False
+
+    def begin(self) -> None:
+        post = self.post
+        messages = {}
+        for node in post.local_nodes:
+            with post.charge_time(node, share=WHOLE):
+                messages[node] = encode_fit(fit_node(self.config, self.parts[node], node))
+        for node, message in post.to_hub(messages, {node: self._forms[node] for node in post.nodes}).items():
+            self._fits[node] = decode(message)
+        if post.has_hub:
+            merge(self.config, self.shape, self._fits, self.parts[1].class_names)  # which checks them
+        self._has_sent = True
+
+    def collect(self, rounds_done: int, *, is_preview: bool = False) -> bool:
+        if not self._has_sent:
+            self.begin()
+        return True
+
+    def admit(self, nodes: Collection[int]) -> None:
+        self._has_sent = False  # an interrupted delivery may have completed at some nodes only
+
+    @property
+    def generator(self) -> Finished:
+        return Finished(self.config, self.shape, flatten_fits(FITS, self._fits))
+
+    def state(self, node: int) -> State:
+        tensors, meta = super().state(node)
+        if node == HUB:
+            tensors |= self.generator.tensors
+        tensors["sent"] = torch.tensor([float(self._has_sent)])
+        return tensors, meta
+
+    def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
+        super().restore(node, tensors, meta)
+        self._has_sent = bool(tensors["sent"])
+        for sender, node_fit in unflatten_fits(FITS, tensors).items():
+            if sender in self.parts:  # a run may resume with fewer nodes
+                self._fits[sender] = node_fit

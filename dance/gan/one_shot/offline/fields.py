@@ -1,0 +1,141 @@
+"""Metadata that several kinds of offline files have: names, classes, and the shape and conversion of images.
+
+A file comes from another site. So it is read by `File.parse`, into records that check their fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from dance.base.records import Finite
+from dance.base.write_text import escape_invisible
+from dance.data import ImageData
+from dance.data.common.images import format_shape, get_class_names, suggest_image_size
+from dance.errors import DanceError
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.data.node_data import check_labels
+from dance.gan.one_shot.offline.container import File
+
+# The settings that convert images to one shape. A node's summary holds them, and its plan repeats them.
+CONVERSION_SETTINGS = ("image_size", "image_fit", "image_channels", "image_range")
+MAX_IMAGE_SIDE = 4096
+_MAX_NAME_LENGTH = 100
+_MAX_CLASSES = 1000  # in a summary, a plan and its generators
+
+_Side = Annotated[int, Meta(ge=1, le=MAX_IMAGE_SIDE)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeFields:
+    """The fields of all files. `range` has black and white in images of more than 8 bits."""
+
+    name: str
+    shape: tuple[Literal[1, 3], _Side, _Side]
+    range: tuple[Finite, Finite] | None = None
+    image_size: int | None = None
+    image_fit: Literal["crop", "pad"] = "crop"
+    image_channels: int | None = None
+    image_range: tuple[Finite, Finite] | None = None
+
+    def __post_init__(self) -> None:
+        check_name(self.name, "name")
+        for bounds in (self.range, self.image_range):
+            if bounds is not None and bounds[0] >= bounds[1]:
+                raise ValueError(f"black and white are {bounds}")
+        channels, height, _ = self.shape
+        if self.image_size not in (None, height) or self.image_channels not in (None, channels):
+            raise ValueError(f"image_size and image_channels are {self.image_size} and {self.image_channels}")
+
+    @property
+    def conversion(self) -> RunConfig:
+        """A config with the settings that converted the node's images to their shape."""
+        return RunConfig(**{name: getattr(self, name) for name in CONVERSION_SETTINGS})
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClassFields:
+    """The class names in a summary, a plan or a generator. There are none without labels."""
+
+    classes: Annotated[tuple[str, ...], Meta(max_length=_MAX_CLASSES)] = ()
+
+    def __post_init__(self) -> None:
+        if len(set(self.classes)) < len(self.classes):
+            raise ValueError("one of its classes comes twice")
+
+
+@dataclass(frozen=True, kw_only=True)
+class SummaryFields(NodeFields):
+    """The fields of a summary, which its plan repeats."""
+
+    images: Annotated[int, Meta(ge=1, le=1 << 40)]
+
+
+def check_name(name: str, source: str = "--name") -> None:
+    """Raises ValueError unless a node's name is one short printable line, without spaces at its ends."""
+    if not 0 < len(name) <= _MAX_NAME_LENGTH or name != escape_invisible(name).strip():
+        raise ValueError(f"{source}: {name!r} must be 1 to {_MAX_NAME_LENGTH} visible characters")
+
+
+def list_classes(images: ImageData) -> tuple[str, ...]:
+    """Returns the names of the classes of images. Raises DanceError if they have no labels."""
+    check_labels(images)
+    if images.labels is None:
+        raise DanceError(
+            f"{escape_invisible(images.name)} has no labels; put each class into a folder of its own"
+        )
+    return get_class_names(images)
+
+
+def list_nonempty_classes(images: ImageData) -> list[str]:
+    """Returns the names of the classes that have training images."""
+    names = list_classes(images)
+    assert images.labels is not None
+    return [names[label] for label in sorted(set(images.labels.tolist()))]
+
+
+def describe_images(images: ImageData, config: RunConfig) -> dict[str, object]:
+    """Returns a file's metadata about the images: shape, value range, and how they were converted."""
+    conversion = {name: getattr(config, name) for name in CONVERSION_SETTINGS}
+    return {"shape": images.shape, "range": images.value_range, **conversion}
+
+
+def read_common_format(files: Sequence[File]) -> tuple[tuple[int, int, int], tuple[float, float] | None]:
+    """Returns the shape and the range of all files' images. Raises DanceError if they differ."""
+    # Private files of 0.2.0 have no range. They come last, and take that of the others.
+    reference, *other_files = sorted(files, key=lambda file: "range" not in file.metadata)
+    shape = reference.parse(NodeFields).shape
+    value_range = reference.parse(NodeFields).range
+    for file in other_files:
+        fields = file.parse(NodeFields)
+        file_shape = fields.shape
+        file_range = fields.range if "range" in file.metadata else value_range
+        if file_shape != shape:
+            file_format = format_shape(file_shape)
+            reference_format = format_shape(shape)
+            side = suggest_image_size((*file_shape[1:], *shape[1:]))
+            channels = max(file_shape[0], shape[0])
+            flags = f"--image-size {side} --image-channels {channels}"
+        elif file_range != value_range:
+            file_format = _format_range(file_range)
+            reference_format = _format_range(value_range)
+            flags = "--image-range LOW HIGH"
+        else:
+            continue
+        noun = "summaries" if file.kind == "summary" else "files"
+        raise DanceError(
+            f"images in {escape_invisible(file.path)} are {file_format}, in "
+            f"{escape_invisible(reference.path)} {reference_format}; make all {noun} again with the same "
+            f"{flags}"
+        )
+    return shape, value_range
+
+
+def _format_range(value_range: tuple[float, float] | None) -> str:
+    if value_range is None:
+        return "of 8 bits"
+    low, high = value_range
+    return f"from {low:g} to {high:g}"

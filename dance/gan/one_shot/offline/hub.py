@@ -1,0 +1,285 @@
+"""The hub's last offline step: it merges the nodes' generators, and writes the folder of a run.
+
+There are three kinds of files. A "generator" file has an expert that a node has trained by the hub's plan, so
+the hub knows which nodes are missing. "gaussians" and "private" hold mixtures of Gaussians, without and with
+differential privacy, and need no plan. The folder keeps copies of all files for later joins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from dance.base.files import lock_folder, write_atomic
+from dance.base.threads import use_torch_threads
+from dance.base.write_text import escape_invisible
+from dance.data import ImageData, load
+from dance.data.common.images import format_shape
+from dance.errors import DanceError
+from dance.gan.builtin.config import HUB
+from dance.gan.builtin.config.defaults import with_model_defaults
+from dance.gan.builtin.config.process import say
+from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
+from dance.gan.builtin.data.node_data import make_image_fit
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.folder import RunFolder
+from dance.gan.builtin.output.migration import RELATIVE
+from dance.gan.builtin.output.rows import file_row, make_line
+from dance.gan.builtin.output.trained import export_run
+from dance.gan.builtin.session.agreement import make_session_id
+from dance.gan.builtin.session.stopping import Stop
+from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.one_shot.experts.hub import Hub
+from dance.gan.one_shot.offline.container import File, read
+from dance.gan.one_shot.offline.fields import NodeFields, read_common_format
+from dance.gan.one_shot.offline.gaussians import KIND as GAUSSIANS
+from dance.gan.one_shot.offline.gaussians import merge_gaussians
+from dance.gan.one_shot.offline.node_plan import index_by_name, read_generator, read_plan
+from dance.gan.one_shot.offline.private import KIND as PRIVATE
+from dance.gan.one_shot.offline.private import merge_private
+from dance.gan.one_shot.private.terms import describe_guarantee
+from dance.gan.scores.evaluator import Evaluation
+
+_DIGEST_LENGTH = 16  # in the names of the copies of files without a plan
+
+
+@dataclass(frozen=True, kw_only=True)
+class Joined:
+    """The outcome of `join`.
+
+    Attributes:
+        folder: The folder of the run.
+        names: The nodes whose generators it has.
+        missing: The other nodes of the plan.
+        share: Their share of all images.
+        evaluation: The comparison with real images; None without any.
+    """
+
+    folder: Path
+    names: tuple[str, ...]
+    missing: tuple[str, ...]
+    share: float
+    evaluation: Evaluation | None = None
+
+
+@plain_torch()
+def join(
+    generators: Iterable[str | Path], out: str | Path, *, data: str | Path | ImageData | None = None
+) -> Joined:
+    """Merges the nodes' generators into one, in a folder for `load_generator` and `dance sample`.
+
+    Generators that were merged there before are kept, so that a late one can be added alone.
+
+    Args:
+        generators: Files of `train`, of `gaussians`, or of `private`.
+        out: The folder of the run.
+        data: Real images at the hub to evaluate on; they are converted as at the nodes. With private
+            generators they count as public: the scores depend on them, but no picture shows them.
+
+    Returns:
+        The merged and the missing nodes, and the evaluation.
+
+    Raises:
+        ValueError: The images of `data` have another shape.
+        DanceError: A file is damaged or does not fit the others, or `out` cannot be written.
+
+    Example::
+
+        missing = join(["clinic-a.generator", "clinic-b.generator"], "runs/joined").missing
+    """
+    paths = list(generators)
+    if not paths:
+        raise DanceError("no generator to join; name the files that the nodes have sent")
+    first_kind = read(paths[0]).kind
+    kind = first_kind if first_kind in (PRIVATE, GAUSSIANS) else "generator"
+    new_files = [read(path, kind) for path in paths]
+    out = Path(out).expanduser()
+    with lock_folder(out, make_session_id(), say), use_torch_threads(1):
+        inputs = _collect_inputs(new_files, out)
+        real_data = None if data is None else _load_real_data(data, inputs.reference, inputs.shape)
+        mixture = _merge(inputs)
+        evaluation = _write_run_folder(inputs, mixture, real_data, out)
+        export_run(out)
+    names = tuple(name for name in inputs.node_names if name in inputs.files)
+    return Joined(
+        folder=out,
+        names=names,
+        missing=inputs.missing_names,
+        share=mixture.missing_share,
+        evaluation=evaluation,
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Inputs:
+    """The files of a join, which are known to fit together."""
+
+    kind: str
+    files: Mapping[str, File]  # by node name, with those of earlier joins
+    reference: File  # the first new file, which determines the plan and the conversion of images
+    node_names: tuple[str, ...]  # of all nodes in order, also of missing ones
+    shape: tuple[int, int, int]
+    value_range: tuple[float, float] | None
+    has_earlier_files: bool
+
+    @property
+    def missing_names(self) -> tuple[str, ...]:
+        return tuple(name for name in self.node_names if name not in self.files)
+
+    def get_node_number(self, name: str) -> int:
+        """Returns the number of a node, from 1. The hub has 0."""
+        return self.node_names.index(name) + 1
+
+
+@dataclass(frozen=True)
+class _Mixture:
+    """The merged generator, its class names, and the share of all images that missing nodes hold."""
+
+    generator: Finished
+    classes: tuple[str, ...]
+    missing_share: float = 0.0
+
+
+def _collect_inputs(new_files: Sequence[File], out: Path) -> _Inputs:
+    """Adds the files of the same run that were joined into `out` before, and checks that all fit."""
+    reference = new_files[0]
+    kind = reference.kind
+    earlier_files = []
+    for path in sorted((out / "checkpoints").glob(f"node-*.{kind}")):
+        file = read(path, kind)
+        if file.metadata.get("run") == reference.metadata.get("run"):
+            earlier_files.append(file)
+    files = index_by_name([*earlier_files, *new_files])
+    node_names = _read_planned_names(files, reference) if kind == "generator" else tuple(files)
+    shape, value_range = read_common_format(list(files.values()))
+    return _Inputs(
+        kind=kind,
+        files=files,
+        reference=reference,
+        node_names=node_names,
+        shape=shape,
+        value_range=value_range,
+        has_earlier_files=bool(earlier_files),
+    )
+
+
+def _read_planned_names(files: Mapping[str, File], reference: File) -> tuple[str, ...]:
+    """Returns the names of all nodes in the reference's plan. Raises DanceError for a file of another."""
+    plan = read_plan(reference)
+    for name, file in files.items():
+        # The plans of one run differ only in the node's number and share.
+        if replace(read_plan(file), number=plan.number, share=plan.share) != plan:
+            raise DanceError(
+                f"{escape_invisible(file.path)} is of another plan than {escape_invisible(reference.path)}; "
+                f"join those of one plan, and let {escape_invisible(name)} train with that one"
+            )
+    return plan.names
+
+
+def _merge(inputs: _Inputs) -> _Mixture:
+    files = list(inputs.files.values())
+    if inputs.kind == PRIVATE:
+        return _Mixture(*merge_private(files))
+    if inputs.kind == GAUSSIANS:
+        return _Mixture(*merge_gaussians(files))
+    return _merge_experts(files, inputs.reference)
+
+
+def _merge_experts(files: Sequence[File], reference: File) -> _Mixture:
+    """Merges the generators of one plan. Each file holds the change from the common initial weights."""
+    plan = read_plan(reference)
+    # The model's defaults must not replace the settings that the plan holds.
+    config = with_model_defaults(plan.config, (*OFFLINE_PLAN_FIELDS, "experts.batches"))
+    hub = Hub(config, plan.shape)
+    shares = {}
+    for file in files:
+        node_plan = read_plan(file)
+        shares[node_plan.number] = node_plan.share
+        hub.receive({node_plan.number: read_generator(file, plan, hub)})
+
+    # Only the sum of the missing nodes' shares is known, so they get equal parts of it.
+    num_nodes = len(plan.names)
+    num_missing = num_nodes - len(files)
+    missing_share = 0.0
+    share_per_missing_node = 0.0
+    if num_missing > 0:
+        missing_share = max(0.0, 1.0 - sum(shares.values()))
+        share_per_missing_node = missing_share / num_missing
+    hub.shares = [shares.get(number, share_per_missing_node) for number in range(1, num_nodes + 1)]
+    hub.finish()
+    return _Mixture(hub.generator, plan.classes, missing_share)
+
+
+def _write_run_folder(
+    inputs: _Inputs, mixture: _Mixture, real_data: ImageData | None, out: Path
+) -> Evaluation | None:
+    """Writes checkpoint, pictures and summary as a connected run would. Returns the evaluation, if any."""
+    is_private = inputs.kind == PRIVATE
+    config = replace(
+        mixture.generator.config,
+        out=str(out),
+        data=", ".join(inputs.node_names),
+        simulate=True,
+        evaluate_accuracy="off",
+    )
+    if inputs.reference.metadata.get("image_fit") == "pad":
+        # Thus `dance evaluate` converts real images as the nodes did.
+        _, height, _ = inputs.shape
+        config = replace(config, image_fit="pad", image_size=height)
+    image_info: dict[str, Any] = {
+        "shape": list(inputs.shape),
+        "class_names": list(mixture.classes),
+        "range": None if inputs.value_range is None else list(inputs.value_range),
+        # If any file lacks this mark, the generator is sampled as earlier versions did.
+        RELATIVE: all(file.metadata.get(RELATIVE) is True for file in inputs.files.values()),
+    }
+    outcome: dict[str, object] = {"interrupted": False, "missing": inputs.missing_names}
+    if is_private:  # The summary states the privacy guarantee.
+        outcome.update(describe_guarantee(replace(config, public_test=real_data is not None)))
+    traffic_rows = [
+        file_row(inputs.get_node_number(name), inputs.kind, len(file.raw))
+        for name, file in inputs.files.items()
+    ]
+    with Stop() as stop:
+        folder = RunFolder(
+            config,
+            image_info,
+            stop,
+            scored=real_data,
+            shown=None if is_private else real_data,
+            resume_round=config.rounds if inputs.has_earlier_files else None,
+        )
+        with stop.saving():
+            meta = {"algorithm": {}, "config": config.to_json(), "images": image_info, "seconds": 0.0}
+            state = mixture.generator.tensors
+            num_nodes = len(inputs.node_names) + 1  # with the hub
+            checkpoint.save(out / "checkpoints", HUB, state, meta, round=config.rounds, num_nodes=num_nodes)
+            _copy_inputs(inputs, out / "checkpoints")
+        metrics = make_line(traffic_rows, config, config.rounds, 0.0)
+        folder.end(mixture.generator, metrics, outcome)
+    return folder.evaluation
+
+
+def _copy_inputs(inputs: _Inputs, folder: Path) -> None:
+    """Keeps the files for later joins. Only a plan gives nodes numbers that stay when others are added."""
+    for name, file in inputs.files.items():
+        if inputs.kind == "generator":
+            node_id = f"{inputs.get_node_number(name):03d}"
+        else:
+            node_id = file.digest[:_DIGEST_LENGTH]
+        write_atomic(folder / f"node-{node_id}.{inputs.kind}", file.raw)
+
+
+def _load_real_data(data: str | Path | ImageData, file: File, shape: tuple[int, int, int]) -> ImageData:
+    """Loads the hub's real images, converted like those of `file`. Raises ValueError for another shape."""
+    fit = make_image_fit(file.parse(NodeFields).conversion)
+    images = data if isinstance(data, ImageData) else load(data, fit)
+    if images.shape != shape:
+        raise ValueError(
+            f"--data: images in {escape_invisible(images.name)} are {format_shape(images.shape)}, and the "
+            f"generators draw {format_shape(shape)}; give images like those at the nodes"
+        )
+    return images

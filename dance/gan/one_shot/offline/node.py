@@ -1,0 +1,319 @@
+"""A node's two offline steps: summarising its images, and training its generator by the hub's plan.
+
+A summary file holds two packets: the centres of the clusters of the node's thumbnails, and
+their numbers of images. A plan file holds a sampling weight per cluster, followed by those two packets. The
+node then trains a GAN alone, its `Expert`. The generator file holds the change of the generator's weights
+since their initialisation, followed by the Gaussians of `--model painter`, if there are any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+import dance
+from dance.base.files import lock_folder
+from dance.base.threads import use_torch_threads
+from dance.base.write_text import escape_invisible
+from dance.data import ImageData, load
+from dance.data.common.images import describe_dataset, format_shape, renumber_classes
+from dance.data.common.label_text import adopt_spellings
+from dance.distributed.exchange import SimulatedExchange
+from dance.errors import DanceError
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.process import say
+from dance.gan.builtin.config.settings import ExpertsConfig
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.data.node_data import NodeData, RunData, make_image_fit
+from dance.gan.builtin.models.state import State
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.migration import RELATIVE
+from dance.gan.builtin.session.agreement import make_session_id
+from dance.gan.builtin.session.reports import Result
+from dance.gan.builtin.session.resuming import Start
+from dance.gan.builtin.session.session import Session
+from dance.gan.builtin.session.stopping import Stop
+from dance.gan.builtin.steps.packets import decode_packet
+from dance.gan.common.devices import check_device
+from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.one_shot.experts.node import Expert
+from dance.gan.one_shot.experts.summary import (
+    CLUSTERS,
+    PLAN_FORM,
+    SUMMARY_SEED,
+    WEIGHT,
+    Summary,
+    summarise,
+    summary_form,
+    thumbnails,
+)
+from dance.gan.one_shot.messages import Packets
+from dance.gan.one_shot.method import Method
+from dance.gan.one_shot.offline.container import File, prepare_output, read, write
+from dance.gan.one_shot.offline.fields import (
+    CONVERSION_SETTINGS,
+    NodeFields,
+    SummaryFields,
+    check_name,
+    describe_images,
+    list_nonempty_classes,
+)
+from dance.gan.one_shot.offline.node_plan import NodePlan, read_plan
+from dance.gan.one_shot.private import account
+from dance.gan.one_shot.runs import OneShotRun
+
+_CENTRES_CODEC = dance.codec("int8")
+# Centres come back rounded to 8 bits of values up to 1.
+_CENTRE_TOLERANCE = 1 / 127
+_COUNT_TOLERANCE_PERCENT = 1  # of all images, for the sum of the differences of the clusters' sizes
+
+
+@plain_torch()
+def summary(
+    data: str | Path | ImageData, name: str, out: str | Path, config: RunConfig | None = None
+) -> Path:
+    """Writes the summary of a node's images: the means of clusters of at least 100 images each.
+
+    Args:
+        data: The images: a path, the name of a dataset, or loaded ones.
+        name: The name of the node.
+        out: The file to write.
+        config: How images are converted (`image_size` and the like), and `conditional`, which adds the names
+            of their classes. Other settings are ignored.
+
+    Returns:
+        The path of the file.
+
+    Raises:
+        ValueError: The name or a setting is invalid.
+        DanceError: The images cannot be read or have a privacy limit, or `out` cannot be written.
+
+    Example::
+
+        summary("photos", "clinic-a", "clinic-a.summary", RunConfig(image_size=32))
+    """
+    check_name(name)
+    out = prepare_output(out)
+    if config is None:
+        config = RunConfig()
+    validate(replace(config, conditional=False), world_size=False)
+    images = load_unprotected_images(data, config)
+    say(f"{escape_invisible(name)}: {describe_dataset(images)}")
+    with use_torch_threads(1):
+        image_summary = summarise(thumbnails(images.images), CLUSTERS, SUMMARY_SEED)
+    metadata = {"name": name, "images": len(images.images), **describe_images(images, config)}
+    if config.conditional:
+        metadata["classes"] = list_nonempty_classes(images)
+    write(out, "summary", metadata, image_summary.encode(_CENTRES_CODEC).values())
+    return out
+
+
+def read_summary(file: File, shape: tuple[int, int, int]) -> Packets:
+    """Returns the checked summary of images of this shape, from a summary file or a plan file."""
+    first_index = len(PLAN_FORM) if file.kind == "plan" else 0
+    message = file.read_message(summary_form(shape, _CENTRES_CODEC), first_index)
+    if float(Summary.decode(message).counts.min()) < 0:
+        raise file.make_error("a count of images is negative")
+    return message
+
+
+def read_weights(plan: File) -> Tensor:
+    """Returns a plan's sampling weight for each cluster of its node."""
+    weights = decode_packet(plan.read_message(PLAN_FORM)[WEIGHT])
+    if float(weights.min()) < 0:
+        raise plan.make_error("a weight is negative")
+    return weights
+
+
+@plain_torch()
+def train(
+    plan: str | Path,
+    data: str | Path | ImageData,
+    out: str | Path,
+    *,
+    folder: str | Path | None = None,
+    threads: int = 1,
+    device: str = "cpu",
+) -> Result:
+    """Trains a node's generator according to its plan. After a stop the same call resumes.
+
+    Args:
+        plan: The file that the hub has sent.
+        data: The images that the summary was made from.
+        out: The file to write the generator to.
+        folder: Where checkpoints and pictures go; None: `out` with the suffix .run.
+        threads: Torch threads.
+        device: As in `RunConfig`.
+
+    Returns:
+        The result. If it is `interrupted`, rounds are left and `out` is not written.
+
+    Raises:
+        ValueError: An argument is invalid.
+        DanceError: The plan is damaged or for other images, these have a privacy limit, or writing fails.
+
+    Example::
+
+        train("plans/clinic-a.plan", "photos", "clinic-a.generator")
+    """
+    if threads < 1:
+        raise ValueError(f"--threads: expected at least 1, got {threads}")
+    check_device(device)
+    plan_file = read(plan, "plan")
+    node_plan = read_plan(plan_file)
+    node_plan = replace(node_plan, config=replace(node_plan.config, device=device))
+    images = load_unprotected_images(data, plan_file.parse(NodeFields).conversion)
+    say(f"{escape_invisible(node_plan.name)}: {describe_dataset(images)}")
+    if node_plan.classes:
+        images = _relabel(images, node_plan.classes)
+    out = prepare_output(out)
+    run_folder = out.with_suffix(".run") if folder is None else Path(folder).expanduser()
+    if run_folder == out:
+        raise ValueError(f"--out: {out} is the name of the folder for checkpoints; end it in .generator")
+    config = _make_standalone_config(node_plan.config, images.name, run_folder, threads)
+
+    session_id = make_session_id()
+    with lock_folder(run_folder, session_id, say), use_torch_threads(1):
+        expert = _build_expert(images, plan_file, node_plan)
+        start = _find_start(run_folder, plan_file.digest)
+        if start is not None:
+            config = replace(config, resume=str(run_folder))
+        run_data = RunData(parts=[expert.data], real=images, num_classes=len(node_plan.classes))
+        with Stop() as stop, use_torch_threads(threads):
+            session = Session(
+                config=config,
+                data=run_data,
+                exchange=SimulatedExchange(1),
+                stop=stop,
+                id=session_id,
+                start=start,
+                offline_name=node_plan.name,
+            )
+            result = OneShotRun(session, _Alone(session, expert, plan_file.digest)).train()
+        if not result.interrupted:
+            with use_torch_threads(threads):
+                message = expert.encode_generator(node_plan.codec, result.rounds)
+            _write_generator(out, message, plan_file, node_plan)
+    return result
+
+
+def _relabel(images: ImageData, classes: tuple[str, ...]) -> ImageData:
+    """Makes the labels index the plan's classes. If a test label is not among them, all those are dropped."""
+    images = replace(images, class_names=tuple(adopt_spellings(images.class_names, classes)))
+    for name in list_nonempty_classes(images):
+        if name not in classes:
+            raise DanceError(
+                f"the plan has no class {escape_invisible(name)}; give the same --data as for `dance by-hand "
+                "summary`, or start again with a summary of these images"
+            )
+    return renumber_classes(images, classes)
+
+
+def _make_standalone_config(config: RunConfig, data_name: str, folder: Path, threads: int) -> RunConfig:
+    """Returns the plan's settings as those of a run with one node, which sends no messages."""
+    return replace(
+        config,
+        algorithm="standalone",
+        d_nodes=1,
+        experts=ExpertsConfig(),
+        codecs={},
+        data=data_name,
+        out=str(folder),
+        threads=threads,
+        simulate=True,
+        d_optimizer=config.choose_d_optimizer(),
+    )
+
+
+def _build_expert(images: ImageData, plan_file: File, plan: NodePlan) -> Expert:
+    """Builds the node's GAN, which samples its images with the plan's weights."""
+    expert = Expert(plan.config, NodeData(images=images.images, labels=images.labels), plan.number)
+    mismatch = _find_mismatch(images, expert.summary, plan_file, plan.shape)
+    if mismatch is not None:
+        raise DanceError(
+            f"the images in {escape_invisible(images.name)} are not those that {escape_invisible(plan.name)} "
+            f"has summarised: {mismatch}; give the same --data as for `dance by-hand summary` and the plan "
+            f"of this node, or start again with a summary of these images"
+        )
+    if plan.config.experts.plan != "none":
+        expert.follow_plan(read_weights(plan_file))
+    return expert
+
+
+def _find_mismatch(
+    images: ImageData, image_summary: Summary, plan_file: File, plan_shape: tuple[int, int, int]
+) -> str | None:
+    """Says how the images differ from those that the plan was made for, or returns None."""
+    plan_summary = Summary.decode(read_summary(plan_file, plan_shape))
+    if images.shape != plan_shape:
+        return f"they are {format_shape(images.shape)}, and the plan is for {format_shape(plan_shape)}"
+    num_images = len(images.images)
+    num_planned_images = plan_file.parse(SummaryFields).images
+    if num_images != num_planned_images:
+        return f"they are {num_images:,}, and the plan is for {num_planned_images:,}"
+    count_error = (image_summary.counts - plan_summary.counts).abs().sum()
+    if count_error > num_images * _COUNT_TOLERANCE_PERCENT / 100:
+        return "their clusters differ"
+    centre_error = (image_summary.centres - plan_summary.centres).abs().max()
+    if centre_error > _CENTRE_TOLERANCE:
+        return "their clusters differ"
+    return None
+
+
+def _find_start(run_folder: Path, plan_digest: str) -> Start | None:
+    """Returns the newest checkpoint if it is of this plan. A new run sets those of another plan aside."""
+    round_folder = checkpoint.latest(run_folder, 0)
+    if round_folder is None:
+        return None
+    saved_digest = checkpoint.load(round_folder, 0).meta["algorithm"].get("plan")
+    return Start(round_folder) if saved_digest == plan_digest else None
+
+
+def _write_generator(out: Path, message: Packets, plan_file: File, plan: NodePlan) -> None:
+    metadata = plan.to_json()
+    for name in CONVERSION_SETTINGS:
+        metadata[name] = getattr(plan_file.parse(NodeFields), name)
+    metadata[RELATIVE] = True  # Files without this mark are sampled as earlier versions did.
+    write(out, "generator", metadata, message.values())
+
+
+class _Alone(Method):
+    """An expert as the only node of a run, so that it writes pictures, metrics and checkpoints as usual."""
+
+    def __init__(self, session: Session, expert: Expert, plan_digest: str) -> None:
+        super().__init__(session.config, session.exchange, [expert.data])
+        self._expert = expert
+        self._plan_digest = plan_digest
+
+    def begin(self) -> None:
+        """Sends nothing: the plan has come in a file."""
+
+    def train(self, rounds: int, *, at_most: int | None = None) -> None:
+        while self._expert.rounds_done < rounds:
+            self._expert.train_round()
+
+    @property
+    def generator(self) -> Finished:
+        return Finished(self.config, self.shape, self._expert.g.state_dict())
+
+    def losses(self, node: int) -> tuple[float, float]:
+        return self._expert.losses
+
+    def state(self, node: int) -> State:
+        return self._expert.state_dict(), {"plan": self._plan_digest}
+
+    def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
+        """Loads the tensors of a checkpoint. `_find_start` has already checked its metadata."""
+        self._expert.load_state_dict(tensors)
+
+
+def load_unprotected_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
+    """Loads images for a method without noise. Raises DanceError if their folder has a privacy limit."""
+    images = data if isinstance(data, ImageData) else load(data, make_image_fit(config))
+    account.check([images.source], None)
+    return images
