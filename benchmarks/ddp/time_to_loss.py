@@ -1,6 +1,6 @@
 """The wall time until each codec reaches the final loss of float32, under DDP on two ranks over shaped links.
 
-    python -m benchmarks.ddp.time_to_loss    as root, on an idle machine: 2 minutes, and 15 for the whole runs
+    python -m benchmarks.ddp.time_to_loss    as root, on an idle machine: 2 minutes, and 16 for the whole runs
 
 It needs what `benchmarks.ddp.losses` needs, and takes each method's best learning rate from its results. The
 target of a seed is float32's loss after the task's steps. A *whole run* trains to that target on the first
@@ -171,8 +171,8 @@ def main() -> int:
     about = (
         "Seconds are the steps until float32's final loss, times the median of 20 steps on that link. They "
         "are means of three seeds, at each method's [best learning rate](ddp_losses.md). The last columns "
-        "say how many times as soon a method is there, with its worst seed in brackets. A load above 2 means "
-        "that other programs competed for the cores. [The manual](../../docs/results.md) has the tasks."
+        "say how many times as soon a method is there, with its worst seed in brackets. At a load above 2, "
+        "the times hold only under `chrt -r 5`. [The manual](../../docs/results.md) has the tasks."
     )
     tables = [_format_race(found, link, task) for link, task in product(found.values("link"), TASKS)]
     title = "The time to float32's loss under DDP"
