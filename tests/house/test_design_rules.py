@@ -75,6 +75,6 @@ def test_methods_and_classes_are_replaced_only_through_the_module_with_undo() ->
     assert files_with(r"method-assign") == {"base/startup/dance_hooks.py"}  # it runs before dance is imported
     assert files_with(r"\.__class__ = ") == {
         "base/patching.py",
-        "gan/attached/main_site/hosted.py",
+        "gan/attached/ac_gan/stub/hosted.py",
         "synchronous/gradient_watch.py",
     }

@@ -24,12 +24,8 @@ a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
 Each folder imports only those below it:
 
     methods               one file or folder for each value of ``method``, and their registry
-    ac_gan                the nodes of AC-GAN with its pipeline
+    ac_gan                the G-Node and the D-Nodes of the model parallel layout
     data_parallel         the sites that hold both networks
-    main_site             a rank 0 that is both kinds of node
-    g_node, d_node        the rank with the generator, and a site with data and a discriminator
-    protocol              what these two say to each other
-    sharing               how the discriminators combine: by gossip, or by a mean
     saving                checkpoints
     diagnostics           refusals, warnings and progress lines
     cluster               who takes part
@@ -65,7 +61,7 @@ from dance.gan.attached.cluster.notes import open_notes
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.launchers import connect_from_environment
 from dance.gan.attached.links.emulation import LinksSetting
-from dance.gan.attached.methods import MethodName, make_spec
+from dance.gan.attached.methods import MethodName, make_spec, resolve_default
 from dance.gan.scores.at_sites.board import Board
 from dance.topology import Topology
 
@@ -114,26 +110,26 @@ def attach(
         discriminator: The discriminator, or a list of them.
         g_optimizer: The optimizer of the generator; in the data parallel layout also a list.
         d_optimizer: The optimizer of the discriminator, or a list of them.
-        method: "auto" chooses rules that suit the layout, the networks and their noise. "ac-gan" is the
-            published algorithm, which is model parallel. "synchronous" is data parallel, and each optimizer
+        method: "auto" is AC-GAN with ``pipeline="auto"``, or local SGD in the data parallel layout.
+            "ac-gan" without a ``pipeline`` takes the paper's order of steps, in which the sites wait for each
+            call of the generator and for the gossip. "synchronous" is data parallel, and each optimizer
             steps on the mean gradient of all sites. One line in the log says what the method does.
-        pipeline: Lets "ac-gan" request samples ahead, so that sites, links and the G-Node work at the same
-            time. It is the lag in steps, from 0 to 16, or "auto" for the least lag that pays on the measured
-            links. The script must loop over `AttachedGan.samples`.
+        pipeline: By how many steps `AttachedGan.samples` requests samples ahead, so that sites, links and the
+            G-Node work at the same time: a lag from 0 to 16, or "auto" for the least lag that pays on the
+            measured links. A loop over `AttachedGan.batches` has no lag.
         layout: "model-parallel", the default: rank 0 is the G-Node, which alone holds the generator. The
             other ranks are sites, which get samples, return their gradients, and share their discriminators.
             "data-parallel": every rank with data trains a whole GAN, and local SGD averages them.
         codec: "auto" chooses by the measured links. A codec such as "int8" is used for every kind of tensor
             that tolerates it, and the coarsest safe codec for the others. A mapping sets codecs for the kinds
             "input", "sample", "image", "feedback", "discriminator" and "model", without that limit.
-            The mean of the discriminators is never coarser than "eden:bits=3".
             "synchronous" takes one codec for its gradients, which may also be "lowrank" or "lowrank:bits=1".
         links: Emulates each rank's access link, for experiments on one machine: "10mbit,5ms" (rate, delay),
             "10mbit/50mbit" (up, down), "steps:10,0.5@30s" or another text of `dance.bandwidth.parse_links`,
             a trace's file, or a `dance.bandwidth.Trace`. A trace begins when `attach` returns, and repeats.
             All messages of the method pass over it, and dance has to measure it.
-        every: The batches between two rounds of gossip, or of plain averaging in the data parallel layout.
-            By default dance chooses the method and its interval, to suit the networks and their noise.
+        every: The steps in which each weight is gossiped once, or between two rounds of plain averaging in
+            the data parallel layout. By default it suits the links, the networks and their noise.
         topology: The graph of the gossip: a name of `dance.topology.named` such as "torus", or a `Topology`
             with a node for each site. By default AC-GAN has a ring, and "gossip-gan" random pairs.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.
@@ -153,32 +149,32 @@ def attach(
         sectors: The sectors of `AttachedGan.randn`, for a script that loads its own checkpoint: "halves" if
             that was trained with version 0.5, and otherwise "directions". By default the optimizers tell, or
             a warning says that they cannot. ``checkpoints`` and `AttachedGan.load_state_dict` keep their own.
-        batch_norm: Whose batches a BatchNorm at a site sees. "all-nodes", or its alias "all-sites": those of
-            all sites, by offsets that cost no round trip. "exact": the same without delay, for "synchronous"
-            only. "local": the layer stays as it is. "auto" is "all-nodes", but "local" in discriminators
-            with sectors, and with plain noise these may score each sample by itself. With a pipeline,
-            "all-nodes" concerns only the generator at rank 0.
-        without: The rules to turn off: "moments", "blending", "label_groups", "drift", "scaled_rates" and
-            "untrained"; and "probe", the check whether a synchronous discriminator compares samples.
+        batch_norm: Whose batches a BatchNorm sees. "all-nodes", or its alias "all-sites": those of all sites.
+            "exact": the same without the delay of offsets, for "synchronous" only. "local": the layer stays
+            as it is. "auto" is "all-nodes", but spares discriminators that step by themselves; with plain
+            noise these score each sample by itself. In the model parallel layout "all-nodes" concerns only
+            the generator.
+        without: The rules to turn off: "blending", "label_groups", "drift", "scaled_rates" and "untrained";
+            and "probe", the check whether a synchronous discriminator compares samples. "moments" is off.
         min_nodes: The run saves and raises an error once fewer nodes with data than this are left.
         min_sites: An alias of ``min_nodes``.
-        recompute: With a pipeline, rank 0 keeps no activations, and runs the generator again when the
+        recompute: Rank 0 keeps no activations, and runs the generator again when the
             feedback arrives. Its memory then hardly grows with sites and lag, and the gradients are the same.
-        patience_s: With a pipeline, the others go on without a site that is so many seconds later than half
+        patience_s: The others go on without a site that is so many seconds later than half
             of them, and it catches up by itself. Choose more than a step takes. Results depend on timing,
             and the script must call no collectives, since a site may skip whole epochs.
-        await_hub: With a pipeline and ``checkpoints``, sites wait ten minutes for a rank 0 that was killed.
+        await_hub: With ``checkpoints``, sites wait ten minutes for a rank 0 that was killed.
             This option lets them also wait for one whose script has raised an error, or was interrupted.
-        fill_links: With a pipeline and `AttachedGan.match`, images take as many bits as cross each link in
+        fill_links: With `AttachedGan.match`, images take as many bits as cross each link in
             the time that the lag hides. Otherwise they use an eighth of a step. Rank 0's value counts.
-        independent_samples: With a pipeline, declares that a sample depends only on its own row of the
+        independent_samples: Declares that a sample depends only on its own row of the
             generator's inputs, and that a pass changes no weight. Rank 0 then runs the batches of all sites
             as one, which is faster. dance does not check the claim. Rank 0's value counts.
-        check_inputs: With a pipeline, rank 0 calls it before each pass of training, with a site's rank and
+        check_inputs: Rank 0 calls it before each pass of training, with a site's rank and
             then that site's inputs. If it raises an error, the pass is left out, and that site raises it.
 
     Returns:
-        The object whose `AttachedGan.batches` wraps the loader.
+        The object whose `AttachedGan.samples` or `AttachedGan.batches` wraps the loader.
 
     Raises:
         ValueError: An argument is invalid or does not suit the layout, or the ranks' settings differ.
@@ -188,14 +184,15 @@ def attach(
 
         gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer)
         for epoch in range(epochs):
-            for batch in gan.batches(loader):
+            for real, fake in gan.samples(loader, inputs=lambda real: gan.randn(len(real), 64)):
                 ...
             if gan.is_main:
                 torch.save(generator.state_dict(), "generator.pt")
     """
     generators = arguments.make_model_set("generator", generator, g_optimizer)
     discriminators = arguments.make_model_set("discriminator", discriminator, d_optimizer)
-    spec = make_spec(method, is_pipelined=pipeline is not None)
+    method, pipeline = resolve_default(method, layout, pipeline)
+    spec = make_spec(method)
     layout = spec.choose_layout(layout)
     arguments.check_no_sync_batch_norm("generator", generators, spec.sync_batch_norm_remedy)
     arguments.check_no_sync_batch_norm("discriminator", discriminators, spec.sync_batch_norm_remedy)
@@ -217,10 +214,8 @@ def attach(
         resolve=spec.resolve,
         pipeline=pipeline,
         every=every,
-        has_extra_steps=extra_steps > 0,
         batch_norm="all-sites" if batch_norm == "all-nodes" else batch_norm,
         without=arguments.parse_rules(without),
-        coarse_codec=arguments.find_coarse_codec(codecs),
     )
     choice = spec.adapt(arguments.add_batch_norms(choice, generators, discriminators))
     options = arguments.Options(
@@ -243,7 +238,7 @@ def attach(
         has_checkpoints=checkpoints is not None,
         graphs=Graphs(topology),
     )
-    arguments.check_pipeline_options(options)
+    arguments.check_hub_options(options)
     arguments.check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
     spec.check(options)
     if topology is not None and not spec.has_topology:

@@ -244,8 +244,8 @@ class AttachedGan:
     ) -> Batches[tuple[_T, Any]]:
         """Yields the batches of one epoch as `batches` does, each with the generator's output for it.
 
-        With a ``pipeline``, it reads the loader and calls ``inputs`` some steps ahead, and copies the
-        tensors that they reuse. Otherwise it just calls the generator, or the first one of a list. If the
+        With a pipeline, as by default, it reads the loader and calls ``inputs`` some steps ahead, and copies
+        the tensors that they reuse. Otherwise it just calls the generator, or the first one of a list. If the
         script freezes it between two steps, or sets it to eval mode, the call has the state of its last turn.
 
         Args:
@@ -615,7 +615,7 @@ class AttachedGan:
             each kind's ``format``, ``bits_per_value`` and ``rms_error`` in its own units. The data parallel
             layout adds ``skew``, once it is measured. ``link_mbps``, ``link_is_lower_bound``,
             ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
-            A ``pipeline`` adds its present ``lag`` and ``gossip_every``, and at rank 0 ``site_wait_s``.
+            AC-GAN adds its present ``lag`` and ``gossip_every``, and at rank 0 ``site_wait_s``.
         """
         return {
             "method": self._role.method.to_dict(),
@@ -638,10 +638,8 @@ class AttachedGan:
         return self._history.read()
 
     def _compute_step_shares(self) -> dict[int, float]:
-        role = self._role
-        return self._attendance.compute_shares(
-            self._progress.step, role.sectors.weights, role.site_steps, role.missed_steps
-        )
+        sites = self._role.sectors.weights
+        return self._attendance.compute_shares(self._progress.step, sites, self._role.missed_steps)
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""

@@ -9,7 +9,6 @@ epoch's end.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
-from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from dance.batch_norm import SampleNorms
@@ -95,7 +94,6 @@ class Loop:
                 loader = self._continue_loader(loader, count.length)
                 reader = self._role.wrap_reader(EpochReader(loader, count), until_step)
                 yield from self._run_epoch(reader, count.length, until_step)
-            self._role.raise_failure()
         except (Exception, KeyboardInterrupt):
             self.save_networks()
             raise
@@ -258,9 +256,6 @@ class Loop:
     def close(self, *, failed: bool) -> None:
         """Saves for the last time. Unless the script has ``failed``, it first completes a running epoch."""
         try:
-            if self._role.must_follow:
-                self._follow(failed=failed)
-                return
             if failed:
                 self.save_networks()
                 return
@@ -275,14 +270,6 @@ class Loop:
             self._watch.stop()
             if self._checkpoints is not None:
                 self._checkpoints.close()
-
-    def _follow(self, *, failed: bool) -> None:
-        """Passes through the remaining epochs without data, so that the other sites can complete them."""
-        self.save_networks()
-        self._role.start_following(failed=failed)
-        with suppress(PeerError), self._watch.announce_leaving():  # the script's own error is the one to show
-            while self._role.must_follow:
-                list(self.run((), length=0, weight=0.0))
 
     def finish(self) -> None:
         """Follows the other sites to the end of an epoch that this one has left."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
+from dance.gan.attached.ac_gan.stub import stand_ins
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.d_node import stand_ins
 
 
 class _Stage(Protocol):

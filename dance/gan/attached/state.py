@@ -29,7 +29,7 @@ class GanState(TypedDict):
     random: RandomState
     role: ModelState
     batch_counts: dict[str, int]
-    method: dict[str, object]
+    method: dict[str, object]  # without its interval, which follows the arguments and the links
 
 
 def capture_state(role: Role, loop: Loop, layout: str, rank: int) -> GanState:
@@ -43,7 +43,7 @@ def capture_state(role: Role, loop: Loop, layout: str, rank: int) -> GanState:
         random=get_random_state(role.models.device),
         role=deepcopy(role.state_dict()),
         batch_counts=loop.batch_counts.state_dict(),
-        method=role.method.to_dict(),
+        method={name: value for name, value in role.method.to_dict().items() if name != "every"},
     )
 
 

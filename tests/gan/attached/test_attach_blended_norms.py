@@ -13,8 +13,8 @@ from torch import nn
 from torch.nn import functional
 
 from dance.gan import attach
+from dance.gan.attached.ac_gan.sharing.blended_norms import normalize_blended
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
-from dance.gan.attached.sharing.blended_norms import normalize_blended
 
 
 @pytest.mark.parametrize("shape", [(8, 5), (8, 5, 3)])

@@ -13,9 +13,9 @@ from torch.nn.functional import one_hot
 
 from dance.distributed.members import Members
 from dance.gan import attach
+from dance.gan.attached.ac_gan.protocol.noise_division import Division
 from dance.gan.attached.base.rules import Choice, resolve_method
-from dance.gan.attached.methods.auto import Auto
-from dance.gan.attached.protocol.noise_division import Division
+from dance.gan.attached.methods.ac_gan import AcGan
 from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
 from dance.gan.noise.sectors import Sectors
@@ -139,7 +139,7 @@ def test_a_late_site_gets_its_part_of_the_noise_within_the_epoch():
 
 
 def test_a_run_of_version_0_6_keeps_its_sectors_through_later_checkpoints():
-    choice = Choice(name="auto", layout="model-parallel", resolve=Auto().resolve)
+    choice = Choice(name="ac-gan", layout="model-parallel", resolve=AcGan().resolve)
     sectors = Sectors()
     sectors.is_used = True
     assert resolve_method(choice, sectors).label_groups

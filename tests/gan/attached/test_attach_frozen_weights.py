@@ -57,14 +57,18 @@ def train(rank, features, *, lists_all, steps=3, **options):
 
 
 def check_frozen_weights(rank):
-    """There are 32 frozen weights for each trained one. They add a bit per 128 bytes."""
+    """There are 32 frozen weights for each trained one. They add a bit per 128 bytes, and their slices.
+
+    The values of a slice would take 4,800 bytes. Its headers may take a tenth of that.
+    """
     torch.manual_seed(0)
     features = mlp(6, 500, 500).requires_grad_(False)
     start = nn.utils.parameters_to_vector(features.parameters())
     torch.manual_seed(rank)
     for options in ({"steps": 51}, {"codec": "int8", "steps": 11}, {"every": 1}, {"method": "ac-gan"}):
         nbytes, least_nbytes = (train(rank, features, lists_all=lists, **options) for lists in (True, False))
-        assert nbytes < 1.5 * least_nbytes, options
+        num_slices = 0 if "method" in options else options.get("steps", 3 * 20)
+        assert nbytes < 1.5 * least_nbytes + 480 * num_slices, (options, nbytes, least_nbytes)
         assert torch.equal(nn.utils.parameters_to_vector(features.parameters()), start), options
 
 
@@ -98,25 +102,3 @@ def test_local_sgd_moves_a_layer_only_while_some_site_trains_it():
     first, second = run_ranks(freeze_by_epoch, 2)
     assert torch.equal(first, second)
     assert [bool(change.any()) for change in first.diff(dim=0)] == [False, True, False, True]
-
-
-def check_codebook_of_one_site(rank):
-    """The last site's codebook grows by 1 in each of its first five batches. Site 1 is not its neighbour."""
-    torch.manual_seed(rank)
-    generator, head, codebook = mlp(4, 6), mlp(6, 1), Codebook()
-    discriminator = nn.Sequential(codebook, head)
-    g_adam, d_adam = adams(generator, discriminator)
-    gan = attach(generator, discriminator, g_adam, d_adam, main_has_data=True, every=1, codec="none")
-    for step in gan.batches(range(30)):
-        if rank == 3 and step < 5:
-            codebook.centre.data += 1
-        descend(d_adam, head(generator(torch.randn(8, 4)).detach()).mean())
-    gan.close()
-    return codebook.centre.detach()
-
-
-@pytest.mark.processes
-def test_gossip_shares_a_parameter_that_changes_at_one_site_only():
-    # Gossip keeps the mean. On this ring a round takes a third off the differences, which begin below 5.
-    for centre in run_ranks(check_codebook_of_one_site, 4):
-        torch.testing.assert_close(centre, torch.full((6,), 5 / 4), rtol=0, atol=0.01)

@@ -19,8 +19,8 @@ from torch import nn
 
 from dance.distributed.members import Members
 from dance.gan import attach
+from dance.gan.attached.ac_gan import g_node
 from dance.gan.attached.diagnostics import stalls
-from dance.gan.attached.g_node import node as g_node
 
 pytestmark = pytest.mark.processes
 WORLD, STEPS, RATE, MAX_NORM = 3, 4, 0.125, 0.5
@@ -80,7 +80,7 @@ def ddp_like_script(rank):
 
 
 def preview_before_barrier(rank):
-    g_node._PATIENCE_S = 0.1
+    g_node._CATCH_UP_S = 0.1
     g, d, g_sgd, d_sgd = make_networks()
     gan = attach(g, d, g_sgd, d_sgd, main_has_data=True)
     previews = []

@@ -80,15 +80,13 @@ def catch_mistake(rank, mistake, site):
     return errors, g.state_dict() if rank == 0 else None
 
 
-def end_by_mistake(rank, sites, main_has_data=True, extra_steps=0, has_barrier=False):
+def end_by_mistake(rank, sites, main_has_data=True, extra_steps=0):
     g, d, g_sgd, d_sgd = make_networks()
     gan = attach(g, d, g_sgd, d_sgd, main_has_data=main_has_data, extra_steps=extra_steps)
     try:
         for _ in range(3):
             for step in gan.batches(range(STEPS) if rank or main_has_data else None):
                 descend(g_sgd, g(*make_inputs(rank, step, "label" if rank in sites else None)).mean())
-            if has_barrier:
-                dist.barrier()
     except (IndexError, RuntimeError, PeerError) as error:
         gan.close()
         return type(error)
@@ -131,17 +129,13 @@ def test_the_generator_trains_as_if_the_bad_call_had_not_been_made(mistake, site
     ("sites", "options"),
     [([0], {}), ([2], {"main_has_data": False}), ([0], {"extra_steps": 2}), ([0, 1, 2], {})],
 )
-def test_the_others_complete_their_epochs_after_a_mistake_has_ended_a_script(sites, options):
+def test_a_mistake_that_ends_a_script_ends_a_run_without_members(sites, options):
     ends = run_ranks(partial(end_by_mistake, sites=sites, **options), WORLD)
-    assert ends == [IndexError if rank in sites else 3 * STEPS for rank in range(WORLD)]
-
-
-def test_no_rank_waits_in_a_barrier_for_a_script_that_has_ended():
-    assert run_ranks(partial(end_by_mistake, sites=[1], has_barrier=True), 2) == [RuntimeError, IndexError]
+    assert ends == [IndexError if rank in sites else PeerError for rank in range(WORLD)]
 
 
 @pytest.mark.exhaustive
 def test_a_bad_label_on_a_simulated_gpu_with_extra_steps():
     simulated_gpu.require()
     script = partial(end_by_mistake, sites=[1], extra_steps=2)
-    assert run_ranks(partial(on_gpu, script), WORLD) == [3 * STEPS, IndexError, 3 * STEPS]
+    assert run_ranks(partial(on_gpu, script), WORLD) == [PeerError, IndexError, PeerError]

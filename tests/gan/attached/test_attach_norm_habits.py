@@ -19,7 +19,6 @@ IMAGES = [torch.randn(4, 2, 2, 2, generator=torch.Generator().manual_seed(r)) + 
 WAYS = {
     "synchronous": {"method": "synchronous"},
     "data-parallel": {"layout": "data-parallel"},
-    "model-parallel": {},
 }
 
 
@@ -105,7 +104,6 @@ def check_calls(rank, way, g_norm):
 @pytest.mark.parametrize(
     ("way", "g_norm"),
     [
-        ("model-parallel", nn.Identity),
         pytest.param("data-parallel", nn.Identity, marks=pytest.mark.slow),
         ("data-parallel", nn.BatchNorm2d),
     ],
@@ -126,9 +124,9 @@ def check_lost_checkpoint(rank, folder, way):
     assert state["method"]["batch_norm"] == "all-sites"
 
 
-@pytest.mark.parametrize("way", ["model-parallel", pytest.param("data-parallel", marks=pytest.mark.slow)])
-def test_a_site_without_a_checkpoint_follows_the_offsets_of_the_others(way, tmp_path):
-    run_ranks(check_lost_checkpoint, SITES, tmp_path, way)
+@pytest.mark.slow
+def test_a_site_without_a_checkpoint_follows_the_offsets_of_the_others(tmp_path):
+    run_ranks(check_lost_checkpoint, SITES, tmp_path, "data-parallel")
 
 
 def translate(rank, norm, size, *, has_graph=True, **options):

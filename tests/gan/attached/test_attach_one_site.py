@@ -80,11 +80,13 @@ def misused(misuse, layout):
 
 def attached_twice():
     networks = [(mlp(4, 6), mlp(6, 1)) for _ in range(2)]
-    first, second = (attach(g, d, *adams(g, d)) for g, d in networks)
+    optimizers = [adams(*pair) for pair in networks]
+    first, second = (attach(*pair, *each) for pair, each in zip(networks, optimizers, strict=True))
     message = None
+    other = networks[1][0]
     for _ in first.batches(None if first.is_main else [0]):
-        with pytest.raises(RuntimeError) as raised:
-            networks[1][0](torch.randn(BATCH, 4))
+        with pytest.raises(ValueError, match="outside of a loop") as raised:
+            descend(optimizers[1][0], other(torch.randn(BATCH, 4)).sum())
         message = str(raised.value)
     second.close()
     first.close()
@@ -130,8 +132,8 @@ def test_what_needs_a_local_generator_is_refused_and_works_in_the_other_layout(n
     assert site["data-parallel", name] is None
 
 
-def test_the_generator_of_a_second_attach_is_refused_instead_of_waiting():
-    assert 'layout="data-parallel"' in run_once(at_ranks, 2)[1]["twice"]
+def test_the_generator_of_a_second_attach_does_not_train_in_the_loop_of_the_first():
+    assert "gan.batches" in run_once(at_ranks, 2)[1]["twice"]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -162,7 +164,6 @@ def test_a_script_that_is_started_alone_trains_as_before(layout):
         (lambda *given: (given, {"method": "acgan"}), "'acgan'"),
         (lambda *given: (given, {"method": "ac-gan", "layout": "data-parallel"}), "leave out the layout"),
         (lambda *given: (given, {"method": "ac-gan", "extra_steps": 2}), "leave out extra_steps=2"),
-        (lambda *given: (given, {"method": "ac-gan", "batch_norm": "all-sites"}), "leave out batch_norm"),
         (
             lambda *given: (given, {"method": "synchronous", "layout": "model-parallel"}),
             "leave out the layout",
@@ -179,7 +180,6 @@ def test_a_script_that_is_started_alone_trains_as_before(layout):
         (lambda *given: (given, {"without": ["moments", "rates"]}), "'rates'"),
         (lambda *given: (given, {"min_sites": 0}), "min_nodes"),
         (lambda *given: (given, {"min_nodes": 2, "min_sites": 3}), "one setting; leave out min_sites"),
-        (lambda *given: (given, {"method": "ac-gan", "batch_norm": "all-nodes"}), "leaves the networks as"),
         (lambda *given: (given, {"weight": "size"}), "'size'"),
     ],
 )

@@ -15,104 +15,98 @@ from torch import nn
 
 from dance.errors import PeerError
 from dance.gan import attach
-from dance.gan.attached.base.modes import CallModes
-from dance.gan.attached.diagnostics import habits
-from dance.gan.attached.protocol import requests as protocol
-from dance.gan.attached.protocol.requests import (
-    Begin,
+from dance.gan.attached.ac_gan.protocol import messages
+from dance.gan.attached.ac_gan.protocol.leftovers import KnownFeedback
+from dance.gan.attached.ac_gan.protocol.messages import Answer, Close, Hello, Question, StepReport
+from dance.gan.attached.ac_gan.protocol.requests import (
     Call,
+    CallResult,
     Change,
-    Close,
-    Done,
-    Envelope,
+    Finite,
+    GeneratorSize,
     Gradients,
+    Meeting,
     Norms,
     Step,
 )
+from dance.gan.attached.ac_gan.updates import take_result
+from dance.gan.attached.base.modes import CallModes
+from dance.gan.attached.diagnostics import habits
 from dance.gan.common import trees
 
-SIZE = protocol.GeneratorSize(modules=1, parameters=2)
-HEADER = protocol.Header(live_calls=[7], wait_ms=5)
+SIZE = GeneratorSize(modules=1, parameters=2)
+HELLO = Hello(2, 5, 10, 1.0, 123, is_direct=True, has_trained=False, has_main_in_ring=False)
 MODES = CallModes([True], [True, False], [(0, "temperature", 0.5)], "bfloat16", is_grad_enabled=True)
 CALL = Call(7, MODES, None, ([torch.ones(1)], {"label": 3}))
 GRADIENTS = Gradients([[(7, 0)]], True, 1.0, [0], [[torch.ones(1)]])
 
 
-def encode(envelopes):
-    message = []
-    for part in protocol.encode_requests(HEADER, envelopes):
-        structure, tensors = trees.split(part.value)
-        message.append(trees.join(json.loads(json.dumps(structure)), tensors))
-    return message
+def ask(*requests):
+    return Question(3, [7], is_aside=False, may_be_alone=False, requests=list(requests))
 
 
-def transmit(envelopes):
-    return protocol.decode_requests(1, encode(envelopes), SIZE)
+def encode(*sent):
+    parts = []
+    for message in sent:
+        for part in messages.encode_message(message):
+            structure, tensors = trees.split(part.value)
+            parts.append(trees.join(json.loads(json.dumps(structure)), tensors))
+    return parts
+
+
+def decode(parts):
+    return messages.decode_site_messages(1, parts, SIZE, KnownFeedback())
 
 
 def test_all_requests_arrive_as_they_were_sent():
-    requests = [
-        Begin(10, 1.0, 0, 123),
-        Done(False),
-        CALL,
+    updates = [
         GRADIENTS,
-        Norms(math.inf),
         Change([(1, "clamp_", [None, 1.0])]),
         Step([{"lr": 0.1, "betas": (0.5, 0.9)}], 4, [0, 1]),
-        Close(),
     ]
-    envelopes = [Envelope(2, 5, request) for request in requests]
-    assert transmit(envelopes) == (HEADER, envelopes)
+    report = StepReport(None, [7], 1, 2, None, False, None, True, updates=updates, calls={6: CALL})
+    questions = [ask(*updates, CALL), ask(Norms(math.inf)), ask(Finite()), ask(Meeting(False)), ask(*updates)]
+    sent = [HELLO, report, *questions, Close()]
+    assert decode(encode(*sent)) == sent
 
 
 @pytest.mark.parametrize(
-    ("invalid_request", "reason"),
+    ("message", "reason"),
     [
-        (Begin(10, math.nan, 0, 0), "weight: .*nan"),
-        (Begin(-1, 1.0, 0, 0), "loader_length: .*-1"),
-        (Done("yes"), "got 'yes'"),
-        (Norms(None), "got None"),
-        (replace(CALL, inputs=None), "payload of type NoneType"),
-        (replace(CALL, modes=replace(MODES, training=[])), "1 modules"),
-        (replace(CALL, modes=replace(MODES, autocast_dtype="float3")), "float3"),
-        (replace(CALL, modes=replace(MODES, attributes=[(1, "temperature", 0.5)])), "index 1"),
-        (replace(GRADIENTS, feedback=[[]]), "one gradient per output"),
-        (replace(GRADIENTS, feedback=[[1.0]]), "Tensor"),
-        (Change([(0, "resize_", [1.0])]), "resize_"),
-        (Change([(-1, "mul_", [1.0])]), "index -1"),
-        (Step([{}], 0, [2]), "index 2"),
+        (replace(HELLO, weight=math.nan), "weight: .*nan"),
+        (replace(HELLO, loader_length=-1), "loader_length: .*-1"),
+        (ask(Meeting("yes")), "got 'yes'"),
+        (ask(Norms(None)), "got None"),
+        (ask(replace(CALL, inputs=None)), "inputs: .*got None"),
+        (ask(replace(CALL, inputs=(1, 2))), "inputs.*got 1"),
+        (ask(replace(CALL, modes=replace(MODES, training=[]))), "1 modules"),
+        (ask(replace(CALL, modes=replace(MODES, autocast_dtype="float3"))), "float3"),
+        (ask(replace(CALL, modes=replace(MODES, attributes=[(1, "temperature", 0.5)]))), "index 1"),
+        (ask(replace(GRADIENTS, feedback=[[]])), "one gradient per output"),
+        (ask(replace(GRADIENTS, feedback=[[1.0]])), "Tensor"),
+        (ask(Change([(0, "resize_", [1.0])])), "resize_"),
+        (ask(Change([(-1, "mul_", [1.0])])), "index -1"),
+        (ask(Step([{}], 0, [2])), "index 2"),
+        (ask(CALL, GRADIENTS), "Gradients is out of turn"),
     ],
 )
-def test_an_invalid_request_names_its_site(invalid_request, reason):
+def test_an_invalid_request_names_its_site(message, reason):
     with pytest.raises(PeerError, match=f"node 1 sent an invalid message.*{reason}"):
-        transmit([Envelope(0, 0, invalid_request)])
+        decode(encode(message))
 
 
 @pytest.mark.parametrize(
-    "message",
-    [
-        [],
-        [[[], 0]],
-        [None, [0, 0, "Close", {}], None],
-        [{"live_calls": [], "wait_ms": 0}, [0, 0, "Rest", {}], None],
-        [{"live_calls": [], "wait_ms": 0}, [0, -2, "Close", {}], None],
-    ],
+    "parts", [[None], [[[], 0]], [["Rest", {}]], [["Close", {}], ["Finite", {}]], [["Close", {}], [6, {}]]]
 )
-def test_a_malformed_message_is_refused(message):
+def test_a_malformed_message_is_refused(parts):
     with pytest.raises(PeerError, match="node 1 sent an invalid message"):
-        protocol.decode_requests(1, message, SIZE)
-
-
-def test_a_payload_that_does_not_fit_its_request_is_refused():
-    header, gradients, _, call, _ = encode([Envelope(0, 0, GRADIENTS), Envelope(0, 1, CALL)])
-    for description, payload in [(gradients, [[]]), (gradients, [[1.0]]), (call, (1, 2)), (call, None)]:
-        with pytest.raises(PeerError, match="node 3 sent an invalid message"):
-            protocol.decode_requests(3, [header, description, payload], SIZE)
+        decode(parts)
 
 
 def test_an_answer_of_another_type_is_refused():
+    [answer] = messages.decode_replies(encode(Answer(3, True, None, is_aside=False)))
     with pytest.raises(PeerError, match="node 0 sent an invalid message"):
-        protocol.decode_answer(protocol.CallResult, True)
+        take_result(CallResult, answer)
 
 
 def attach_identity(rank):
@@ -197,9 +191,12 @@ def run_scripts(rank, _):
 
 
 @pytest.mark.processes
-def test_only_evaluation_travels_exactly():
+def test_only_calls_that_train_nothing_travel_exactly():
     exact_calls = run_once(run_scripts, 3)[1]["exact calls"]
-    assert exact_calls == ["inside eval no_grad", "outside eval no_grad", "outside train no_grad"]
+    assert exact_calls == [
+        "inside eval no_grad",
+        *(f"outside {mode} {grad}" for mode in ("eval", "train") for grad in ("enable_grad", "no_grad")),
+    ]
 
 
 @pytest.mark.processes

@@ -14,10 +14,11 @@ from processes import run_ranks
 from torch import nn
 
 from dance.gan import attach
+from dance.gan.attached.ac_gan.passes.forward import PassSettings
+from dance.gan.attached.ac_gan.passes.served import ServedGenerator
+from dance.gan.attached.ac_gan.protocol.failures import Failures
+from dance.gan.attached.ac_gan.protocol.requests import Call, Gradients
 from dance.gan.attached.base.modes import Modes
-from dance.gan.attached.g_node.generator import ServedGenerator
-from dance.gan.attached.protocol.failures import Failures
-from dance.gan.attached.protocol.requests import Call, Gradients
 
 SITES = range(8)
 PASSES = []
@@ -58,7 +59,13 @@ def test_many_sites_get_the_results_of_separate_passes(habit, extra_steps):
     generator = Generator(habit)
     plain = deepcopy(generator)
     failures = Failures()
-    served = ServedGenerator(generator, torch.optim.SGD(generator.parameters()), failures, extra_steps)
+    served = ServedGenerator(
+        generator,
+        torch.optim.SGD(generator.parameters()),
+        failures,
+        extra_steps,
+        PassSettings(has_versions=extra_steps > 0),
+    )
     inputs = [[torch.randn(5, 4), torch.randint(10, (5,))] for _ in SITES]
     bad_sites = {3} if habit == "bad label" else set()
     for site in bad_sites:
@@ -113,7 +120,9 @@ class StatefulGenerator(nn.Linear):
 def test_a_stateful_generator_sees_one_call_after_the_other(state):
     generator = StatefulGenerator(state)
     plain = deepcopy(generator)
-    served = ServedGenerator(generator, torch.optim.SGD(generator.parameters()), Failures(), 0)
+    served = ServedGenerator(
+        generator, torch.optim.SGD(generator.parameters()), Failures(), 0, PassSettings()
+    )
     noise = torch.randn(len(SITES), 5, 4)
     modes = Modes(generator).read()
     results = served.forward({site: Call(0, modes, None, ([noise[site]], {})) for site in SITES}, ())

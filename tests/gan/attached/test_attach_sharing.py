@@ -1,4 +1,4 @@
-"""Discriminators of sites that use `gan.randn` are averaged."""
+"""Discriminators of sites that use `gan.randn` gossip in slices, also after a state of the former mean."""
 
 from __future__ import annotations
 
@@ -11,76 +11,75 @@ from torch import nn
 from dance.gan import attach
 
 pytestmark = pytest.mark.processes
-STEPS = 17  # per epoch, so that rounds fall inside of epochs
-# Site r has weight r + 1, and moves the discriminator by row r in each step.
-MOVES = torch.randn(3, 3000, generator=torch.Generator().manual_seed(0))
-MEAN_MOVE = torch.tensor([1, 2, 3]) / 6 @ MOVES
+STEPS = 17  # per epoch
+# Site r moves the discriminator by row r in each step.
+MOVES = torch.randn(3, 20_000, generator=torch.Generator().manual_seed(0))
 
 
-def train(
-    rank, epochs=3, state=None, *, offset=0.0, norm=nn.Identity, dtype=torch.float32, device="cpu", **options
-):
-    """Returns the weights and the state. After three epochs, the last round was one step ago."""
+def train(rank, epochs=3, state=None, *, device="cpu", **options):
+    """Returns the weights and the state."""
     generator = nn.Linear(4, 2).to(device)
-    discriminator = nn.Sequential(nn.Linear(3000, 1), norm(1)).to(device, dtype)
-    weight, frozen_bias = (nn.init.zeros_(tensor) for tensor in discriminator[0].parameters())
+    discriminator = nn.Sequential(nn.Linear(10_000, 2, bias=False)).to(device)
+    weight = nn.init.zeros_(discriminator[0].weight)
     g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 1.0) for network in (generator, discriminator))
-    gan = attach(generator, discriminator, g_sgd, d_sgd, main_has_data=True, weight=rank + 1, **options)
+    gan = attach(generator, discriminator, g_sgd, d_sgd, main_has_data=True, **options)
     if state is not None:
         gan.load_state_dict(state)
-    weight.data.add_(offset)
     for _ in range(gan.epoch, epochs):
         for _ in gan.batches(range(STEPS)):
             g_sgd.zero_grad()
             generator(gan.randn(2, 4, device=device)).mean().backward()
             g_sgd.step()
-            weight.data.add_(MOVES[rank].to(device))
+            d_sgd.step()
+            weight.data.add_(MOVES[rank].view(2, -1).to(device))
     state = gan.state_dict()
-    if not options and norm is nn.Identity and gan.step == 3 * STEPS:
-        assert gan.stats()["codecs"]["discriminator"] == "eden:bits=3"
     gan.close()
-    assert frozen_bias.item() == 0
-    return weight.detach().float().cpu()[0], state
+    return weight.detach().cpu().flatten(), state
 
 
-def measure_error(weights, rank):
-    return float((weights - 50 * MEAN_MOVE - MOVES[rank]).norm() / MOVES[rank].norm())
+def store_without_pipeline(state, weights):
+    """Returns ``state`` as 0.13 stored it for sites that waited, whose gossip had a single slice."""
+    role = {
+        key: value
+        for key, value in state["role"].items()
+        if key not in ("slices", "retired", "site_overflow")
+    }
+    slices = state["role"]["slices"]
+    node = dict(slices["nodes"][0])
+    for name in (name for name, value in node.items() if isinstance(value, torch.Tensor)):
+        node[name] = torch.cat([each[name] for each in slices["nodes"]])
+    gossip = {"theta": weights, "sites": slices["sites"], "knows_copies": True, "node": node, "moving": [0]}
+    return {**state, "role": {**role, "gossip": gossip, "mean": None, "norms": None}}
 
 
-def check_means(rank):
-    assert measure_error(train(rank, codec="none")[0], rank) < 1e-4
-    # One bit leaves out 0.6 of a change, so a site lags by 10 * 0.6 / (1 - 0.6) steps at most.
-    assert measure_error(train(rank, codec="eden:bits=1")[0], rank) < 15
-    # Three bits leave out 0.19: a lag of 2.3 steps, and each of five means is off by 0.19 * 10 * 0.62.
-    weights, _ = train(rank)
-    assert measure_error(weights, rank) < 2.3 + 5**0.5 * 1.2
-    assert measure_error(train(rank, norm=nn.BatchNorm1d, codec="none")[0], rank) < 1e-4
-    assert measure_error(train(rank, dtype=torch.bfloat16)[0], rank) < 15
-    assert measure_error(train(rank, norm=nn.BatchNorm2d, codec="none")[0], rank) < 1e-4
-
-    # Weights that are loaded after `attach` do not pass through the codec.
-    assert measure_error(train(rank, offset=1e4)[0] - 1e4, rank) < 15
-
-    _, state = train(rank, 1)
-    assert torch.equal(train(rank, 3, state)[0], weights)
-
-    # From states of different epochs, the sites meet again in the next round.
-    _, later_state = train(rank, 2)
-    weights, _ = train(rank, 3, state if rank == 1 else later_state, codec="none")
-    coarse_weights, _ = train(rank, 3, state if rank == 1 else later_state)
-    assert (coarse_weights - weights).norm() < 8 * MOVES[rank].norm()  # the errors of the last round alone
-    return weights - MOVES[rank]
+def check_gossip(rank):
+    options = {"codec": "int8", "every": 1}
+    weights, _ = train(rank, **options)
+    start, state = train(rank, 1, **options)
+    assert len(state["role"]["slices"]["nodes"]) == 2
+    assert torch.equal(train(rank, 3, state, **options)[0], weights)
+    old_state = store_without_pipeline(state, start)
+    loaded = train(rank, 1, old_state, **options)[1]["role"]["slices"]["nodes"]
+    for node, stored in zip(loaded, state["role"]["slices"]["nodes"], strict=True):
+        assert all(torch.equal(node[name], stored[name]) for name in stored if "." in name)
+    in_paper_order = train(rank, 3, state, method="ac-gan", codec="none")[0]
+    old_state["role"]["gossip"] = None
+    old_state["role"]["mean"] = {"shared": start, "step": 10, "batches": 7}
+    after_mean = train(rank, 3, old_state, **options)[0]
+    return torch.stack([weights, in_paper_order, after_mean])
 
 
-def test_discriminators_follow_the_weighted_mean_and_resume():
-    first, *others = run_ranks(check_means, 3)
-    for weights in others:
-        torch.testing.assert_close(weights, first, rtol=0, atol=1e-3)
+def test_gossip_keeps_the_mean_and_continues_from_the_states_of_other_methods():
+    """Without gossip a site would end 51 of its own moves from the start, and each round halves the gaps."""
+    weights = torch.stack(run_ranks(check_gossip, 3))
+    mean = 3 * STEPS * MOVES.mean(0)
+    torch.testing.assert_close(weights.mean(0), mean.expand(3, -1), rtol=0, atol=1e-2)
+    assert (weights - mean).norm(dim=2).max() < 6 * MOVES[0].norm()
 
 
 def check_stored_run(rank):
     start, state = train(rank, 1)
-    del state["sectors"]["is_halved"], state["role"]["mean"]  # as version 0.5 wrote it
+    del state["sectors"]["is_halved"]  # as version 0.5 wrote it
     weights, state = train(rank, 2, state if rank != 2 else None)
     assert state["sectors"]["is_halved"]
     if rank != 2:

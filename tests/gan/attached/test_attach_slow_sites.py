@@ -19,10 +19,7 @@ from torch import nn
 from dance.distributed.members import Members
 from dance.distributed.torch_internals import get_store
 from dance.gan import attach
-from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.continued_loader import ContinuedLoader
-from dance.gan.attached.g_node.turns import Pause, Turn, TurnOrder
-from dance.gan.attached.protocol.requests import Call, Done, Envelope, Gradients
 
 pytestmark = pytest.mark.processes
 EXTRA, STEPS = 3, 12
@@ -40,6 +37,7 @@ def hold_back_feedback(rank):
     nn.init.zeros_(g.weight)
     gan, g_sgd = attach_generator(g, 1.0, codec="none", main_has_data=True, weight=1 + 2 * rank)
     history = []
+    g_sgd.register_step_post_hook(lambda *_: history.append(g.weight[0].tolist()))
     for batch in gan.batches(range(STEPS)):
         output = g(torch.eye(2)[rank])
         if rank == 0:
@@ -47,7 +45,7 @@ def hold_back_feedback(rank):
         else:
             get_store().wait([f"called {min(STEPS - 1, gan.step + EXTRA)}"])
         descend(g_sgd, -output.sum())
-        history.append(g.weight[0].tolist() if rank == 0 else batch)
+        history += [batch] * rank
     gan.close()
     return history, gan.step
 
@@ -89,32 +87,6 @@ def test_a_slow_site_does_not_train_alone_after_a_stream_or_a_break():
     (generator_steps, main_step), (_, site_step) = run_ranks(count_generator_steps, 2)
     assert generator_steps == [STEPS] * 3
     assert main_step == site_step <= 3 * (STEPS + 1)  # the site completes a batch that it has begun
-
-
-def test_the_schedule_keeps_the_bound_and_lets_no_returning_site_step_alone():
-    call = Call(0, CallModes([True], [True], [], None, True), None, ([], {}))
-    gradients = Gradients([], True, 1.0, [], [])
-    schedule = TurnOrder(EXTRA)
-    schedule.paces.slowdowns = {2: 10.0}
-    assert schedule.choose(dict.fromkeys([1, 2], Envelope(0, 0, call)), [], 0, 0.0) == Turn([1, 2], 0)
-    for step in range(EXTRA):
-        assert schedule.choose({1: Envelope(0, step, gradients)}, [2], step, 0.0) == Turn([1], step)
-        assert schedule.choose({1: Envelope(0, step + 1, call)}, [2], step, 0.0) == Turn([1], step + 1)
-    assert schedule.choose({1: Envelope(0, EXTRA, gradients)}, [2], EXTRA, 99.0) == Pause()
-    heads = {1: Envelope(0, EXTRA + 1, call), 2: Envelope(0, 1, call)}
-    assert schedule.choose(heads, [], EXTRA, 99.0) == Turn([1, 2], EXTRA + 1)
-    heads = {1: Envelope(0, EXTRA + 2, call), 2: Envelope(0, 1, gradients)}
-    assert schedule.choose(heads, [], EXTRA + 1, 99.0) == Turn([2], EXTRA + 1, is_aside=True)
-
-
-@pytest.mark.parametrize(("done_step", "late_sites"), [(1, set()), (EXTRA, {2})], ids=["break", "skip"])
-def test_a_site_that_skips_the_last_steps_keeps_its_weight_however_early_it_says_so(done_step, late_sites):
-    call = Call(0, CallModes([True], [True], [], None, True), None, ([], {}))
-    schedule = TurnOrder(EXTRA)
-    assert schedule.choose(dict.fromkeys([1, 2], Envelope(0, 0, call)), [], 0, 0.0) == Turn([1, 2], 0)
-    heads = {1: Envelope(0, 1, call), 2: Envelope(0, done_step, Done(True))}
-    assert schedule.choose(heads, [], 0, 0.0).step == 1
-    assert schedule.late_sites == late_sites
 
 
 @pytest.mark.parametrize(("is_rebuilt", "length"), [(False, 5), (True, 5), (False, None)])

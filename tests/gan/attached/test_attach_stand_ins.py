@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from dance.base.patching import PatchSet
-from dance.gan.attached.d_node import stand_ins
+from dance.gan.attached.ac_gan.stub import stand_ins
 
 
 @pytest.fixture(params=[False, True], ids=["without gradients", "with gradients"])

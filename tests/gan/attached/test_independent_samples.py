@@ -11,11 +11,11 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from dance.gan import attach
+from dance.gan.attached.ac_gan.passes.forward import PassSettings
+from dance.gan.attached.ac_gan.passes.served import ServedGenerator
+from dance.gan.attached.ac_gan.protocol.failures import Failures
+from dance.gan.attached.ac_gan.protocol.requests import Call, Gradients
 from dance.gan.attached.base.modes import Modes
-from dance.gan.attached.g_node.forward import PassSettings
-from dance.gan.attached.g_node.generator import ServedGenerator
-from dance.gan.attached.protocol.failures import Failures
-from dance.gan.attached.protocol.requests import Call, Gradients
 from dance.gan.styled import Generator
 
 STEPS = 6
@@ -159,8 +159,8 @@ def test_a_run_ends_with_the_weights_of_separate_passes(way):
     )
 
 
-def test_the_option_needs_a_pipeline():
+def test_the_option_needs_a_g_node():
     g, d = nn.Linear(1, 1), nn.Linear(1, 1)
     optimizers = [torch.optim.SGD(network.parameters()) for network in (g, d)]
-    with pytest.raises(ValueError, match='independent_samples=True needs a pipeline; pass method="ac-gan"'):
-        attach(g, d, *optimizers, independent_samples=True)
+    with pytest.raises(ValueError, match="independent_samples=True needs the model parallel layout"):
+        attach(g, d, *optimizers, independent_samples=True, method="synchronous")

@@ -12,34 +12,28 @@ from processes import run_ranks
 
 from dance.gan import attach
 from dance.gan.attached import methods
+from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.base.rules import resolve_unshared
-from dance.gan.attached.d_node.node import Aggregation
-from dance.gan.attached.methods.model_parallel import make_node
-from dance.gan.attached.methods.spec import MethodSpec
+from dance.gan.attached.methods.ac_gan import AcGan
 
 
-class CopyFirstSite(Aggregation):
-    def __init__(self, d_node):
-        super().__init__(d_node)
-        d_node.call_after_discriminator_step(self.copy)
+class CopyFirstSite(Sharing):
+    def meets_in(self, step, tuning):
+        return True
 
-    def copy(self):
-        for parameter in self.d_node.models.modules[-1].parameters():
+    def exchange(self, tuning):
+        for parameter in self._models.trained_parameters():
             dist.broadcast(parameter.data, src=0)
 
 
-class Toy(MethodSpec):
+class Toy(AcGan):
     name = "toy"
-    layouts = ("model-parallel",)
-
-    def check(self, options):
-        self.refuse_extra_steps(options)
 
     def resolve(self, choice, history):
         return replace(resolve_unshared(choice, history), summary="all copy the first discriminator")
 
-    def make_role(self, setup):
-        return make_node(setup, CopyFirstSite)
+    def choose_sharing(self, options):
+        return CopyFirstSite
 
 
 def train_toy(rank):

@@ -19,7 +19,7 @@ WAYS = {
     "data-parallel": {"layout": "data-parallel"},
     "synchronous": {"method": "synchronous"},
 }
-SELF_STEPPING = ["gossip", "ac-gan", "pipeline", "data-parallel"]
+SELF_STEPPING = ["default", "gossip", "ac-gan", "pipeline", "data-parallel"]
 CENTRES = torch.tensor([[-1.5, 0.0], [1.5, 0.0]])
 
 
@@ -86,17 +86,6 @@ def check_rule(rank, way):
 @pytest.mark.parametrize("way", slow_except(SELF_STEPPING, "pipeline"))
 def test_with_plain_noise_each_sample_is_scored_alone_and_the_run_resumes_exactly(way):
     run_ranks(check_rule, 2, way)
-
-
-def train_dcgan(rank):
-    sees_batch, weights, state = score_alone(rank, "default")
-    assert sees_batch
-    assert (state["method"]["sharing"], state["method"]["batch_norm"]) == ("mean", "all-sites")
-    assert torch.equal(score_alone(rank, "default", 2, score_alone(rank, "default", 1)[2])[1], weights)
-
-
-def test_by_default_the_discriminators_of_a_dcgan_see_all_sites_and_resume_exactly():
-    run_ranks(train_dcgan, 2)
 
 
 def check_habits(rank, way):

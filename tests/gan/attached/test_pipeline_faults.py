@@ -177,10 +177,10 @@ def test_sites_wait_for_an_interrupted_rank_0_only_on_request(await_hub, tmp_pat
                 assert "G-Node (rank 0) was lost" in message
 
 
-@pytest.mark.parametrize("options", [{"checkpoints": "unused"}, {"method": "ac-gan", "pipeline": LAG}])
+@pytest.mark.parametrize("options", [{"checkpoints": "unused", "layout": "data-parallel"}, {}])
 def test_await_hub_is_refused_where_no_hub_can_return(options):
     g, d = mlp(1, 8, 1), mlp(1, 8, 1)
-    with pytest.raises(ValueError, match="await_hub=True needs a pipeline and checkpoints"):
+    with pytest.raises(ValueError, match=r"await_hub=True needs (checkpoints|the model parallel layout)"):
         attach(g, d, *adams(g, d), await_hub=True, **options)
 
 

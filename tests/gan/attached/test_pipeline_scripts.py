@@ -297,16 +297,8 @@ def mistakes(rank, main_has_data, _):
     script = Script(rank, main_has_data)
     norms = []
     script.g_adam.register_step_pre_hook(lambda *_: norms.append(clip_grad_norm_(script.g.parameters(), 1.0)))
-    if script.is_site:
-        with pytest.raises(ValueError, match=r"loop over gan\.samples"):
-            next(script.gan.batches(range(2)))
     for _, fake in script.samples(range(2)):
-        for has_grad in (True, False):
-            with torch.set_grad_enabled(has_grad), pytest.raises(RuntimeError, match=r"gan\.samples yields"):
-                script.g(torch.ones(BATCH, 4))
         script.step(fake)
-        with pytest.raises(RuntimeError, match="register_step_pre_hook"):
-            clip_grad_norm_(script.g.parameters(), 1.0)
     assert len(norms) == 2 * (rank == 0)
     if rank == 1:
         with pytest.raises(RuntimeError, match="G-Node met this"):
@@ -319,7 +311,6 @@ def mistakes(rank, main_has_data, _):
 def other_methods(rank, main_has_data, _):
     for options in (
         {},
-        {"method": "auto"},
         {"method": "synchronous"},
         {"method": "auto", "layout": "data-parallel"},
     ):
@@ -381,9 +372,8 @@ def test_alone_samples_just_calls_the_generator(inputs):
     ("options", "remedy"),
     [
         *(({"pipeline": lag}, "a lag of 0 to 16") for lag in (-1, 17, True, 1.0, "on")),
-        ({"method": "auto"}, 'pass method="ac-gan"'),
-        ({"noise_only": True}, "leave out noise_only"),
-        ({"pipeline": None, "fill_links": True}, "fill_links=True needs a pipeline"),
+        ({"method": "synchronous", "every": None}, "needs the model parallel layout"),
+        ({"pipeline": None, "patience_s": 2}, "leave out patience_s=2"),
     ],
 )
 def test_contradicting_options_are_refused(options, remedy):

@@ -15,24 +15,24 @@ from torch import nn
 
 from dance.distributed.members import Members
 from dance.gan import SiteScores, attach
-from dance.gan.attached.ac_gan.messages import ReportHead, SiteMessage
-from dance.gan.attached.cluster.groups import PipelineStatus
+from dance.gan.attached.ac_gan.protocol import requests
+from dance.gan.attached.ac_gan.protocol.messages import QuestionHead, ReportHead, SiteMessage
+from dance.gan.attached.cluster.groups import RunStatus
 from dance.gan.attached.cluster.start import Status
 from dance.gan.attached.coding import headers
 from dance.gan.attached.coding.matching import Allowance
 from dance.gan.attached.data_parallel.messages import Row
 from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.links.link_report import LinkReport
-from dance.gan.attached.protocol import requests
 from dance.gan.scores.at_sites.evaluator import SampleOrder
 from dance.gan.styled.runs import SiteInfo
 
-MESSAGES = [SiteMessage, requests.Envelope, requests.Header, requests.Leftover, headers.Header, Allowance]
-MESSAGES += [ReportHead, LinkReport, Row, Status, PipelineStatus, SampleOrder, SiteScores, SiteInfo]
+MESSAGES = [SiteMessage, requests.Leftover, headers.Header, Allowance]
+MESSAGES += [ReportHead, QuestionHead, LinkReport, Row, Status, RunStatus, SampleOrder, SiteScores, SiteInfo]
 # By the first words of a row in the manual's table, the fields that it describes.
 ROWS = {
     "The generator's inputs, such": (
-        "Call(inputs) StepReport(calls) PreviewRequest(call) Header(dtype shape order on_cpu form kind)"
+        "Call(inputs) StepReport(calls) Question(requests) Header(dtype shape order on_cpu form kind)"
     ),
     "Feedback, with its size": "Gradients(outputs feedback) StepReport(updates) Header(error)",
     "With `gan.match`: each channel's": (
@@ -43,30 +43,27 @@ ROWS = {
         "Step(param_groups parameters_with_grad) Change(operations) Norms(order) Gradients(zero_grad "
         "parameters_with_grad) Leftover(zeroed_parameters)"
     ),
-    "Changes of the discriminator's": (
-        "Header(weight_change) WeightChange(step steps_per_batch data moments norms) NormSummary(round "
-        "values)"
-    ),
-    "The counts of labels": "ReportHead(labels) Header(labels) LabelCounts(calls rows counts)",
+    "Changes of the discriminator's": "",  # as packets
+    "The counts of labels": "ReportHead(labels) LabelCounts(calls rows counts)",
     "The loader's length, and": (
-        "Begin(loader_length) Done(is_done) ReportHead(end_step) Aggregate(is_idle) "
+        "Hello(loader_length) ReportHead(end_step) Meeting(is_idle) "
         "Row(until_step is_opening is_done has_weights)"
     ),
-    "The site's weight, which": "Begin(weight) Row(weight)",
-    "Whether a step had": "ReportHead(has_lost_feedback) Gradients(inverse_scale) Step(steps_taken)",
+    "The site's weight, which": "Hello(weight) Row(weight)",
+    "Whether a step had": "ReportHead(has_lost_feedback has_step) Gradients(inverse_scale) Step(steps_taken)",
     "Times of computing, waiting": (
-        "ReportHead(busy_us wait_ms clock_offset_s) Header(wait_ms) LinkReport(estimate "
+        "ReportHead(busy_us wait_ms clock_offset_s) LinkReport(estimate "
         "is_lower_bound speedup share) Row(wait_ms pace)"
     ),
-    "torch's seed if it": "Begin(public_seed) Row(seed)",
+    "torch's seed if it": "Hello(public_seed) Row(seed)",
     "The whole random state": "Call(random_state)",
     "Its settings, its networks'": (
-        "Hello(epoch begin) Begin(step has_failed has_trained has_main_in_ring) "
-        "Envelope(epoch step request) Call(number) "
-        "ReportHead(live_calls is_accumulating uses_sectors) Header(live_calls uses_sectors) Row(epoch step "
+        "Hello(epoch step is_direct has_trained has_main_in_ring) "
+        "QuestionHead(number live_calls is_aside may_be_alone) Call(number) "
+        "ReportHead(live_calls is_accumulating uses_sectors) Row(epoch step "
         "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps g_writes sectors "
         "main_has_data) "
-        "Position(epoch step batch is_interrupted has_data) PipelineStatus(round epoch until_step)"
+        "Position(epoch step batch is_interrupted has_data) RunStatus(round epoch until_step)"
     ),
     "With [`gan.evaluate`](judge.md): the held-out": (
         "SampleOrder(calls sample_shape) SiteScores(kid kid_error coverage coverage_error colour copies "

@@ -1,18 +1,21 @@
-"""AC-GAN whose sites do not wait: ``attach(method="ac-gan", pipeline=...)`` with `AttachedGan.samples`.
+"""AC-GAN of the DANCE paper: one generator at the G-Node, and a discriminator at each D-Node.
 
-ARCHITECTURE.md follows one sample through it. It is the round of `ac_gan`, with three changes:
+It is the only engine of the model parallel layout. ARCHITECTURE.md follows one sample through it:
 
-1. A D-Node orders the samples of a step ``lag`` steps early, in one message with its feedback (`d_node`).
+1. A D-Node orders the samples of a step ``lag`` steps early, in one report with its feedback (`d_node`).
 2. The G-Node draws them from the weights that it expects to have by then, and keeps each graph until its
    feedback has arrived (`g_node`, `generator`).
-3. The discriminators gossip in slices, which arrive after the feedback instead of before it (`gossip`).
+3. The discriminators gossip in slices, which arrive after the feedback; or, in the paper's order, as a whole
+   and before it (`sharing`).
 
-`tuner` measures each link for the controller, whose choices travel with the samples. Nothing else depends on
-timing, unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without late sites (`quorum`).
+A step that calls the generator itself, or reads its gradients, waits for an answer (`questions`). `tuner`
+measures each link for the controller, whose choices travel with the samples. Nothing else depends on timing,
+unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without late sites (`quorum`).
 
-    orders, reuse                a site's batches that wait for samples, and their protection
-    updates, leftovers           what a site's script does to the generator, and feedback already sent
-    messages, mailboxes          what the nodes say to each other, and the ends of their links
-    flights, epoch_end, memory   unanswered replies, an epoch's last step, and the G-Node's memory
-    tuning, watches, main_site   settings that change, warnings, and a rank 0 with data
+    stub, updates                       the generator as a site's script sees it, and what that does to it
+    orders, reuse                       a site's batches that wait for samples, and their protection
+    protocol, mailboxes                 what the nodes say to each other, and the ends of their links
+    passes, memory, standby             the G-Node's work, its memory, and answers while its script is away
+    flights, epoch_planner, epoch_end   unanswered replies, and an epoch's first and last step
+    tuning, watches, main_site          settings that change, warnings, and a rank 0 with data
 """

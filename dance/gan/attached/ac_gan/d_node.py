@@ -1,4 +1,7 @@
-"""The D-Node of a pipeline: between two steps of the script it sends one report, and takes one delivery.
+"""The D-Node: between two steps of the script it sends one report, and takes one delivery.
+
+A site is *direct* if its steps call the generator themselves. Its deliveries are then empty, so it does not
+wait for them, and its report travels with the first question of the next step.
 
 A site that has left its loop, or is ahead of the others in a new group, answers deliveries without training.
 """
@@ -8,7 +11,7 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -17,9 +20,11 @@ from typing import Any, TypeVar, cast
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.ac_gan.gossip import SlicedGossip, SlicedGossipState
 from dance.gan.attached.ac_gan.mailboxes import Uplink
-from dance.gan.attached.ac_gan.messages import (
+from dance.gan.attached.ac_gan.orders import Orders, OrderWriter
+from dance.gan.attached.ac_gan.protocol.messages import (
+    Answer,
+    Close,
     Delivery,
     EpochEnd,
     EpochStart,
@@ -29,73 +34,102 @@ from dance.gan.attached.ac_gan.messages import (
     Overtaken,
     Reply,
     StepReport,
-    Update,
     expect,
 )
-from dance.gan.attached.ac_gan.orders import Orders, OrderWriter
+from dance.gan.attached.ac_gan.protocol.requests import (
+    Call,
+    CallResult,
+    Meeting,
+    Query,
+    Update,
+)
+from dance.gan.attached.ac_gan.sharing.base import Sharing
+from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
+from dance.gan.attached.ac_gan.sharing.donation import donate
+from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
 from dance.gan.attached.ac_gan.tuning import (
-    get_max_lag,
     make_first_tuning,
     make_levels,
 )
 from dance.gan.attached.ac_gan.updates import UpdateQueue, take_result
 from dance.gan.attached.ac_gan.watches import ContainerWatch
+from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import ModelState
-from dance.gan.attached.base.role import LOG, MAIN_RANK
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Notices, Role
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
+from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.d_node.node import DNodeState, ServedSite
 from dance.gan.attached.diagnostics.advice import tell_seed
+from dance.gan.attached.diagnostics.data_guard import DataGuard, make_guard
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.protocol.requests import (
-    Begin,
-    Close,
-)
 from dance.gan.noise.sectors import Sectors
 
 _T = TypeVar("_T")
 
 
-class PipelinedDNodeState(DNodeState):
-    """It has the keys of `DNodeState`, so that a run can gain or drop its pipeline."""
-
-    slices: SlicedGossipState | None  # None unless the sites are in lock step, as a round may be open
+class DNodeState(ModelState):
+    generator: GeneratorState
+    slices: Mapping[str, Any] | None  # of the `Sharing`
     site_overflow: float
+    retired: object  # what a method of an earlier release has stored; it is dropped when training goes on
 
 
-class PipelinedDNode(ServedSite):
+class DNode(Role):
+    """The role of a rank with data and a discriminator, whose generator runs at the G-Node."""
+
+    _generator_class = RemoteGenerator
     _orders: Orders[Any]  # of the current epoch
     _delivery: Delivery  # the latest
 
-    def __init__(self, setup: RankSetup, links: Links, sectors: Sectors | None = None) -> None:
-        self._container_watch = ContainerWatch(setup.generators.modules[0])
-        self._updates = UpdateQueue(
-            lambda call: self.run_with_retries(partial(self._uplink.fetch_preview, call)),
-            on_step=lambda: self._container_watch.check(main_has_data=self._main_has_data),
-        )
-        super().__init__(setup, links, self._updates, sectors)
-        # Of a ring with rank 0, which is not formed yet.
-        self._waiting_slices: SlicedGossipState | None = None
-        self.may_be_excused = setup.options.patience_s is not None
-        self._skipped_steps = 0
-        self._options = setup.options
+    def __init__(
+        self, setup: RankSetup, links: Links, sharing: type[Sharing], sectors: Sectors | None = None
+    ) -> None:
+        super().__init__(setup.discriminators, setup.progress, sectors)
+        options = setup.options
+        self.skips_steps = options.extra_steps > 0
+        self.may_be_excused = options.patience_s is not None
+        self.guard: DataGuard | None = make_guard(options, links.node)
+        self.is_direct = options.choice.pipeline is None
+        self._options = options
+        self._constants = setup.constants
+        self._discriminator = setup.discriminators
+        self._cluster = setup.cluster
+        self._links = links
         self._uplink = Uplink(links, setup.cluster)
-        self._writer = OrderWriter(self, self._generator)
-        self._levels = make_levels(setup.options.codecs)
-        self._tuning = make_first_tuning(setup.options)
-        self._gossip = SlicedGossip(
-            setup.discriminators,
-            links,
-            self._levels[0]["discriminator"],
-            max_rounds=None if setup.options.is_lock_step else get_max_lag(setup.options) + 2,
+        [self._module] = setup.generators.modules
+        [g_optimizer] = setup.generators.optimizers
+        self._container_watch = ContainerWatch(self._module)
+        self._updates = UpdateQueue(self)
+        self._generator = self._generator_class(
+            self._module,
+            g_optimizer,
+            self._updates,
+            self.sectors,
+            options.noise_only,
+            links.matcher,
+            self.guard,
         )
-        self._begin: Begin | None = None  # of the latest epoch in which this site has taken part
+        self._writer = OrderWriter(self, self._generator)
+        self._sharing = sharing(setup, links)
+        self._blended_norms = BlendedNorms(setup.discriminators, options.choice, self.sectors)
+        self._hooks = [each.register_step_post_hook(self._meet_in_step) for each in self.models.optimizers]
+        self._levels = make_levels(options.codecs)
+        self._tuning = make_first_tuning(options)
+        self._nodes: tuple[int, ...] = ()
+        self._sites: Sequence[int] = ()
+        self._main_has_data = False  # whether rank 0 is in this site's ring
+        self._waiting_slices: Mapping[str, Any] | None = None  # of a ring with rank 0, until that is formed
+        self._retired_state: object = None
+        self._notices = Notices()
+        self._sampler: Sampler | None = None  # of the next epoch, if that orders its samples
+        self._hello: Hello | None = None  # of the latest epoch in which this site has taken part
         self._start: EpochStart | None = None  # None between epochs, and at first in a new group
         self._delivered_step = 0
         self._next_order_step = 0
+        self._asked_step: int | None = None  # in which the latest call has waited for the other sites
+        self._skipped_steps = 0
         self._owes_report = False
         self._awaits_start = False  # also after Ctrl-C has ended that wait
         self._run_step = 0  # at which the others have ended this site's epoch, if they have
@@ -103,14 +137,31 @@ class PipelinedDNode(ServedSite):
         self._num_lost_feedback = 0
         self._until_step: int | None = None  # of the running epoch, for a restarted G-Node
 
+    @property
+    def remote_steps(self) -> int:
+        return self._generator.gradients.steps
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether results must equal those of the plain script: one direct site, and no compression."""
+        is_only_site = len(self._nodes) == 2 and not self._main_has_data
+        return is_only_site and self.is_direct and self._links.codecs.is_exact
+
+    def run_with_retries(self, work: Callable[[], _T]) -> _T:
+        """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
+        return self._cluster.run(work)
+
+    # Between two steps
+
     def advance(self, is_done: bool) -> bool:
         """Waits for the samples of the current step, or follows to the epoch's end if the script has left."""
         if is_done:
             self._leave_loop()
         is_over = self.run_with_retries(lambda: self._advance_to(math.inf if is_done else self.progress.step))
         if not is_over:
-            self._updates.is_in_loop = True
+            self._updates.start_batch(self.steps_after_loop)
             self._generator.start_batch()
+            self._blended_norms.start_batch(self.progress.step)
         return is_over
 
     def _advance_to(self, step: float) -> bool:
@@ -123,32 +174,46 @@ class PipelinedDNode(ServedSite):
         ):
             if self._owes_report:
                 self._report()
+            if self._delivered_step + 1 == step and self._may_begin_early():
+                break
             self._uplink.wait()
             skipped_steps = self._skipped_steps
             with defer_interrupt():
                 self._take(self._uplink.receive())
             step += self._skipped_steps - skipped_steps
-            self._gossip.mix(self._delivered_step)
+            self._sharing.mix(self._delivered_step)
             self._say_hello()  # after an excuse
         if self.is_behind_run:
             self._end_epoch()
         return self.is_behind_run
 
+    def _may_begin_early(self) -> bool:
+        """Returns whether the next step surely takes place, and will probably send this one's report."""
+        step = self._delivered_step
+        if not self.is_direct or not self._options.is_lock_step or self._asked_step != step:
+            return False
+        return self._orders.end_step is None and not self._sharing.must_mix_before(step + 1)
+
     def _report(self) -> None:
         """Sends the feedback of the last step with the inputs of a later one, and then a slice of gossip."""
         assert self._start is not None
         step = self._delivered_step
+        is_in_epoch = step >= self._start.first_step
+        self._sharing.mix(step)
+        if is_in_epoch and self._orders.read_step != step and self._sharing.meets_in(step, self._tuning):
+            while self._meet(is_idle=True):
+                pass
         next_order_step = max(self._next_order_step, step + 2 + self._tuning.lag)
         calls = self._orders.make_calls(range(self._next_order_step, next_order_step), self._tuning.lag)
         has_lost_feedback = self._generator.gradients.num_lost > self._num_lost_feedback
         self._num_lost_feedback = self._generator.gradients.num_lost
         if has_lost_feedback:
-            self._gossip.repair()
+            self._sharing.repair()
         busy_s = time.monotonic() - self._links.wait_s
         with defer_interrupt():
             report = StepReport(
                 end_step=self._orders.end_step,
-                live_calls=self._generator.get_trainable_calls() + self._orders.list_call_numbers(),
+                live_calls=self._list_live_calls(),
                 busy_us=round(1e6 * (busy_s - self._last_busy_s)),
                 wait_ms=round(1e3 * self._links.wait_s),
                 clock_offset_s=self._uplink.clock_offset_s,
@@ -157,16 +222,21 @@ class PipelinedDNode(ServedSite):
                 updates=self._take_updates(),
                 is_accumulating=self._generator.gradients.is_accumulating(),
                 calls=calls,
+                has_step=self._updates.has_step,
                 has_lost_feedback=has_lost_feedback,
             )
-            self._uplink.send(report)
-            if step >= self._start.first_step:
-                self._gossip.send(
-                    step - self._skipped_steps, self._tuning.gossip_every, due_step=next_order_step
-                )
+            self._uplink.hold(report)
+            self._updates.has_step = False
+            if not self._may_begin_early():
+                self._uplink.send()
+            if is_in_epoch:
+                self._sharing.send(step - self._skipped_steps, self._tuning, due_step=next_order_step)
             self._next_order_step = next_order_step
             self._last_busy_s = busy_s
             self._owes_report = False
+
+    def _list_live_calls(self) -> list[int]:
+        return self._generator.get_trainable_calls() + self._orders.list_call_numbers()
 
     def _take_updates(self) -> list[Update]:
         """Adds the leftover after a batch that may be the last of its epoch."""
@@ -209,28 +279,99 @@ class PipelinedDNode(ServedSite):
         self._tuning = reply.tuning
         self._links.assign_codecs(MAIN_RANK, self._levels[reply.tuning.level], reply.tuning.feedback_bits)
         if reply.division is not None:
-            self._adopt_division(reply.division)
+            self.sectors.set_weights(reply.division.weights)
+            self.sectors.unlike_sites = reply.division.merge_unlike_sites(self.sectors.unlike_sites)
+
+    # Within a step
 
     def draw(self, sampler: Sampler, batch: object) -> Draw:
+        if self.is_direct:
+            return sampler.draw(batch)
         order = self._orders.get_current()
         assert order is not None
-        self._updates.has_leftover = False
         return Draw(
             self._writer.inputs.recall(order.inputs),
-            self._generator.adopt(order.call, take_result(self._delivery)),
+            self._generator.adopt(order.call, take_result(CallResult, self._delivery)),
         )
+
+    def match(self, real: object, tolerance: Tolerance) -> object:
+        return self._links.matcher.match(real, tolerance)
+
+    def ask(self, queries: Sequence[Query]) -> list[Answer]:
+        """Sends the updates of this step so far, and waits for the answers to ``queries``."""
+        for query in queries:
+            if isinstance(query, Call) and query.modes.is_grad_enabled and self._updates.is_in_loop:
+                self._writer.count_labels(query)
+        return self.run_with_retries(partial(self._ask, queries))
+
+    def _ask(self, queries: Sequence[Query]) -> list[Answer]:
+        """A step that a new group has interrupted ends without the others, and its feedback is lost."""
+        is_evaluation = any(isinstance(query, Call) and query.is_evaluation for query in queries)
+        if is_evaluation or not self._updates.is_in_loop or self._start is None:
+            return self._uplink.ask(self._updates.make_questions(queries, [], is_aside=True))
+        answers = self._ask_in_turn(queries)
+        if queries:
+            self._asked_step = self.progress.step
+        if self._delivered_step < self.progress.step and self._uplink.replies:  # the step has begun early
+            self._take(self._uplink.receive())
+        return answers
+
+    def _ask_in_turn(self, queries: Sequence[Query]) -> list[Answer]:
+        return self._uplink.ask(
+            self._updates.make_questions(queries, self._list_live_calls(), is_aside=False)
+        )
+
+    def notice_step(self) -> None:
+        """The script of a direct rank 0 waits in its step, since it may use the new weights next."""
+        self._container_watch.check(main_has_data=self._main_has_data)
+        if self.is_direct and self._main_has_data and self._options.is_lock_step:
+            self.ask(())
+
+    def _meet_in_step(self, *_: object) -> None:
+        """Is a post hook of the discriminators' optimizers."""
+        if self._updates.is_in_loop and self._sharing.meets_in(self.progress.step, self._tuning):
+            self.run_with_retries(partial(self._meet, is_idle=False))
+
+    def _meet(self, *, is_idle: bool) -> bool:
+        """Exchanges discriminators if all sites do so now, and returns whether they have.
+
+        One that has skipped its step may wait for the G-Node, so its neighbours must not wait for it.
+        """
+        if self._start is None:
+            return False
+        [answer] = self._ask_in_turn([Meeting(is_idle)])
+        has_all_sites = take_result(bool, answer)
+        if has_all_sites:
+            self._sharing.exchange(self._tuning)
+        elif not is_idle:
+            self._notices.log_once(
+                "skipped",
+                f"in step {self.progress.step} only some sites have stepped their discriminators. The "
+                'gossip of every such step is skipped; if that is frequent, pass pipeline="auto"',
+            )
+        return has_all_sites
 
     # The beginning and the end of an epoch
 
     def use_sampler(self, sampler: Sampler | None) -> None:
-        self._writer.use_sampler(sampler)
+        """The hooks of the generator's outermost module run at the site, and so need a call there."""
+        has_hooks = self._module._forward_hooks or self._module._forward_pre_hooks
+        self._sampler = None if has_hooks or self._options.choice.pipeline is None else sampler
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
-        if weight:
-            self._writer.require_sampler()
+        self._writer.use_sampler(self._sampler)
+        self.is_direct = self._sampler is None
+        self._retired_state = None
         if not self.is_behind_run:
-            self._begin = Begin(
-                length, float(weight), self.progress.step, tell_seed(), has_trained=self._has_trained
+            self._hello = Hello(
+                epoch=self.progress.epoch,
+                step=self.progress.step,
+                loader_length=length,
+                weight=float(weight),
+                public_seed=tell_seed(),
+                is_direct=self.is_direct,
+                has_trained=self._constants.has_own_values or self._discriminator.count_steps() > 0,
+                has_main_in_ring=self._main_has_data,
             )
             self.run_with_retries(self._say_hello)
         return None if self._start is None or self.is_behind_run else self._start.plan.until_step
@@ -238,15 +379,16 @@ class PipelinedDNode(ServedSite):
     def _say_hello(self) -> None:
         if self._start is not None or self.is_behind_run:
             return
-        assert self._begin is not None
+        assert self._hello is not None
         if not self._awaits_start:
-            begin = replace(self._begin, step=self.progress.step, has_main_in_ring=self._main_has_data)
-            self._uplink.send(Hello(self.progress.epoch, begin))
+            self._uplink.send(
+                replace(self._hello, step=self.progress.step, has_main_in_ring=self._main_has_data)
+            )
         self._awaits_start = True
         reply = self._uplink.receive()
         self._awaits_start = False
         if isinstance(reply, Farewell):
-            LOG.warning("dance.gan: the script of rank 0 has ended, so gan.samples yields nothing more")
+            LOG.warning("dance.gan: the script of rank 0 has ended, so this loop yields nothing more")
             self.run_epoch = sys.maxsize
             self._run_step = self.progress.step
             return
@@ -267,7 +409,7 @@ class PipelinedDNode(ServedSite):
         self.sectors.is_halved = plan.has_halved_sectors
         if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
             self.run_epoch, self.progress.step = plan.resume_at
-            self._gossip.forget_copies()
+            self._sharing.restart(self._sites, are_equal=False)
         self._skip_to(self._start.first_step)
 
     def _admit_main(self, new_sites: Sequence[int]) -> None:
@@ -276,7 +418,7 @@ class PipelinedDNode(ServedSite):
         roster = self._cluster.make_first_roster(new_sites)
         self._form_ring(roster, are_equal=not roster.current)
         if self._waiting_slices is not None:
-            self._gossip.load_state_dict(self._waiting_slices)
+            self._sharing.load_state_dict(self._waiting_slices)
             self._waiting_slices = None
 
     def _form_ring(self, roster: Roster, *, are_equal: bool) -> None:
@@ -286,8 +428,9 @@ class PipelinedDNode(ServedSite):
         sites = roster.nodes if self._main_has_data else roster.nodes[1:]
         new_sites = [site for site in sites if site in roster.joined]
         donor = next((site for site in sites if site not in new_sites), sites[0])
-        self._donation.copy(self._discriminator.tensors(), roster, donor, new_sites)
-        self._gossip.restart(sites, are_equal=are_equal)
+        self._sites = sites
+        donate(self._discriminator, self._constants, roster, donor, new_sites)
+        self._sharing.restart(sites, are_equal=are_equal)
 
     def _skip_to(self, step: int) -> None:
         if step > self.progress.step:
@@ -304,24 +447,25 @@ class PipelinedDNode(ServedSite):
             return self._advance_to(self._next_order_step)
         if self._owes_report:
             self._report()
+        self._uplink.send()
         return None  # rank 0 may be in a collective of the script, where it cannot answer
 
     def _leave_loop(self) -> None:
         self._orders.leave()
         self._updates.is_in_loop = False
         self._generator.end_loop()
+        self._blended_norms.remove()
 
     def _end_epoch(self) -> None:
-        self._gossip.mix(math.inf)
+        self._sharing.mix(math.inf)
         self._leave_loop()
-        self._updates.has_leftover |= self.skips_steps  # a slow site cannot tell which batch is its last
         self._start = None
         self._until_step = None
         self.progress.step = self._run_step
 
     # Lost sites, checkpoints and the end of the run
 
-    def status(self) -> PipelineStatus:
+    def status(self) -> RunStatus:
         if self.is_behind_run:
             return {
                 "round": max(self.progress.step, self._run_step),
@@ -347,7 +491,7 @@ class PipelinedDNode(ServedSite):
         self._owes_report = False
         self._awaits_start = False
         self._start = None
-        self._uplink.connect(roster, self._gossip.neighbours)
+        self._uplink.connect(roster, self._sharing.neighbours)
 
     @property
     def _prefers_saved_weights(self) -> bool:
@@ -357,40 +501,46 @@ class PipelinedDNode(ServedSite):
     def restore_discriminator(self, state: ModelState) -> None:
         if self._prefers_saved_weights:
             self._discriminator.load_state_dict(state)
-            self._gossip.load_state_dict(None)
+            self._sharing.load_state_dict(None)
 
-    def state_dict(self) -> PipelinedDNodeState:
+    def state_dict(self) -> DNodeState:
         return {
             **super().state_dict(),
-            "gossip": None,
-            "mean": None,
-            "norms": None,
             "generator": self._generator.state_dict(),
-            "slices": self._gossip.state_dict() if self._options.is_lock_step else None,
+            "slices": self._waiting_slices or self._sharing.state_dict(),
             "site_overflow": self._updates.overflow,
+            "retired": self._retired_state,
         }
 
     def load_state_dict(self, state: ModelState) -> None:
-        site_state = cast(PipelinedDNodeState, state)
+        site_state = cast(DNodeState, state)
         self.models.load_state_dict(state, load_weights=self._prefers_saved_weights)
         self._generator.load_state_dict(site_state["generator"])
-        self._updates.overflow = site_state.get("site_overflow", 0.0)
+        self._updates.overflow = site_state["site_overflow"]
+        self._retired_state = site_state["retired"]
         has_equal_rounds = not self.has_joined and self._options.is_lock_step
-        slices = site_state.get("slices") if has_equal_rounds else None
+        slices = site_state["slices"] if has_equal_rounds else None
         self._constants.has_own_values |= bool(self.sectors.weights)
         if self.is_main_a_site and not self._main_has_data:
             self._waiting_slices = slices
         else:
-            self._gossip.load_state_dict(slices)
+            self._sharing.load_state_dict(slices)
 
     def stats(self) -> RankStats:
-        return {**super().stats(), "lag": self._tuning.lag, "gossip_every": self._tuning.gossip_every}
+        stats = self._links.stats(self._nodes)
+        return {**stats, "lag": self._tuning.lag, "gossip_every": self._tuning.gossip_every}
+
+    def _release_discriminator(self) -> None:
+        self._sharing.close()
+        self._blended_norms.remove()
+        for hook in self._hooks:
+            hook.remove()
 
     def close(self, *, failed: bool) -> None:
         """After a clean end it waits until rank 0 has ended too."""
-        self._gossip.close()
+        self._release_discriminator()
         # If the others expect it in an epoch, they go on only when it hangs up.
-        is_awaited = self._awaits_start or (self.has_joined and self._begin is None)
+        is_awaited = self._awaits_start or (self.has_joined and self._hello is None)
         if not failed and not is_awaited:
             with suppress(PeerError):
                 self._uplink.send(Close())

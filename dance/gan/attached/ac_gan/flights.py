@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from dance.gan.attached.ac_gan.epoch_end import Demand
-from dance.gan.attached.ac_gan.messages import StepReport
+from dance.gan.attached.ac_gan.protocol.messages import StepReport
 
 
 @dataclass(frozen=True)
@@ -16,7 +16,7 @@ class Flight:
     step: int  # in which the site trains on it; for `EpochStart`, the one before the first
     lag: int  # that it has announced
     is_start: bool = False
-    has_samples: bool = False
+    has_samples: bool = False  # or the site will ask for them
 
 
 @dataclass
@@ -29,13 +29,17 @@ class Lane:
     idle_batches: int = 0  # since its script has last stepped the generator
     has_reported: bool = False
     has_had_samples: bool = False
+    has_skipped: bool = False
     end_step: int | None = None  # as in its last report
     has_orders: bool = False  # whether it had batches left in that report, and had not left its loop
     is_open: bool = True  # until it is told that the epoch has ended
 
     def describe_demand(self, *, has_length: bool, is_slow: bool) -> Demand:
         ends = [flight.step + 1 for flight in self.flights if flight.has_samples and self.has_orders]
-        return Demand(self.end_step, has_length, is_slow, self.last_step + 1, max(ends, default=0))
+        has_skipped = self.has_skipped if self.has_had_samples else None
+        return Demand(
+            self.end_step, has_length, is_slow, self.last_step + 1, max(ends, default=0), has_skipped
+        )
 
 
 class Flights:
@@ -54,6 +58,7 @@ class Flights:
         if flight.is_start:
             self.lanes[site] = Lane(flight.step)
         self.lanes[site].flights.append(flight)
+        self.lanes[site].has_skipped |= flight.step > self.lanes[site].last_step + 1
         self.lanes[site].last_step = flight.step
         self.lanes[site].has_had_samples |= flight.has_samples
 

@@ -1,7 +1,8 @@
-"""The G-Node of a pipeline: it takes the feedback of one step, and sends the samples of a later one."""
+"""The G-Node: it takes the feedback of one step, and sends the samples of a later one."""
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Collection, Mapping
@@ -13,6 +14,7 @@ from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.ac_gan.epoch_end import find_end_step
+from dance.gan.attached.ac_gan.epoch_planner import EpochPlanner
 from dance.gan.attached.ac_gan.flights import Flight, Flights
 from dance.gan.attached.ac_gan.generator import (
     Attendees,
@@ -20,7 +22,8 @@ from dance.gan.attached.ac_gan.generator import (
     LookAheadState,
 )
 from dance.gan.attached.ac_gan.mailboxes import Mailboxes
-from dance.gan.attached.ac_gan.messages import (
+from dance.gan.attached.ac_gan.protocol.messages import (
+    Close,
     Delivery,
     EpochEnd,
     EpochStart,
@@ -28,10 +31,18 @@ from dance.gan.attached.ac_gan.messages import (
     Farewell,
     Hello,
     Overtaken,
+    Question,
     SiteMessage,
     StepReport,
     expect,
 )
+from dance.gan.attached.ac_gan.protocol.noise_division import DivisionHub
+from dance.gan.attached.ac_gan.protocol.requests import (
+    Call,
+    CallResult,
+    Meeting,
+)
+from dance.gan.attached.ac_gan.questions import Questions
 from dance.gan.attached.ac_gan.quorum import Standing, decide
 from dance.gan.attached.ac_gan.tuner import Tuner
 from dance.gan.attached.ac_gan.watches import StallWatch, TurnWatch
@@ -41,25 +52,19 @@ from dance.gan.attached.base.rules import (
     describe_interval,
 )
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import PipelineStatus, check_main_is_present, find_run_status
+from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.g_node.epoch_planner import EpochPlanner
-from dance.gan.attached.g_node.turns import TurnOrder
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.protocol.noise_division import DivisionHub
-from dance.gan.attached.protocol.requests import (
-    Call,
-    Close,
-)
 
 _CATCH_UP_S = 10.0  # a site that is silent for longer may wait for rank 0 in a collective of the script
+_WAITING_STEPS = 20  # for which a question keeps an automatic lag at 0, since it waits at any lag
 
 
-class PipelinedGNodeState(ModelState, LookAheadState):
-    """The saved state of a `PipelinedGNode`."""
+class GNodeState(ModelState, LookAheadState):
+    """The saved state of a `GNode`."""
 
 
-class PipelinedGNode(Role):
+class GNode(Role):
     takes_data = False
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
@@ -77,7 +82,11 @@ class PipelinedGNode(Role):
         self.mailboxes = Mailboxes(links, setup.cluster, self.generator, self._check_stall)
         self._tuner = Tuner(setup, links)
         self._division = DivisionHub()
-        self._epochs = EpochPlanner(self, TurnOrder(extra_steps=0), self._division)
+        self._epochs = EpochPlanner(self, self._division)
+        self._questions = Questions(self.generator, self.mailboxes, self._generate_now)
+        self._questions_s = 0.0  # spent on them in this round
+        self._last_query_step = -math.inf
+        self._direct_sites: set[int] = set()
         self._first_step = 0  # of this epoch in this group
         self._end_step = 0  # of the last epoch that has ended
         self._is_closing = False
@@ -107,6 +116,8 @@ class PipelinedGNode(Role):
     def serve(self) -> bool:
         """Answers the next message of all sites; returns False if the scripts of all have ended."""
         is_round = bool(self._flights)
+        if self._answer_lone_call():
+            return True
         messages = self._collect_messages()
         if is_round and not messages:  # the last sites of an epoch were excused
             return True
@@ -114,7 +125,9 @@ class PipelinedGNode(Role):
             self._cluster.check_membership()
         self._stalls.record_round()
         with defer_interrupt():
-            if is_round:
+            if is_round and any(isinstance(message, Question) for message in messages.values()):
+                self._serve_questions(messages)
+            elif is_round:
                 self.mailboxes.pop(messages)
                 self._run_round(
                     {site: expect(StepReport, message, site) for site, message in messages.items()}
@@ -124,6 +137,17 @@ class PipelinedGNode(Role):
             else:
                 self._answer_hellos(messages)
         self._stalls.restart_clock()  # a long pass, as for compiling, is no site's fault
+        return True
+
+    def _answer_lone_call(self) -> bool:
+        """Answers a call of rank 0 that no other site may make, if one of them stays silent."""
+        queue = self.mailboxes.queues.get(MAIN_RANK)
+        question = queue[-1] if queue else None
+        if not isinstance(question, Question) or not question.may_be_alone or question.query is None:
+            return False
+        if self.mailboxes.poll_all(self._flights.find_due(), _CATCH_UP_S):
+            return False
+        self.mailboxes.answer_aside(MAIN_RANK, question)
         return True
 
     def _collect_messages(self) -> dict[int, SiteMessage]:
@@ -143,9 +167,12 @@ class PipelinedGNode(Role):
         extra_steps = self._options.extra_steps if due and self._is_in_epoch(self._flights.step) else 0
         arrivals_s = dict.fromkeys(done_sites, 0.0)
         while True:
-            for site in self.mailboxes.peek(sites):
+            messages = self.mailboxes.peek(sites)
+            for site in messages:
                 arrivals_s.setdefault(site, time.monotonic() - self._round_start_s)
-            decision = decide(standings, arrivals_s, extra_steps, self._patience_s)
+            # A call is no update, so the bound on the steps without a site need not hold it up.
+            has_spare_step = extra_steps > 0 and any(map(_begins_with_call, messages.values()))
+            decision = decide(standings, arrivals_s, extra_steps + has_spare_step, self._patience_s)
             if not self.mailboxes.wait_for_any(sites, self._round_start_s + decision.deadline_s):
                 break
         for site in decision.excused_sites:
@@ -161,7 +188,7 @@ class PipelinedGNode(Role):
             "the others go on without it"
         )
         self.mailboxes.absent_sites.add(site)
-        self.generator.free_graphs([site])
+        self.generator.free_graphs(site)
         lane = self._flights.lanes.pop(site, None)
         # Otherwise its next message is a hello in any case.
         if lane is not None and lane.is_open:
@@ -180,8 +207,13 @@ class PipelinedGNode(Role):
             step = 1 + max(self._flights.step, *(lane.last_step for lane in self._flights.lanes.values()))
             LOG.warning(f"dance.gan: site {site} has caught up in step {step}")
             self.mailboxes.absent_sites.remove(site)
-            plan = self._epochs.plan({site: hello.begin}, {site: hello.epoch}, len(self.mailboxes.queues))
+            self._follow_loops({site: hello})
+            plan = self._epochs.plan({site: hello}, len(self.mailboxes.queues))
             self._send_starts({site: EpochStart(plan, step, self._tuner.tune(site), None)})
+
+    def _follow_loops(self, hellos: Mapping[int, Hello]) -> None:
+        self._direct_sites.update(site for site, hello in hellos.items() if hello.is_direct and hello.weight)
+        self._tuner.follow_loops(is_direct=bool(self._direct_sites))
 
     def _send_starts(self, starts: Mapping[int, EpochStart]) -> None:
         self.mailboxes.send(starts)
@@ -194,6 +226,28 @@ class PipelinedGNode(Role):
         if site != MAIN_RANK or self._flights:
             self._stalls.check(site)
 
+    def _serve_questions(self, messages: Mapping[int, SiteMessage]) -> None:
+        """Takes the present step as far as the sites' questions need it."""
+        start_s = time.monotonic()
+        step = self._flights.step
+        steps: dict[int, Question | StepReport] = {}
+        for site, message in messages.items():
+            steps[site] = message if isinstance(message, Question) else expect(StepReport, message, site)
+            if isinstance(message, Question) and not isinstance(message.query, Meeting | None):
+                self._last_query_step = step
+        self.generator.count_batch(step)
+        self._questions.serve(steps, self._list_attendees(step, steps, self._flights.find_due()))
+        self._questions_s += time.monotonic() - start_s
+
+    def _generate_now(self, calls: Mapping[int, Call]) -> dict[int, CallResult | None]:
+        absent_sites = () if self._options.is_lock_step else self._flights.lanes.keys() - calls
+        return self.generator.generate(calls, 0, absent_sites, self._list_slow_sites(calls))
+
+    def _list_slow_sites(self, sites: Collection[int]) -> list[int]:
+        """Returns those whose late feedback would need a second backward pass over a joint batch."""
+        parts_slow_sites = self._options.independent_samples and not self._options.is_lock_step
+        return [site for site in sites if parts_slow_sites and self._tuner.is_slow(site)]
+
     def _run_round(self, reports: Mapping[int, StepReport]) -> None:
         """Updates the generator on the feedback that has arrived, and fills those sites' pipelines again."""
         self._round_start_s = time.monotonic()
@@ -205,15 +259,18 @@ class PipelinedGNode(Role):
         if step >= self._first_step:
             self._count_feedback(step, reports, landed)
             self._update(step, reports, due)
+        self._questions.end_round(due, reports)
         self.progress.step = (
             step + 1 if step < self._first_step or self._is_in_epoch(step) else self._end_step
         )
         self._refill(reports, landed)
         if self._epochs.until_step is not None:
             self._readmit_sites()
-        self._tuner.limit_lag(self.generator.memory.max_lag)
+        has_queries = step < self._last_query_step + _WAITING_STEPS
+        self._tuner.limit_lag(0 if has_queries else self.generator.memory.max_lag)
         sampled = {site: report for site, report in reports.items() if landed[site].has_samples}
-        self._tuner.record_round(sampled, time.monotonic() - self._round_start_s)
+        self._tuner.record_round(sampled, time.monotonic() - self._round_start_s + self._questions_s)
+        self._questions_s = 0.0
 
     def _count_feedback(
         self, step: int, reports: Mapping[int, StepReport], landed: Mapping[int, Flight]
@@ -225,22 +282,25 @@ class PipelinedGNode(Role):
                 self.missed_steps[site] -= 1
 
     def _update(self, step: int, reports: Mapping[int, StepReport], due: Mapping[int, Flight]) -> None:
-        sampled_sites = [site for site, flight in due.items() if flight.has_samples]
-        timely_sites = [site for site in reports if due[site].step >= step]
-        self._turns.check(reports, set(sampled_sites).intersection(timely_sites))
+        attendees = self._list_attendees(step, reports, due)
+        self._turns.check(reports, [site for site in attendees.timely_sites if due[site].has_samples])
         if any(
             report.end_step is None or report.end_step > due[site].step for site, report in reports.items()
         ):
-            self.generator.count_batch()
+            self.generator.count_batch(step)
+        self.generator.update(reports, attendees)
+
+    def _list_attendees(self, step: int, sites: Collection[int], due: Mapping[int, Flight]) -> Attendees:
+        sampled_sites = [site for site, flight in due.items() if flight.has_samples]
         expected_sites = sampled_sites if self._is_in_epoch(step) else self._flights.list_training_sites()
-        attendees = Attendees(
+        return Attendees(
             weights=self._division.weights,
             loader_lengths=self._epochs.loader_lengths,
             expected_sites=expected_sites if self._options.extra_steps else (),
-            timely_sites=timely_sites,
+            timely_sites=[site for site in sites if due[site].step >= step],
+            held_sites=self._questions.held_sites,
             period=self._flights.period,
         )
-        self.generator.update(reports, attendees)
 
     def _refill(self, reports: Mapping[int, StepReport], landed: Mapping[int, Flight]) -> None:
         """Gives each site that has reported ``lag + 1`` flights, or else the end of its epoch."""
@@ -275,22 +335,23 @@ class PipelinedGNode(Role):
         return find_end_step(demands, self._first_step, planned_end, skips_steps=skips_steps)
 
     def _deliver_samples(self, calls: Mapping[int, Call | None], position: int) -> None:
-        parts_slow_sites = self._options.independent_samples and not self._options.is_lock_step
         results = self.generator.generate(
             {site: call for site, call in calls.items() if call is not None},
             steps_ahead=position,
             other_sites=self._flights.lanes.keys() - calls,
-            slow_sites=[site for site in calls if parts_slow_sites and self._tuner.is_slow(site)],
+            slow_sites=self._list_slow_sites(calls),
         )
         overflow = self.generator.take_overflow()
         deliveries = {}
         for site in calls:
             step = self._flights.choose_step(site)
-            failure = self.generator.failures.pop(site)
+            is_direct = site in self._direct_sites
+            failure = None if is_direct else self.generator.failures.pop(site)  # it comes with an answer
             division = self._division.take_division(site, self._flights.lanes)
             tuning = self._tuner.tune(site)
             deliveries[site] = Delivery(step, results.get(site), failure, overflow, tuning, division)
-            self._flights.add(site, Flight(step, tuning.lag, has_samples=site in results))
+            has_samples = site in results or (is_direct and self._flights.lanes[site].has_orders)
+            self._flights.add(site, Flight(step, tuning.lag, has_samples=has_samples))
         self.mailboxes.send(deliveries)
 
     def _read_counters(self, reports: Mapping[int, StepReport]) -> None:
@@ -317,12 +378,13 @@ class PipelinedGNode(Role):
 
     def _start_epoch(self, hellos: Mapping[int, Hello]) -> None:
         self._patience_s = self._options.patience_s
-        begins = {site: hello.begin for site, hello in hellos.items()}
-        epochs = {site: hello.epoch for site, hello in hellos.items()}
-        plan = self._epochs.plan(begins, epochs, len(hellos), self.mailboxes.absent_sites)
-        self.generator.begin_epoch()
+        plan = self._epochs.plan(hellos, len(hellos), self.mailboxes.absent_sites)
+        self._direct_sites.clear()
+        self._follow_loops(hellos)
+        has_orders = any(hello.weight and not hello.is_direct for hello in hellos.values())
+        self.generator.begin_epoch(has_versions=has_orders or not self._options.is_lock_step)
         if plan.resume_at is None:
-            first_step = min(begin.step for begin in begins.values())
+            first_step = min(hello.step for hello in hellos.values())
             if not self._options.is_lock_step:  # a late site must not take the others back
                 first_step = max(first_step, self.progress.step)
             self.progress.step = first_step
@@ -365,7 +427,7 @@ class PipelinedGNode(Role):
         self.progress.step = progress.step
         self._epochs.ended_epochs = progress.epoch
 
-    def status(self) -> PipelineStatus:
+    def status(self) -> RunStatus:
         has_ended_epoch = self._epochs.ended_epochs > self.progress.epoch
         step = self._end_step if has_ended_epoch else self.progress.step
         return {
@@ -383,13 +445,14 @@ class PipelinedGNode(Role):
         self._patience_s = None
         self._stalls.record_round()
         self._flights.lanes.clear()
-        self.generator.free_graphs(self.mailboxes.queues)
+        for site in self.mailboxes.queues:
+            self.generator.free_graphs(site)
         for site in roster.joined:
             self.generator.failures.pop(site)  # it may be of an earlier process
         self._tuner.restart()
         self.mailboxes.connect(roster, roster.nodes if self._has_main_site else roster.nodes[1:])
 
-    def _join_run(self, status: PipelineStatus) -> None:
+    def _join_run(self, status: RunStatus) -> None:
         """Takes the place of a G-Node that has died, at the step that the sites have reached."""
         if status["round"] == 0:
             return
@@ -404,12 +467,12 @@ class PipelinedGNode(Role):
     def load_rules(self, state: Mapping[str, object]) -> None:
         self.generator.load_rules(state)
 
-    def state_dict(self) -> PipelinedGNodeState:
+    def state_dict(self) -> GNodeState:
         return {**super().state_dict(), **self.generator.state_dict()}
 
     def load_state_dict(self, state: ModelState) -> None:
         super().load_state_dict(state)
-        self.generator.load_state_dict(cast(PipelinedGNodeState, state))
+        self.generator.load_state_dict(cast(GNodeState, state))
 
     def describe_choices(self) -> list[str]:
         wait_s = fmean(self.site_waits.values() or [0.0])
@@ -447,3 +510,7 @@ class PipelinedGNode(Role):
         for site in self.mailboxes.peers:
             with suppress(PeerError):  # it hangs up when it has its answer
                 self._links.receive(site)
+
+
+def _begins_with_call(message: SiteMessage) -> bool:
+    return isinstance(message, Question) and any(isinstance(first, Call) for first in message.requests[:1])

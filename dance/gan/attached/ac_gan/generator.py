@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TypedDict, cast
 
@@ -15,28 +16,30 @@ import torch
 from torch import Tensor
 
 from dance.gan.attached.ac_gan.memory import MemoryMeter
-from dance.gan.attached.ac_gan.messages import (
-    Preview,
+from dance.gan.attached.ac_gan.passes.forward import PassSettings
+from dance.gan.attached.ac_gan.passes.joining import JoiningState
+from dance.gan.attached.ac_gan.passes.served import ServedGenerator
+from dance.gan.attached.ac_gan.protocol.failures import Failures
+from dance.gan.attached.ac_gan.protocol.messages import (
     StepReport,
-    Update,
 )
-from dance.gan.attached.ac_gan.tuning import get_max_lag
-from dance.gan.attached.base.arguments import Options
-from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.base.role import Progress
-from dance.gan.attached.g_node.forward import PassSettings
-from dance.gan.attached.g_node.generator import ServedGenerator
-from dance.gan.attached.g_node.joining import JoiningState
-from dance.gan.attached.g_node.joint_requests import narrow
-from dance.gan.attached.protocol.failures import Failures
-from dance.gan.attached.protocol.requests import (
+from dance.gan.attached.ac_gan.protocol.requests import (
     Call,
     CallResult,
     Change,
     Gradients,
     Leftover,
+    Norms,
+    Query,
+    Result,
     Step,
+    Update,
+    narrow,
 )
+from dance.gan.attached.ac_gan.tuning import get_max_lag
+from dance.gan.attached.base.arguments import Options
+from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.role import MAIN_RANK, Progress
 
 _PROMPT_SHARE = 0.9
 _PADDING = -1  # the number of a call that only fills a joint batch
@@ -50,12 +53,13 @@ class Attendees:
     loader_lengths: Mapping[int, int]
     expected_sites: Collection[int]  # whose share of an update is kept for their next feedback
     timely_sites: Collection[int]  # whose reports are of this round's step
+    held_sites: Collection[int]  # that have missed a part of an update, so that only their feedback counts
     period: int  # as in `Flights`
 
 
 class LookAheadState(TypedDict):
     joining: JoiningState
-    velocity: list[Tensor]  # these three are missing in the states of other methods
+    velocity: list[Tensor]
     overflow: float
     rhythm: tuple[int, int]  # the period and the age
 
@@ -85,8 +89,11 @@ class LookAheadGenerator:
         self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
         self._period = 1  # the steps between the last two updates
         self._age = 0  # the steps since the last update
+        self._counted_step: int | None = None
         self._overflow = 0.0
         self._has_overflowed = False
+        self.are_finite = True
+        """Whether the sites' GradScalers may take the step of the latest feedback."""
         self._leftovers: dict[int, Leftover] = {}
         self._last_calls: dict[int, Call] = {}
         self._has_extra_steps = options.extra_steps > 0
@@ -96,7 +103,9 @@ class LookAheadGenerator:
         """Notes that this process also runs the script's steps, between the passes."""
         self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=True)
 
-    def begin_epoch(self) -> None:
+    def begin_epoch(self, *, has_versions: bool) -> None:
+        """Weights need versions only if feedback may arrive after the next update."""
+        self._served.forward_passes.has_versions = has_versions
         self._last_calls.clear()
         self._last_steps.clear()
 
@@ -111,13 +120,16 @@ class LookAheadGenerator:
         slow_sites: Collection[int] = (),
     ) -> dict[int, CallResult | None]:
         """Runs the calls of one step, before whose feedback that of ``steps_ahead`` others will come."""
+        if not calls:
+            return {}
         keeps_rhythm = self._age < self._period
         updates_ahead = (self._age + steps_ahead) // self._period if keeps_rhythm else 0
         self._velocity += map(torch.zeros_like, self._list_weights()[len(self._velocity) :])  # of a new group
         sites = list(calls)
         calls = {site: call for site, call in calls.items() if self._admits(site, call)}
         padding = self._pad(calls, other_sites)
-        with self.memory.measure_flight(steps_ahead):
+        has_versions = self._served.forward_passes.has_versions
+        with self.memory.measure_flight(steps_ahead) if has_versions else nullcontext():
             results = self._served.forward({**calls, **padding}, slow_sites, self._velocity, updates_ahead)
         for site in padding:
             self._served.free_graph(site, _PADDING)
@@ -141,39 +153,48 @@ class LookAheadGenerator:
         sites = sorted(self._last_calls.keys() & other_sites)
         return {site: replace(self._last_calls[site], number=_PADDING, modes=modes) for site in sites}
 
-    def preview(self, site: int, call: Call) -> Preview:
-        result = self._served.forward_on_copy(site, call)
-        self._served.free_graph(site, call.number)
-        return Preview(result, self.failures.pop(site))
+    def compute_norms(self, queries: Mapping[int, Norms]) -> dict[int, list[float]]:
+        return self._served.compute_norms(queries)
 
-    def count_batch(self) -> None:
-        """Call it before `update`, unless all sites have left their loops and dropped the step's samples."""
-        self._age += 1
+    def answer_aside(self, site: int, query: Query) -> Result:
+        """Answers a site that takes no part in the present update, and so has no gradients."""
+        if isinstance(query, Call):
+            result = self._served.forward_on_copy(site, query)
+            self._served.free_graph(site, query.number)
+            return result
+        return [0.0] * self.size.parameters if isinstance(query, Norms) else True
+
+    def count_batch(self, step: int) -> None:
+        """Call it before the updates of ``step``, unless all sites have dropped its samples."""
+        self._age += step != self._counted_step
+        self._counted_step = step
 
     def update(self, reports: Mapping[int, StepReport], attendees: Attendees) -> None:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
         if any(report.is_accumulating for report in reports.values()):
             self._served.forward_passes.retain_graphs()  # a repeated pass could see other globals
         queues = {site: deque(report.updates) for site, report in reports.items()}
+        leftovers = {}
         for site, queue in queues.items():
-            if queue:
-                self._leftovers.pop(site, None)
             if queue and isinstance(queue[-1], Leftover):
-                self._leftovers[site] = queue[-1]
+                leftovers[site] = queue[-1]
                 queue.pop()
-        if self._age < attendees.period and not any(queues[site] for site in attendees.timely_sites):
-            self._hold(queues)
+        # If the scripts do not step the generator in each batch, late feedback waits for the next update.
+        is_early = self._age < attendees.period and not any(queues[site] for site in attendees.timely_sites)
+        for site in queues.keys() & (queues if is_early else attendees.held_sites):
+            while queues[site]:
+                self.hold(site, queues[site].popleft())
         while heads := {site: queue[0] for site, queue in queues.items() if queue}:
-            for site in self._execute_earliest(heads, attendees):
+            for site in self.execute_earliest(heads, attendees):
                 queues[site].popleft()
+        self._leftovers.update(leftovers)
         for site, report in reports.items():
-            self._served.free_graphs(site, report.live_calls)
+            self.free_graphs(site, report.live_calls)
 
-    def _hold(self, queues: Mapping[int, deque[Update]]) -> None:
-        """Keeps late feedback for the next update, if the scripts do not step the generator in each batch."""
-        for site, queue in queues.items():
-            while queue:
-                self._served.add_feedback(narrow({site: queue.popleft()}, Gradients))
+    def hold(self, site: int, update: Update) -> None:
+        """Keeps feedback for the next update of the other sites, and drops anything else."""
+        self._leftovers.pop(site, None)
+        self._served.add_feedback(narrow({site: update}, Gradients))
 
     def apply_leftovers(self, site_weights: Mapping[int, float]) -> None:
         """Gives the weights the gradients that the script expects after its loop."""
@@ -185,11 +206,16 @@ class LookAheadGenerator:
             self._served.fill_missing_grads(set(leftover.zeroed_parameters))
         self._leftovers = {}
 
-    def _execute_earliest(self, heads: Mapping[int, Update], attendees: Attendees) -> Collection[int]:
+    def execute_earliest(self, heads: Mapping[int, Update], attendees: Attendees) -> Collection[int]:
         """Executes those of the sites' next updates that come first in a step, and returns their sites."""
+        for site in heads:
+            self._leftovers.pop(site, None)
         if gradients := narrow(heads, Gradients):
             is_finite = self._served.backward(gradients, attendees.weights, attendees.expected_sites)
             self._has_overflowed = not is_finite
+            # If rank 0 is a site, all skip the step as under DDP. One that has overflowed sends no outputs.
+            has_all = MAIN_RANK not in gradients or all(request.outputs for request in gradients.values())
+            self.are_finite = is_finite and has_all
             if not is_finite:
                 self._overflow = max(request.inverse_scale for request in gradients.values())
             return gradients
@@ -219,7 +245,7 @@ class LookAheadGenerator:
             requests = self._adopt_leading_rates(requests, loader_lengths)
         weights = self._list_weights()
         changes = torch._foreach_neg(weights)
-        self._served.step_optimizer(requests, loader_lengths)
+        self._served.step(requests, loader_lengths)
         torch._foreach_add_(changes, self._list_weights()[: len(weights)])
         if self._age > 0:
             self._period = self._age
@@ -234,9 +260,8 @@ class LookAheadGenerator:
         self._overflow = 0.0
         return overflow
 
-    def free_graphs(self, sites: Iterable[int]) -> None:
-        for site in sites:
-            self._served.free_graphs(site, live_calls=[])
+    def free_graphs(self, site: int, live_calls: Collection[int] = ()) -> None:
+        self._served.free_graphs(site, list(live_calls))
 
     def save_rules(self) -> dict[str, object]:
         return {"joining": self._served.forward_passes.joining.state_dict()}
@@ -255,7 +280,7 @@ class LookAheadGenerator:
 
     def load_state_dict(self, state: LookAheadState) -> None:
         self.load_rules(state)
-        for tensor, saved_tensor in zip(self._velocity, state.get("velocity", ()), strict=False):
+        for tensor, saved_tensor in zip(self._velocity, state["velocity"], strict=False):
             tensor.copy_(saved_tensor)
-        self._overflow = state.get("overflow", 0.0)
-        self._period, self._age = state.get("rhythm", (1, 0))
+        self._overflow = state["overflow"]
+        self._period, self._age = state["rhythm"]

@@ -1,10 +1,10 @@
-"""The two ends of the links between the D-Nodes and the G-Node, at which previews overtake other messages."""
+"""The two ends of the links between the D-Nodes and the G-Node, which join messages that are due together."""
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -12,83 +12,115 @@ from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.ac_gan.generator import LookAheadGenerator
-from dance.gan.attached.ac_gan.leftovers import KnownFeedback
-from dance.gan.attached.ac_gan.messages import (
+from dance.gan.attached.ac_gan.protocol.leftovers import KnownFeedback
+from dance.gan.attached.ac_gan.protocol.messages import (
+    Answer,
+    Delivery,
     Hello,
-    Preview,
-    PreviewRequest,
+    Question,
     Reply,
     SiteMessage,
     StepReport,
-    decode_reply,
-    decode_site_message,
+    decode_replies,
+    decode_site_messages,
     encode_message,
-    expect,
 )
+from dance.gan.attached.ac_gan.protocol.requests import (
+    Update,
+)
+from dance.gan.attached.ac_gan.standby import Standby
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import (
     MAX_LAG,
 )
 from dance.gan.attached.cluster.groups import Cluster
-from dance.gan.attached.g_node.standby import Standby
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.protocol.requests import (
-    Call,
-)
+
+_MAX_QUEUED_CALLS = 64  # that `noise_only` may fetch together
 
 
 class Uplink:
     """A D-Node's end."""
 
     def __init__(self, links: Links, cluster: Cluster) -> None:
+        self.replies: deque[Reply] = deque()
+        """That have arrived, apart from answers."""
         self._links = links
         self._cluster = cluster
-        self._replies: deque[Reply] = deque()
+        self._answers: dict[int, Answer] = {}
+        self._held: list[SiteMessage] = []
         self._known = KnownFeedback()
-        self._num_previews = 0  # that are on their way; several if the script has caught Ctrl-C
 
     @property
     def clock_offset_s(self) -> float | None:
         return self._links.get_clock_offset_s(MAIN_RANK)
 
     def connect(self, roster: Roster, neighbours: Collection[int]) -> None:
-        self._replies.clear()
-        self._num_previews = 0
+        self.replies.clear()
+        self._held.clear()
+        self._open(roster, neighbours)
+
+    def _open(self, roster: Roster, neighbours: Collection[int]) -> None:
         self._links.connect(roster.group.message_group, roster.nodes, {MAIN_RANK, *neighbours})
 
-    def send(self, message: SiteMessage) -> None:
-        if isinstance(message, Hello):
-            self._known = KnownFeedback()
-        elif isinstance(message, StepReport):
-            message = replace(message, updates=list(map(self._known.strip, message.updates)))
-        self._links.send({MAIN_RANK: encode_message(message)})
+    def hold(self, message: SiteMessage) -> None:
+        """Keeps ``message`` until this site sends or waits."""
+        self._held.append(message)
+
+    def send(self, *messages: SiteMessage) -> None:
+        """Sends the held messages and these as one."""
+        outgoing = [*self._held, *messages]
+        self._held.clear()
+        if outgoing:
+            self._transmit(outgoing)
+
+    def _transmit(self, messages: Sequence[SiteMessage]) -> None:
+        parts = [part for message in messages for part in encode_message(self._strip(message))]
+        self._links.send({MAIN_RANK: parts})
+
+    def _strip(self, message: SiteMessage) -> SiteMessage:
+        """Leaves out the feedback that the G-Node has."""
+        match message:
+            case Hello():
+                self._known = KnownFeedback()
+            case StepReport():
+                return replace(message, updates=list(map(self._known.strip, message.updates)))
+            case Question():
+                requests = [self._known.strip(x) if isinstance(x, Update) else x for x in message.requests]
+                return replace(message, requests=requests)
+        return message
 
     def wait(self) -> None:
         """Waits for the next reply, and leaves it for `receive`."""
-        if not self._replies:
-            earlier_wait_s = self._links.wait_s
-            self._links.wait_for_all([MAIN_RANK])
-            self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
+        self.send()
+        while not self.replies:
+            self._read()
 
     def receive(self) -> Reply:
-        while not self._replies:
+        self.wait()
+        return self.replies.popleft()
+
+    def ask(self, questions: Sequence[Question]) -> list[Answer]:
+        """Returns the answers to the ``questions`` that have a query."""
+        numbers = [question.number for question in questions if question.query is not None]
+        self._answers.clear()  # of which the script has missed some if it has caught Ctrl-C
+        self.send(*questions)
+        while not self._answers.keys() >= set(numbers):
             self._read()
-        return self._replies.popleft()
+        return [self._answers.pop(number) for number in numbers]
 
-    def fetch_preview(self, call: Call) -> Preview:
-        self.send(PreviewRequest(call))
-        self._num_previews += 1
-        while self._num_previews:
-            reply = self._read()
-        return expect(Preview, reply, MAIN_RANK)
+    def _read(self) -> None:
+        for reply in self._fetch():
+            if isinstance(reply, Answer):
+                self._answers[reply.number] = reply
+            else:
+                self.replies.append(reply)
 
-    def _read(self) -> Reply:
-        reply = decode_reply(self._links.receive(MAIN_RANK))
-        if isinstance(reply, Preview):
-            self._num_previews -= 1
-        else:
-            self._replies.append(reply)
-        return reply
+    def _fetch(self) -> list[Reply]:
+        earlier_wait_s = self._links.wait_s
+        parts = self._links.receive(MAIN_RANK)
+        self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
+        return decode_replies(parts)
 
 
 class Mailboxes:
@@ -101,13 +133,14 @@ class Mailboxes:
         """That were late. Their reports are dropped."""
         self.awaited_sites: list[int] = []
         self.queues: dict[int, deque[SiteMessage]] = {}
-        self.main_replies: deque[Reply] = deque()
+        self.main_replies: list[Reply] = []
         self.standby = Standby(self._read_arrived, check_stall)
         """Answers previews while the script of rank 0 is elsewhere. Pause it to use this object."""
         self._links = links
         self._cluster = cluster
         self._generator = generator
         self._known: dict[int, KnownFeedback] = defaultdict(KnownFeedback)
+        self._held: dict[int, list[Reply]] = defaultdict(list)
         self._standby_error: PeerError | None = None
 
     @property
@@ -122,6 +155,7 @@ class Mailboxes:
         self.queues = {site: deque() for site in sites}
         self.absent_sites.clear()
         self.main_replies.clear()
+        self._held.clear()
         self._standby_error = None
         self._links.connect(roster.group.message_group, roster.nodes, self.peers)
 
@@ -168,24 +202,39 @@ class Mailboxes:
             self.queues[site].popleft()
 
     def send(self, replies: Mapping[int, Reply]) -> None:
-        self._links.send(
-            {site: encode_message(reply) for site, reply in replies.items() if site != MAIN_RANK}
-        )
-        if MAIN_RANK in replies:
-            self.main_replies.append(replies[MAIN_RANK])
+        """A site that waits for another answer gets earlier answers and empty deliveries together with it."""
+        messages = {}
+        for site, reply in replies.items():
+            if site == MAIN_RANK:
+                self.main_replies.append(reply)
+                continue
+            self._held[site].append(reply)
+            if not (_may_wait(reply) and any(map(_awaits_answer, self.queues[site]))):
+                messages[site] = [part for held in self._held.pop(site) for part in encode_message(held)]
+        self._links.send(messages)
 
     @defer_interrupt()
     def _read(self, sites: Iterable[int]) -> None:
         for site in sites:
-            message = decode_site_message(
-                site, self._links.receive(site), self._generator.size, self._known[site]
-            )
-            if isinstance(message, PreviewRequest):
-                self.send({site: self._generator.preview(site, message.call)})
-            elif len(self.queues[site]) > MAX_LAG + 1:
-                raise PeerError(f"node {site} sent an invalid message: it has not waited for its samples")
-            elif site not in self.absent_sites or not isinstance(message, StepReport):
-                self.queues[site].append(message)
+            parts = self._links.receive(site)
+            for message in decode_site_messages(site, parts, self._generator.size, self._known[site]):
+                self.accept(site, message)
+
+    def accept(self, site: int, message: SiteMessage) -> None:
+        is_absent = site in self.absent_sites
+        if isinstance(message, Question) and (message.is_aside or is_absent):
+            self.answer_aside(site, message)
+        elif len(self.queues[site]) > MAX_LAG + _MAX_QUEUED_CALLS:
+            raise PeerError(f"node {site} sent an invalid message: it has not waited for its samples")
+        elif not (is_absent and isinstance(message, StepReport)):
+            self.queues[site].append(message)
+
+    def answer_aside(self, site: int, question: Question) -> None:
+        """Takes the query out of ``question``, and answers it without the other sites."""
+        if (query := question.query) is not None:
+            question.requests.pop()
+            result = self._generator.answer_aside(site, query)
+            self.send({site: Answer(question.number, result, self._generator.failures.pop(site), True)})
 
     def _read_arrived(self) -> None:
         try:
@@ -193,3 +242,13 @@ class Mailboxes:
         except PeerError as error:
             self._standby_error = error  # for the script's thread
             raise
+
+
+def _may_wait(reply: Reply) -> bool:
+    if isinstance(reply, Answer):
+        return not reply.is_aside
+    return isinstance(reply, Delivery) and reply.result is None
+
+
+def _awaits_answer(message: SiteMessage) -> bool:
+    return isinstance(message, Question) and message.query is not None

@@ -1,98 +1,115 @@
-"""A rank 0 that is both the G-Node of a pipeline and one of its D-Nodes.
+"""A rank 0 that is both the G-Node and one of its D-Nodes.
 
 The script's thread runs the G-Node whenever its own D-Node needs a reply. So the generator is ``lag`` updates
-behind the script within an epoch, and has all of them after the epoch.
+behind the script within an epoch, and has all of them after the epoch. A direct site waits
+for each update.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar, cast
 
 from dance.distributed.recovery import Roster
-from dance.gan.attached.ac_gan.d_node import PipelinedDNode, PipelinedDNodeState
-from dance.gan.attached.ac_gan.g_node import PipelinedGNode
+from dance.gan.attached.ac_gan.d_node import DNode, DNodeState
+from dance.gan.attached.ac_gan.g_node import GNode
 from dance.gan.attached.ac_gan.generator import LookAheadState
 from dance.gan.attached.ac_gan.mailboxes import Uplink
-from dance.gan.attached.ac_gan.messages import (
+from dance.gan.attached.ac_gan.protocol.messages import (
+    Answer,
     Delivery,
+    Question,
     Reply,
     SiteMessage,
     StepReport,
 )
+from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult
+from dance.gan.attached.ac_gan.sharing.base import Sharing
+from dance.gan.attached.ac_gan.stub.hosted import HostedGenerator
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.stats import RankStats
-from dance.gan.attached.cluster.groups import PipelineStatus
+from dance.gan.attached.cluster.groups import RunStatus
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.main_site.hosted import HostedGenerator
 from dance.gan.common import trees
 
 _T = TypeVar("_T")
 
 
-class PipelinedMainSiteState(PipelinedDNodeState, LookAheadState):
-    """The saved state of a `PipelinedMainSite`."""
+class MainSiteState(DNodeState, LookAheadState):
+    """The saved state of a `MainSite`."""
 
 
 class _LocalUplink(Uplink):
-    """Hands messages to the G-Node of this process. ``serve`` lets that answer the next one."""
+    """Hands messages to the G-Node of this process, which works only within ``run``."""
 
-    def __init__(self, g_node: PipelinedGNode, serve: Callable[[], object]) -> None:
+    def __init__(
+        self, links: Links, setup: RankSetup, g_node: GNode, run: Callable[[Callable[[], object]], None]
+    ) -> None:
+        super().__init__(links, setup.cluster)
         self._g_node = g_node
         self._mailboxes = g_node.mailboxes
-        self._serve = serve
+        self._run = run
 
     @property
     def clock_offset_s(self) -> None:
         return None
 
-    def connect(self, roster: Roster, neighbours: Collection[int]) -> None:
+    def _open(self, roster: Roster, neighbours: Collection[int]) -> None:
         self._g_node.rebuild(roster)
 
-    def send(self, message: SiteMessage) -> None:
-        if isinstance(message, StepReport):
-            calls = {step: replace(call, inputs=_copy(call.inputs)) for step, call in message.calls.items()}
-            message = replace(message, calls=calls)
-        self._mailboxes.queues[MAIN_RANK].append(message)
+    def _transmit(self, messages: Sequence[SiteMessage]) -> None:
+        for message in map(_copy_inputs, messages):
+            if isinstance(message, Question) and message.is_aside:
+                self._run(partial(self._mailboxes.answer_aside, MAIN_RANK, message))
+            else:
+                self._mailboxes.queues[MAIN_RANK].append(message)
 
-    def wait(self) -> None:
-        while not self._mailboxes.main_replies:
-            self._serve()
+    def ask(self, questions: Sequence[Question]) -> list[Answer]:
+        """Also waits for updates without a query."""
+        answers = super().ask(questions)
+        if not answers and not questions[0].is_aside:
+            self._run(partial(self._serve_while, self._mailboxes.queues[MAIN_RANK].__len__))
+        return answers
 
-    def receive(self) -> Reply:
-        self.wait()
-        reply = self._mailboxes.main_replies.popleft()
-        if isinstance(reply, Delivery) and reply.result is not None:
-            return replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
-        return reply
+    def _fetch(self) -> list[Reply]:
+        replies = self._mailboxes.main_replies
+        if not replies:
+            self._run(partial(self._serve_while, lambda: not replies))
+        return [_copy_samples(replies.pop(0))]
+
+    def _serve_while(self, condition: Callable[[], object]) -> None:
+        while condition():
+            self._g_node.serve()
 
 
-class PipelinedMainSite(PipelinedDNode):
+class MainSite(DNode):
     trains_on_leaving = True
     _generator_class = HostedGenerator
     _generator: HostedGenerator
 
-    def __init__(self, setup: RankSetup, links: Links, g_node: PipelinedGNode) -> None:
+    def __init__(self, setup: RankSetup, links: Links, sharing: type[Sharing], g_node: GNode) -> None:
         with g_node.mailboxes.standby.pause():
-            super().__init__(replace(setup, progress=replace(g_node.progress)), links, g_node.sectors)
+            super().__init__(
+                replace(setup, progress=replace(g_node.progress)), links, sharing, g_node.sectors
+            )
             g_node.admit_main()
         links.follow(self.progress)
         setup.cluster.hand_over(self, self.progress)
         self._g_node = g_node
-        self._uplink = _LocalUplink(self._g_node, partial(self._run_g_node, self._g_node.serve))
+        self._uplink = _LocalUplink(links, setup, g_node, self._run_g_node)
         self.models = setup.generators + setup.discriminators
         self.site_waits = self._g_node.site_waits
         self.missed_steps = self._g_node.missed_steps
         self._is_serving = False
         [self._g_optimizer] = setup.generators.optimizers
-        self._step_hook = self._g_optimizer.register_step_post_hook(self._notice_step)
+        self._hooks.append(self._g_optimizer.register_step_post_hook(self._take_leftover))
 
-    def _notice_step(self, *_: object) -> None:
+    def _take_leftover(self, *_: object) -> None:
         """A step of the script after its loop takes the leftover, which this site must not send again."""
         if not self._is_serving and self._updates.has_leftover:
             self._generator.gradients.step()
@@ -131,7 +148,7 @@ class PipelinedMainSite(PipelinedDNode):
         self._run_g_node(self._g_node.drain)
         super()._end_epoch()
 
-    def status(self) -> PipelineStatus:
+    def status(self) -> RunStatus:
         return self._g_node.status()
 
     def save_rules(self) -> dict[str, object]:
@@ -140,12 +157,12 @@ class PipelinedMainSite(PipelinedDNode):
     def load_rules(self, state: Mapping[str, object]) -> None:
         self._g_node.generator.load_rules(state)
 
-    def state_dict(self) -> PipelinedMainSiteState:
+    def state_dict(self) -> MainSiteState:
         return {**super().state_dict(), **self._g_node.generator.state_dict()}
 
     def load_state_dict(self, state: ModelState) -> None:
         super().load_state_dict(state)
-        self._g_node.generator.load_state_dict(cast(PipelinedMainSiteState, state))
+        self._g_node.generator.load_state_dict(cast(MainSiteState, state))
 
     def describe_choices(self) -> list[str]:
         return self._g_node.describe_choices()
@@ -154,10 +171,24 @@ class PipelinedMainSite(PipelinedDNode):
         return self._g_node.stats()
 
     def close(self, *, failed: bool) -> None:
-        self._step_hook.remove()
         self._generator.end_loop()
-        self._gossip.close()
+        self._release_discriminator()
         self._g_node.close(failed=failed)
+
+
+def _copy_inputs(message: SiteMessage) -> SiteMessage:
+    if isinstance(message, StepReport):
+        calls = {step: replace(call, inputs=_copy(call.inputs)) for step, call in message.calls.items()}
+        return replace(message, calls=calls)
+    if isinstance(message, Question) and isinstance(call := message.query, Call):
+        message.requests[-1] = replace(call, inputs=_copy(call.inputs))
+    return message
+
+
+def _copy_samples(reply: Reply) -> Reply:
+    if isinstance(reply, Delivery | Answer) and isinstance(reply.result, CallResult):
+        return replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
+    return reply
 
 
 def _copy(tree: _T) -> _T:

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from dance.gan.attached.ac_gan.protocol.noise_division import LabelReporter
+from dance.gan.attached.ac_gan.protocol.requests import (
+    Call,
+)
 from dance.gan.attached.ac_gan.reuse import Keeper, Kept
+from dance.gan.attached.ac_gan.stub.remote_generator import RemoteGenerator
 from dance.gan.attached.base.loaders import BatchSource, Marker
 from dance.gan.attached.base.role import Progress, Role
 from dance.gan.attached.base.sampler import Sampler
-from dance.gan.attached.d_node.remote_generator import RemoteGenerator
-from dance.gan.attached.protocol.noise_division import LabelReporter
-from dance.gan.attached.protocol.requests import (
-    Call,
-)
 from dance.gan.common import trees
 from dance.gan.common.trees import find_tensors, split_arguments
 from dance.gan.noise.labels import needs_more_labels
@@ -32,7 +32,8 @@ class OrderWriter:
     """Turns batches into orders, by the sampler of the current epoch."""
 
     def __init__(self, role: Role, generator: RemoteGenerator) -> None:
-        self._sampler: Sampler | None = None
+        self.sampler: Sampler | None = None
+        """None if the steps call the generator themselves."""
         self.labels = LabelReporter(role.sectors)
         self.batches = Keeper("the loader")
         self.inputs = Keeper("the function `inputs`")
@@ -40,20 +41,13 @@ class OrderWriter:
         self._generator = generator
 
     def use_sampler(self, sampler: Sampler | None) -> None:
-        self._sampler = sampler
+        self.sampler = sampler
         self.batches.restart()
         self.inputs.restart()
 
-    def require_sampler(self) -> Sampler:
-        if self._sampler is None:
-            raise ValueError(
-                "attach: a pipeline must know the generator's inputs in advance; loop over "
-                "gan.samples(loader, inputs=...) in place of gan.batches, or leave out pipeline"
-            )
-        return self._sampler
-
     def write(self, batch: _T, lag: int) -> Order[_T]:
-        sampler = self.require_sampler()
+        sampler = self.sampler
+        assert sampler is not None
         sectors = self._role.sectors
         tensor = next(find_tensors(batch), None)
         if tensor is not None and tensor.dim() > 0:
@@ -63,13 +57,19 @@ class OrderWriter:
         kept_inputs = self.inputs.keep(inputs, depth)
         with sampler.autocast(), sampler.turn.enter():
             call = self._generator.make_call(split_arguments(kept_inputs.substitute()), batch)
-        if needs_more_labels(sectors.labels) and self._role.method.label_groups:
-            self.labels.count(trees.list_tensors(call.inputs))
+        self.count_labels(call)
         return Order(self.batches.keep(batch, depth), kept_inputs, call)
+
+    def count_labels(self, call: Call) -> None:
+        if needs_more_labels(self._role.sectors.labels) and self._role.method.label_groups:
+            self.labels.count(trees.list_tensors(call.inputs))
 
 
 class Orders(Generic[_T]):
-    """The orders of one epoch, by step. It is the `BatchSource` of the loop."""
+    """The orders of one epoch, by step. It is the `BatchSource` of the loop.
+
+    Without a sampler it orders nothing, and only finds the loader's end one step ahead.
+    """
 
     def __init__(
         self, reader: BatchSource[_T], writer: OrderWriter, progress: Progress, until_step: int
@@ -77,6 +77,9 @@ class Orders(Generic[_T]):
         self.end_step: int | None = None
         """From which this site needs no more batches, once that is known."""
         self.has_left = False
+        self.read_step: int | None = None
+        """In which the script has got its latest batch."""
+        self._is_direct = writer.sampler is None
         self._loader_end_step = 0
         self._reader = reader
         self._writer = writer
@@ -101,6 +104,8 @@ class Orders(Generic[_T]):
         if self.end_step is None and self._reader.check_done(is_at_planned_end=step >= self._until_step):
             self.end_step = step
             self._loader_end_step = step
+        if self._is_direct:
+            return None
         # A loader starts again only when the epoch has outlasted it, so that no batch is read in vain.
         if self.has_left or (self.end_step is not None and self._progress.step <= self._loader_end_step):
             return None
@@ -135,5 +140,11 @@ class Orders(Generic[_T]):
         return False
 
     def read(self) -> _T | Marker:
-        order = self.get_current()
-        return Marker.NO_BATCH if order is None else self._writer.batches.recall(order.batch)
+        batch: _T | Marker = Marker.NO_BATCH
+        if self._is_direct:
+            batch = self._reader.read()
+        elif order := self.get_current():
+            batch = self._writer.batches.recall(order.batch)
+        if batch is not Marker.NO_BATCH:
+            self.read_step = self._progress.step
+        return batch

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple
 
 from dance.distributed.connections import estimate_path
 from dance.gan.attached.ac_gan import quorum, tuning
-from dance.gan.attached.ac_gan.messages import StepReport
+from dance.gan.attached.ac_gan.protocol.messages import StepReport
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.cluster.start import RankSetup
@@ -74,6 +75,14 @@ class Tuner:
     def follow_noise(self, sectors: Sectors) -> None:
         """Adopts the method's interval of gossip, which depends on whether the sites draw from sectors."""
         self._least_every = resolve_method(self._options.choice, sectors).every
+
+    def follow_loops(self, *, is_direct: bool) -> None:
+        """Sites that order no samples take no lag, and only their codecs follow the links."""
+        first = tuning.make_first_tuning(self._options)
+        self._first = replace(first, lag=0) if is_direct else first
+        self._is_automatic = self._options.choice.pipeline == "auto" and not is_direct
+        for controller in () if self._is_automatic else self._controllers.values():
+            controller.lag = self._first.lag
 
     def limit_lag(self, fitting_lag: int) -> None:
         """Keeps an automatic lag within the G-Node's memory."""

@@ -9,12 +9,12 @@ from dance.codecs import Codec
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import LIMITS, Codecs
 from dance.gan.attached.base.rules import (
+    DEFAULT_GOSSIP_EVERY,
     MAX_LAG,
     MEAN_CODEC,
 )
 from dance.gan.attached.links.controller import STANDARD_LEVEL
 
-DEFAULT_GOSSIP_EVERY = 20
 RARE_GOSSIP_EVERY = 160
 GOSSIP_INTERVALS = (DEFAULT_GOSSIP_EVERY, 40, 80, RARE_GOSSIP_EVERY)
 LEVELS = (
@@ -48,7 +48,7 @@ def make_first_tuning(options: Options) -> Tuning:
 
 def get_max_lag(options: Options) -> int:
     lag = options.choice.pipeline
-    return lag if isinstance(lag, int) else _MAX_AUTOMATIC_LAG
+    return _MAX_AUTOMATIC_LAG if lag == "auto" else lag or 0
 
 
 def make_levels(codecs: Codecs) -> list[dict[str, Codec]]:

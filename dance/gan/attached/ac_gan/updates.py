@@ -1,97 +1,125 @@
-"""Collects what a site's script does to the generator during a step, and refuses what would have to wait."""
+"""Collects what a site's script does to the generator during a step, for the step's report.
+
+A call of the generator, or a look at its gradients, cannot wait for that report. It becomes a `Question`,
+which takes the earlier updates along.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeVar, cast
+import math
+from collections.abc import Sequence
+from itertools import chain, count
+from typing import Protocol, TypeVar
 
-from dance.gan.attached.ac_gan.messages import (
-    Delivery,
-    Preview,
-    Update,
-    expect,
-)
+from dance.gan.attached.ac_gan.protocol.messages import Answer, Delivery, Question, expect
+from dance.gan.attached.ac_gan.protocol.requests import Call, Finite, Gradients, Query, Request, Step, Update
 from dance.gan.attached.base.role import MAIN_RANK, Notices
-from dance.gan.attached.protocol.requests import (
-    Call,
-    CallResult,
-    Change,
-    Gradients,
-    Request,
-    Step,
-)
+from dance.gan.attached.diagnostics.habits import refuse_step_outside
 
 _T = TypeVar("_T")
+
+
+class Site(Protocol):
+    """The part of `DNode` that its queue needs."""
+
+    @property
+    def is_direct(self) -> bool: ...
+
+    @property
+    def is_exact(self) -> bool: ...
+
+    def ask(self, queries: Sequence[Query]) -> list[Answer]: ...
+
+    def notice_step(self) -> None: ...
 
 
 class UpdateQueue:
     """The `RequestQueue` behind the stubs of the generator and of its optimizer."""
 
-    is_exact = False
-
-    def __init__(self, fetch_preview: Callable[[Call], Preview], on_step: Callable[[], None]) -> None:
-        self._on_step = on_step
-        self._notices = Notices()
+    def __init__(self, site: Site) -> None:
         self.is_in_loop = False
         self.has_leftover = False
         """Whether rank 0 has got the gradients as they were after the last batch."""
+        self.has_step = False
+        """Whether the script has stepped the generator since the last report."""
         self.overflow = 0.0
         """The `Delivery.overflow` that the script's GradScaler has not yet learned of."""
-        self._fetch_preview = fetch_preview
+        self._site = site
+        self._notices = Notices()
         self._updates: list[Update] = []
+        self._question_numbers = count()
+        self._steps_after_loop = 0  # that the script may still take
+        self._first_call_outside = math.inf  # since the last batch
+
+    @property
+    def is_exact(self) -> bool:
+        return self._site.is_exact
+
+    def start_batch(self, steps_after_loop: int) -> None:
+        self.is_in_loop = True
+        self.has_leftover = False
+        self._steps_after_loop = steps_after_loop
+        self._first_call_outside = math.inf
 
     def take_updates(self) -> list[Update]:
         updates = self._updates
         self._updates = []
         return updates
 
-    def enqueue(self, request: Request) -> None:
-        assert isinstance(request, (Gradients, Change, Step))
+    def enqueue(self, update: Update) -> None:
         if self.is_in_loop:
-            self._updates.append(request)
-        elif self.has_leftover:
+            self._updates.append(update)
+        elif isinstance(update, Gradients):
+            last_call = max((number for number, _ in chain(*update.outputs)), default=-1)
+            if last_call >= self._first_call_outside:
+                refuse_step_outside()
+
+    def enqueue_step(self, step: Step) -> None:
+        if self.is_in_loop:
+            self._updates.append(step.freeze_rates())
+            self.has_step = True
+            self._site.notice_step()
+        elif step.parameters_with_grad:
+            self._steps_after_loop -= 1
+            if self._steps_after_loop < 0:
+                refuse_step_outside()
             self._notices.log_once(
                 "outside",
-                "after the loop over gan.samples, rank 0 has the accumulated gradients of all sites, and "
-                "only its own g_optimizer.step() counts; make that call there too",
-            )
-        else:
-            raise RuntimeError(
-                "attach: the generator trains only inside the loop over gan.samples; move this step there"
+                "after an epoch's loop, rank 0 has the accumulated gradients of all sites, and only its own "
+                "g_optimizer.step() counts; make that call there too",
             )
 
-    def enqueue_step(self, request: Step) -> None:
-        self.enqueue(request.freeze_rates())
-        self._on_step()
+    def enqueue_scaled(self, gradients: Gradients) -> bool:
+        """Behind a pipeline the GradScaler learns of an overflow some steps later, and need not wait."""
+        self.enqueue(gradients)
+        is_finite = gradients.inverse_scale > self.overflow  # or it has lowered its scale since
+        self.overflow = 0.0
+        return self.ask(bool, Finite())[0] if self._site.is_direct else is_finite
 
-    def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
-        match requests:
-            case [Call() as call]:
-                return [cast(_T, self._preview(call))]
-            case [Gradients() as gradients]:  # a GradScaler asks whether they are finite
-                self.enqueue(gradients)
-                is_finite = gradients.inverse_scale > self.overflow  # or it has lowered its scale since
-                self.overflow = 0.0
-                return [cast(_T, is_finite)]
-        raise RuntimeError(
-            "attach: with a pipeline the generator's gradients exist only some steps later, at rank 0, so a "
-            "site cannot read their norm. Clip or log them in a function that you pass to "
-            "g_optimizer.register_step_pre_hook, which runs there; or leave out pipeline"
-        )
+    def ask(self, answer_type: type[_T], *queries: Query) -> list[_T]:
+        if not self.is_in_loop and isinstance(queries[0], Call):
+            self._first_call_outside = min(self._first_call_outside, queries[0].number)
+        return [take_result(answer_type, answer) for answer in self._site.ask(queries)]
 
-    def _preview(self, call: Call) -> CallResult:
-        if self.is_in_loop and (call.modes.is_grad_enabled or call.modes.training[0]):
-            raise RuntimeError(
-                "attach: with a pipeline, a step trains only on the samples that gan.samples yields. Use "
-                "those in place of this call of the generator; for two batches, let `inputs` return twice "
-                "the rows, and split the samples. For pictures or validation, call gan.preview(noise)"
-            )
-        preview = self._fetch_preview(call)
-        return take_result(preview)
+    def make_questions(
+        self, queries: Sequence[Query], live_calls: list[int], *, is_aside: bool
+    ) -> list[Question]:
+        """Returns a question for each query, or a single one for only the queued updates."""
+        rows: list[list[Request]] = [[query] for query in queries] or [[]]
+        if not is_aside:
+            rows[0][:0] = self.take_updates()
+        may_be_alone = any(self._may_be_alone(query) for query in queries)
+        return [
+            Question(next(self._question_numbers), live_calls, is_aside, may_be_alone, requests=requests)
+            for requests in rows
+        ]
+
+    def _may_be_alone(self, query: Query) -> bool:
+        return isinstance(query, Call) and (self.has_step or not query.modes.is_grad_enabled)
 
 
-def take_result(reply: Delivery | Preview) -> CallResult:
-    """Returns the generator's output, or raises the error that this site has caused at the G-Node."""
+def take_result(result_type: type[_T], reply: Delivery | Answer) -> _T:
+    """Returns the result, or raises the error that this site has caused at the G-Node."""
     if reply.failure is not None:
         raise reply.failure.to_exception()
-    return expect(CallResult, reply.result, MAIN_RANK)
+    return expect(result_type, reply.result, MAIN_RANK)

@@ -18,13 +18,12 @@ from dance.base.read_text import add_error_context
 from dance.base.records import Count, Positive, PositiveInt, convert
 from dance.batch_norm.finding import is_batch_norm, is_scripted_norm
 from dance.codecs import Like
-from dance.gan.attached.base.codecs import Codecs, count_bits
+from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import (
     MAX_LAG,
-    MEAN_CODEC,
     Choice,
     Layout,
     Method,
@@ -63,7 +62,7 @@ class Options:
     @property
     def outlives_hub(self) -> bool:
         """Whether the sites wait for a restarted rank 0."""
-        return self.has_checkpoints and self.choice.pipeline is not None
+        return self.has_checkpoints and self.is_model_parallel
 
     @property
     def is_lock_step(self) -> bool:
@@ -89,17 +88,15 @@ class Options:
 
     @property
     def steps_per_round(self) -> int:
-        """The steps between two exchanges of all ranks, unless ``every`` sets those of the discriminators."""
-        if self.is_model_parallel and self.choice.pipeline is None:
-            return self.every or 1
+        """The steps between two exchanges of networks."""
         return self.method.every
 
     @property
     def max_lead_steps(self) -> int:
         """The steps by which a rank of the same run may be ahead of the others."""
-        if self.choice.pipeline is not None:
+        if self.is_model_parallel:
             return (MAX_LAG + 1) * (self.extra_steps + 1)
-        return self.steps_per_round + (self.extra_steps if self.is_model_parallel else 0)
+        return self.steps_per_round
 
 
 def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
@@ -292,7 +289,6 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
         has_unfrozen_norms=lambda: any(_is_unfrozen(norm, unfrozen) for norm in norms),
         has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
-        has_only_head_norms=len(head_norms) == len(norms),
         has_replicas=bool(norms) and has_replicas,
     )
 
@@ -301,12 +297,6 @@ def _is_unfrozen(norm: nn.Module, unfrozen: set[Tensor]) -> bool:
     """A layer without parameters counts as unfrozen, since the script may change its mode at any time."""
     parameters = list(norm.parameters())
     return norm.training or not parameters or not unfrozen.isdisjoint(parameters)
-
-
-def find_coarse_codec(codecs: Codecs) -> str | None:
-    """Returns the codec that the script has set for discriminators, if it is too coarse for their mean."""
-    codec = codecs.fixed_codecs.get("discriminator", MEAN_CODEC)
-    return str(codec) if count_bits(codec) < count_bits(MEAN_CODEC) else None
 
 
 class _Arguments(TypedDict):
@@ -334,19 +324,18 @@ def check_min_nodes(options: Options, num_sites: int) -> None:
         )
 
 
-def check_pipeline_options(options: Options) -> None:
-    """Raises ValueError unless the options of a pipeline come with one."""
-    if options.await_hub and not options.outlives_hub:
-        raise ValueError(
-            'attach: await_hub=True needs a pipeline and checkpoints; pass method="ac-gan", pipeline="auto", '
-            "checkpoints=FOLDER"
-        )
-    for name in ("recompute", "patience_s", "fill_links", "independent_samples", "check_inputs"):
-        value = getattr(options, name)
-        if value and options.choice.pipeline is None:
+def check_hub_options(options: Options) -> None:
+    """Raises ValueError unless the options of a G-Node come with one."""
+    names = ("recompute", "patience_s", "fill_links", "independent_samples", "check_inputs", "await_hub")
+    values = {"pipeline": options.choice.pipeline} | {name: getattr(options, name) or None for name in names}
+    for name, value in values.items():
+        if value is not None and not options.is_model_parallel:
             raise ValueError(
-                f'attach: {name}={value} needs a pipeline; pass method="ac-gan", pipeline="auto"'
+                f"attach: {name}={value!r} needs the model parallel layout; leave it out, or leave out "
+                "method and layout"
             )
+    if options.await_hub and not options.has_checkpoints:
+        raise ValueError("attach: await_hub=True needs checkpoints; pass checkpoints=FOLDER")
 
 
 def check_one_generator(generators: ModelSet, discriminators: ModelSet) -> None:

@@ -115,8 +115,6 @@ class Role:
     """Whether the others go on while a site is late."""
     trains_on_leaving = False
     """Whether `leave_epoch` applies outstanding updates to the networks."""
-    must_follow = False
-    """Whether this rank's last request has failed, and the other sites cannot go on if it leaves."""
     guard: Guard | None = None
     """At a site whose real data must not reach the generator's rank."""
     steps_after_loop = 1
@@ -137,10 +135,8 @@ class Role:
         """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
         self.site_paces: dict[int, float] = {}
         """With extra steps, the batches that each site has lately trained on per step."""
-        self.site_steps = Counter[int]()
-        """The steps in which each site has trained, if this role counts them."""
         self.missed_steps = Counter[int]()
-        """Otherwise those in which a site was in the group, but its feedback was missing or not finite."""
+        """The steps in which a site was in the group, but its feedback was missing or not finite."""
         self.run_epoch = 0
         """The epoch of the other ranks when this one last joined them; it skips the earlier ones."""
         self.has_joined = False
@@ -230,12 +226,6 @@ class Role:
     def count_step(self) -> None:
         """Moves to the step of this rank's next batch."""
         self.progress.step += 1
-
-    def raise_failure(self) -> None:
-        """Raises the error that a request of this rank has caused elsewhere, if the script has not had it."""
-
-    def start_following(self, *, failed: bool) -> None:
-        """Notes that the script has ended. This rank passes through epochs as long as it `must_follow`."""
 
     def abandon_epoch(self) -> None:
         """Notes that the script takes no more batches from the iterator that it holds. `advance` follows."""

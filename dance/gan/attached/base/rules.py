@@ -17,18 +17,19 @@ from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.noise.sectors import Sectors
 
 Layout: TypeAlias = Literal["model-parallel", "data-parallel"]
+Pipeline: TypeAlias = int | Literal["auto"] | None
 # "all-sites" is the argument "all-nodes", spelled as checkpoints store it.
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
-SharingKind: TypeAlias = Literal["gossip", "mean", "none", "local-sgd", "gradients"]
+SharingKind: TypeAlias = Literal["gossip", "none", "local-sgd", "gradients"]
 Rule: TypeAlias = Literal[
     "moments", "blending", "label_groups", "drift", "scaled_rates", "untrained", "probe"
 ]
 
-AVERAGE_EVERY = 10  # steps between two means, or two rounds of local SGD, by default
+AVERAGE_EVERY = 10  # steps between two rounds of local SGD, by default
+DEFAULT_GOSSIP_EVERY = 20  # steps in which a pipeline gossips each weight once
 MAX_LAG = 16  # of a pipeline, in steps
-MOMENT_ROUNDS = 5  # between two means of the second moments, which change slowly
-# The default for changes, since one bit delivers them too late. No mean is coarser: it has no residual.
+# The default for gossip in slices, since one bit delivers the changes too late.
 MEAN_CODEC = Eden(bits=3)
 _BATCH_NORM_PHRASES = {
     "all-sites": "the batches of all sites, by offsets",
@@ -44,21 +45,16 @@ class Choice:
     name: str
     layout: Layout
     resolve: Callable[[Choice, History], Method]  # `MethodSpec.resolve`
-    pipeline: int | Literal["auto"] | None = None
+    pipeline: Pipeline = None
     every: int | None = None
-    has_extra_steps: bool = False
     batch_norm: BatchNormSetting = "auto"
     without: frozenset[Rule] = frozenset()
     has_batch_norm: bool = False  # in a network that runs at the sites
-    has_unfrozen_norms: Callable[[], bool] = lambda: (
-        False
-    )  # at present, since scripts set modes after `attach`
+    has_unfrozen_norms: Callable[[], bool] = lambda: False  # at present; scripts set modes after `attach`
     has_generator_norms: bool = False  # whether some of those layers are a generator's
     has_discriminator_norms: bool = False  # whether some are a discriminator's
     has_head_norms: bool = False  # whether some of them would need blending
-    has_only_head_norms: bool = False
     has_replicas: bool = False  # `nn.DataParallel` copies those layers to GPUs; only this may differ by rank
-    coarse_codec: str | None = None  # that the script has set for discriminators, if no mean may have it
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +77,6 @@ class Method:
         sharing: How the sites combine what they learn.
         every: The steps between two rounds of that.
         summary: The first phrase of the line in the log, which says both.
-        moments: Whether Adam's second moments of the discriminators are averaged.
         batch_norm: Whose batches a BatchNorm at a site sees: those of "all-sites" by offsets, the same by
             "exact" statistics, or only the "local" ones. It is "none" if there is no such layer.
         spares_discriminators: Whether their layers are kept from offsets that they could have.
@@ -100,7 +95,6 @@ class Method:
     sharing: SharingKind
     every: int
     summary: str
-    moments: bool = False
     batch_norm: BatchNormRule = "none"
     spares_discriminators: bool = False
     blending: bool = False
@@ -119,8 +113,6 @@ class Method:
     def __str__(self) -> str:
         """Returns the method's line in the log."""
         phrases = [self.summary]
-        if self.moments:
-            phrases.append(f"so are Adam's second moments, every {MOMENT_ROUNDS * self.every}")
         if self.sectors is not None:
             phrases.append(f"each site draws noise from its own sector ({self.sectors})")
         if self.blending:
@@ -178,7 +170,7 @@ def resolve_unshared(choice: Choice, history: History) -> Method:
 def _leaves_discriminator_norms_open(choice: Choice, history: History) -> bool:
     if not choice.has_discriminator_norms or history.has_offsets:
         return False
-    concerns_generator = choice.pipeline is not None and choice.batch_norm == "all-sites"
+    concerns_generator = choice.layout == "model-parallel" and choice.batch_norm == "all-sites"
     return choice.batch_norm == "auto" or concerns_generator
 
 
@@ -189,11 +181,6 @@ def describe_interval(steps: int) -> str:
 def may_blend(choice: Choice) -> bool:
     """Returns whether the layers before a head blend once there are sectors."""
     return _foresee(choice).blending
-
-
-def may_average(choice: Choice) -> bool:
-    """Returns whether the discriminators are averaged with some kind of noise."""
-    return _foresee(choice).sharing == "mean"
 
 
 def may_use_offsets(choice: Choice) -> bool:

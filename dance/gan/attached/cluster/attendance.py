@@ -64,16 +64,15 @@ class Attendance:
         return self._earlier_steps + Counter(dict.fromkeys(self._nodes, max(0, step - self._group_step)))
 
     def compute_shares(
-        self, step: int, sites: Collection[int], counted_steps: Counter[int], missed_steps: Counter[int]
+        self, step: int, sites: Collection[int], missed_steps: Counter[int]
     ) -> dict[int, float]:
         """Returns for each of ``sites`` the share of the steps up to ``step`` in which it has trained.
 
-        Without ``sites`` all ranks count as such. ``counted_steps`` take precedence, unless they are empty:
-        a slow site may skip steps of its group.
+        Without ``sites`` all ranks count as such. A slow site has ``missed_steps`` within its group.
         """
         if self.first_step is None or step <= self.first_step:
             return {}
-        site_steps = counted_steps or self._count_steps(step)
+        site_steps = self._count_steps(step)
         return {
             site: min(1.0, max(0, site_steps[site] - missed_steps[site]) / (step - self.first_step))
             for site in sorted(sites or site_steps)

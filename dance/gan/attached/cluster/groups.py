@@ -49,27 +49,17 @@ _PATIENT_SILENCE_S = 60.0  # an excused site holds up nobody, whereas dropping i
 _T = TypeVar("_T")
 
 
-class SiteStatus(TypedDict):
-    """The progress that a site reports when a new group forms."""
+class RunStatus(TypedDict):
+    """The progress that a rank reports to a new group. A restarted rank 0 takes it from the sites."""
 
     round: int  # the step, under the name that `Recovery` reads
-
-
-class MainStatus(SiteStatus):
-    """The progress that rank 0 reports; sites that join take their epoch from it."""
-
     epoch: int
-
-
-class PipelineStatus(MainStatus):
-    """In a pipeline the sites report as much, so that a restarted rank 0 can take it from them."""
-
     until_step: int | None  # None between epochs
 
 
-def find_run_status(roster: Roster) -> PipelineStatus:
+def find_run_status(roster: Roster) -> RunStatus:
     """Returns the status of rank 0, or if that was restarted, of the most advanced site."""
-    statuses = cast(Mapping[int, PipelineStatus], roster.statuses)
+    statuses = cast(Mapping[int, RunStatus], roster.statuses)
     if MAIN_RANK in statuses:
         return statuses[MAIN_RANK]
     return max(
@@ -277,7 +267,7 @@ def destroy_group(group: dist.ProcessGroup) -> None:
         free_in_background(group)
 
 
-def check_main_is_present(roster: Roster, *, may_restart: bool = False) -> None:
+def check_main_is_present(roster: Roster, *, may_restart: bool) -> None:
     """Raises AbortError if the G-Node is lost, or was restarted without the generator of a running run."""
     has_begun = any(status["round"] for status in roster.statuses.values())
     was_restarted = has_begun and MAIN_RANK not in roster.statuses  # a new process has no status yet

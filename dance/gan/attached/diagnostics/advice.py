@@ -28,13 +28,6 @@ def log_replicas(rank: int) -> None:
     )
 
 
-def log_skipped_gossip(sites: list[int], step: int) -> None:
-    LOG.warning(
-        f"dance.gan: in step {step} only the sites {sites} have stepped their discriminators. AC-GAN skips "
-        'the gossip of every such step; if that is frequent, pass method="auto"'
-    )
-
-
 def tell_seed() -> int:
     """Returns torch's seed if it is so small that anyone could guess it, and otherwise a random number."""
     seed = torch.initial_seed()

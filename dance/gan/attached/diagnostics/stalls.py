@@ -17,10 +17,10 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
-from dance.distributed.members import Group, interrupt, without_store_logging
+from dance.distributed.members import interrupt, without_store_logging
 from dance.distributed.torch_internals import count_collectives, get_store
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, Role
-from dance.gan.attached.cluster.private_world import BACKEND, find_script_group
+from dance.gan.attached.cluster.private_world import find_script_group
 
 LIMIT_S = 15.0
 _POLL_S = 0.5
@@ -127,12 +127,6 @@ class CollectiveWatch:
         LOG.error(f"dance.gan: this rank waits in a collective inside the loop over gan.batches, but {cause}")
         self._stop_event.set()
         interrupt(find_script_group())
-
-
-def refuse_collectives(group: Group) -> None:
-    """Makes the script's collectives fail at the other ranks, as they would if this process had ended."""
-    if group.second_group is not None and dist.is_initialized() and dist.get_backend() in ("gloo", BACKEND):
-        interrupt(group.process_group)
 
 
 def _has_peer_left() -> bool:

@@ -1,20 +1,13 @@
 """The methods of `attach`. To add one, subclass `MethodSpec` in a file or a folder, and list it here.
 
 name           layout           the sites share
-"ac-gan"       model parallel   discriminators, by gossip before the generator's feedback;
-                                    with ``pipeline``, by late gossip in slices
-"auto"         model parallel   discriminators: by late gossip, or with `gan.randn` by a mean
-               data parallel    both networks, by local SGD
+"ac-gan"       model parallel   discriminators, by gossip; with ``pipeline`` late and in slices
+"auto"         data parallel    both networks, by local SGD; in the other layout `attach` takes "ac-gan"
 "synchronous"  data parallel    the gradients of every step
 "fl-gan"       data parallel    both networks, by a mean at the first rank
 "gossip-gan"   data parallel    both networks, with their neighbours
 
-Their modules:
-
-    pipelined_ac_gan, ac_gan       "ac-gan" with and without ``pipeline``
-    auto, synchronous              "auto" and "synchronous"
-    baselines                      the published rivals
-    spec, model_parallel           `MethodSpec`, and the nodes of the methods whose sites wait
+Their modules are `ac_gan`, `auto`, `synchronous` and `baselines`. `spec` has `MethodSpec`.
 """
 
 from __future__ import annotations
@@ -22,10 +15,10 @@ from __future__ import annotations
 from typing import Literal, TypeAlias
 
 from dance.gan.attached.base.arguments import check_one_of
+from dance.gan.attached.base.rules import Layout, Pipeline
 from dance.gan.attached.methods.ac_gan import AcGan
 from dance.gan.attached.methods.auto import Auto
 from dance.gan.attached.methods.baselines import FlGan, GossipGan
-from dance.gan.attached.methods.pipelined_ac_gan import PipelinedAcGan
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.methods.synchronous import Synchronous
 
@@ -36,20 +29,26 @@ MethodName: TypeAlias = Literal[
 METHODS: list[type[MethodSpec]] = [
     Auto,
     AcGan,
-    PipelinedAcGan,
     Synchronous,
     FlGan,
     GossipGan,
 ]
 
 
-def make_spec(name: str, *, is_pipelined: bool = False) -> MethodSpec:
+def resolve_default(
+    name: MethodName, layout: Layout | None, pipeline: Pipeline
+) -> tuple[MethodName, Pipeline]:
+    """Returns the method and its pipeline. No default changes the layout, and so what leaves a site."""
+    if name != "auto" or layout == "data-parallel":
+        return name, pipeline
+    return "ac-gan", "auto" if pipeline is None else pipeline
+
+
+def make_spec(name: str) -> MethodSpec:
     """Raises ValueError if there is no such method."""
-    check_one_of("method", name, list(dict.fromkeys(spec.name for spec in METHODS)))
-    for spec in METHODS:
-        if (spec.name, spec.is_pipelined) == (name, is_pipelined):
-            return spec()
-    raise ValueError(f'attach: method="{name}" has no pipeline; pass method="ac-gan", or leave out pipeline')
+    specs = {spec.name: spec for spec in METHODS}
+    check_one_of("method", name, list(specs))
+    return specs[name]()
 
 
 def check_can_continue(spec: MethodSpec, saved_name: object) -> None:

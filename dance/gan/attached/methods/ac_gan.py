@@ -1,31 +1,22 @@
-"""AC-GAN of the DANCE paper: one generator at the G-Node, and a discriminator at each D-Node.
-
-The script's own training step drives a round, in which no image of a D-Node leaves it:
-
-1. **The G-Node generates.** ``fake = generator(noise)`` sends the noise to the G-Node (`DNode.ask` in
-   `d_node/node.py`). That runs the generator for all D-Nodes in one pass, keeps the graph, and returns each
-   its samples (`GNode._execute` in `g_node/node.py`).
-2. **Each D-Node trains its discriminator** on its own images and those samples. This is the script's code.
-3. **The D-Nodes aggregate.** Right after ``d_optimizer.step()`` each sends the compressed change of its
-   discriminator to its two neighbours on a ring, and mixes theirs in. That is `GossipBeforeFeedback` below.
-4. **Each D-Node gives feedback**: ``g_loss.backward()`` stops at the samples, and ``g_optimizer.step()``
-   queues the gradient there. It travels with the noise of the next round.
-5. **The G-Node updates the generator** on the weighted mean of all feedback, through the graph of step 1.
-
-**Compression adapts to the bandwidth.** Noise, samples, feedback and gossip all pass `Links.choose_codec` in
-`links/peer_links.py`. The receiver measures each link, and `Codecs.choose` in `base/codecs.py` takes the
-finest safe codec whose bytes cross that link in a small share of a round.
-
-A D-Node waits in steps 1 and 3. `pipelined_ac_gan` runs the same round without these waits.
-"""
+"""The checks, rules and roles of AC-GAN, whose nodes are in `ac_gan/`."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
+from dance.distributed.exchange import Cadence
+from dance.gan.attached.ac_gan.d_node import DNode
+from dance.gan.attached.ac_gan.g_node import GNode
+from dance.gan.attached.ac_gan.main_site import MainSite
+from dance.gan.attached.ac_gan.sharing.base import Sharing
+from dance.gan.attached.ac_gan.sharing.gossip import GossipBeforeFeedback, SlicedGossip
+from dance.gan.attached.ac_gan.tuning import RARE_GOSSIP_EVERY, get_max_lag
 from dance.gan.attached.base.arguments import Options
-from dance.gan.attached.base.role import Role
+from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import (
+    DEFAULT_GOSSIP_EVERY,
+    MAX_LAG,
     Choice,
     History,
     Method,
@@ -33,52 +24,76 @@ from dance.gan.attached.base.rules import (
     resolve_unshared,
 )
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.d_node.node import Aggregation, DNode
+from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.methods.spec import MethodSpec
 
-
-class GossipBeforeFeedback(Aggregation):
-    """Step 3, so that the feedback comes from a discriminator that knows of the other D-Nodes' data."""
-
-    def __init__(self, d_node: DNode) -> None:
-        super().__init__(d_node)
-        self._gossip = d_node.sharing.gossip
-        d_node.call_after_discriminator_step(self._aggregate_if_due)
-
-    def _aggregate_if_due(self) -> None:
-        if self._gossip.is_due(self.d_node.progress.step):
-            self.d_node.run_with_retries(self._aggregate)
-
-    def _aggregate(self) -> bool:
-        """Gossips if all D-Nodes have stepped their discriminators, and returns whether they have."""
-        # One that has skipped its step waits for the G-Node, so its neighbours must not wait for it.
-        has_all_d_nodes = self.d_node.meet_all()
-        if has_all_d_nodes:
-            self._gossip.run_round()
-        return has_all_d_nodes
-
-    def follow_without_batch(self) -> None:
-        if self._gossip.is_due(self.d_node.progress.step):
-            while self.d_node.run_with_retries(self._aggregate):
-                pass
+_NEVER = 10**9  # steps
+_TIMING_PERIOD = 7  # messages; a prime, so that steps with and without feedback are timed
 
 
 class AcGan(MethodSpec):
+    """Without a ``pipeline`` it takes the paper's order of steps. Subclasses share in other ways."""
+
     name = "ac-gan"
     layouts = ("model-parallel",)
 
+    def adapt(self, choice: Choice) -> Choice:
+        """The replicas of `nn.DataParallel` cannot blend."""
+        may_blend = choice.pipeline is not None and choice.batch_norm == "auto"
+        return replace(choice, has_replicas=choice.has_replicas and may_blend)
+
     def check(self, options: Options) -> None:
         self.refuse_exact_batch_norm(options)
-        self.refuse_extra_steps(options)
-        if options.choice.batch_norm == "all-sites":
-            self.refuse("leaves the networks as they are", 'batch_norm="all-nodes"')
+        lag = options.choice.pipeline
+        if lag not in (None, "auto") and not (type(lag) is int and 0 <= lag <= MAX_LAG):
+            raise ValueError(
+                f'attach: expected pipeline to be "auto" or a lag of 0 to {MAX_LAG} steps, got {lag!r}'
+            )
+        if lag is None:
+            self.refuse_extra_steps(options)
+            if options.patience_s is not None:
+                self.refuse("waits for all sites in every step", f"patience_s={options.patience_s}")
 
     def resolve(self, choice: Choice, history: History) -> Method:
-        every = choice.every or 1
-        summary = f"the discriminators gossip on a ring {describe_interval(every)}, before they give feedback"
-        return replace(resolve_unshared(choice, history), sharing="gossip", every=every, summary=summary)
+        method = replace(resolve_unshared(choice, history), sharing="gossip")
+        if choice.pipeline is None:
+            every = choice.every or 1
+            summary = (
+                f"the discriminators gossip on a ring {describe_interval(every)}, before they give feedback"
+            )
+            return replace(method, every=every, summary=summary)
+        # BatchNorm hides from a discriminator which sector a batch is from. Only its own weights can then
+        # hold what sets its site apart, and frequent mixing would erase that.
+        is_site_specific = history.sectors is not None and choice.has_unfrozen_norms()
+        every = choice.every or (RARE_GOSSIP_EVERY if is_site_specific else DEFAULT_GOSSIP_EVERY)
+        if history.sectors == "halves":  # such discriminators have never been shared, and lie far apart
+            every = choice.every or _NEVER
+        lag = "a lag that follows the links" if choice.pipeline == "auto" else f"a lag of {choice.pipeline}"
+        summary = (
+            f"gan.samples requests samples ahead with {lag}, and gets them from extrapolated weights; the "
+            "discriminators gossip on a ring in slices, which arrive after their feedback"
+        )
+        may_blend = choice.batch_norm == "auto" and choice.has_head_norms and "blending" not in choice.without
+        return replace(
+            method, every=every, summary=summary, blending=may_blend and history.sectors == "directions"
+        )
+
+    def choose_sharing(self, options: Options) -> type[Sharing]:
+        return GossipBeforeFeedback if options.choice.pipeline is None else SlicedGossip
 
     def make_role(self, setup: RankSetup) -> Role:
-        from dance.gan.attached.methods.model_parallel import make_node  # a pipeline has other nodes
-
-        return make_node(setup, GossipBeforeFeedback)
+        options = setup.options
+        sharing = self.choose_sharing(options)
+        # The link to a rank 0 with data carries both a report and gossip in each step.
+        cadence = Cadence(window=2 * (get_max_lag(options) + 2), timing_period=_TIMING_PERIOD)
+        links = Links(setup.cluster.node, options.codecs, setup.progress, setup.generators.device, cadence)
+        if setup.cluster.node != MAIN_RANK:
+            d_node = DNode(setup, links, sharing)
+            setup.cluster.start(d_node)
+            return d_node
+        g_node = GNode(setup, links)
+        g_node.add_site = partial(MainSite, setup, links, sharing, g_node)
+        with g_node.mailboxes.standby.pause():  # its thread must not use the links while they are set up
+            role = MainSite(setup, links, sharing, g_node) if setup.cluster.main_has_data else g_node
+            setup.cluster.start(role)
+        return role

@@ -21,8 +21,6 @@ class MethodSpec(ABC):
     name: ClassVar[str]
     layouts: ClassVar[tuple[Layout, ...]]
     """The first is the default."""
-    is_pipelined: ClassVar[bool] = False
-    """Whether the argument ``pipeline`` selects it, among the methods of its name."""
     averages_gradients: ClassVar[bool] = False
     """Whether `AttachedGan.average_gradients` applies."""
     has_portable_state: ClassVar[bool] = True

@@ -144,9 +144,7 @@ class Checkpoints:
             role.load_state_dict(checkpoint.role)
         elif checkpoint.offsets is not None and role.norm.layers:
             role.norm.load_offsets(checkpoint.offsets)
-        settings = checkpoint.settings
-        has_same_rules = settings["pipeline"] is not None and settings["batch_norm"] == role.choice.batch_norm
-        if has_same_rules and not is_exact:
+        if checkpoint.settings["batch_norm"] == role.choice.batch_norm and not is_exact:
             role.load_rules(checkpoint.role)
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
+
 _LATER_SETTINGS = {
     "method": "auto",
     "batch_norm": "auto",
@@ -27,7 +29,15 @@ def convert_checkpoint(fields: Mapping[str, Any]) -> dict[str, Any]:
         units = converted.pop("schedule_units")
         converted["paces"] = _convert_units(units)
         _undo_interrupted_steps(units, converted)
-    return {**converted, "settings": _LATER_SETTINGS | settings}
+    return {**converted, "settings": _convert_settings(_LATER_SETTINGS | settings)}
+
+
+def _convert_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Up to 0.13 the default of the model parallel layout was a method of its own, with the interval 1."""
+    if settings.get("layout") != "model-parallel" or settings["method"] != _LATER_SETTINGS["method"]:
+        return dict(settings)
+    every = DEFAULT_GOSSIP_EVERY if settings["every"] == 1 else settings["every"]
+    return {**settings, "method": "ac-gan", "pipeline": "auto", "every": every}
 
 
 def _convert_units(units: Mapping[str, str]) -> dict[str, dict[str, Any]]:
@@ -77,19 +87,36 @@ def _convert_sectors(state: Mapping[str, Any]) -> dict[str, Any]:
 def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
     role = dict(state)
     if "gossip" in role:
-        role.setdefault("mean", None)  # since 0.6
-        role.setdefault("norms", None)  # since 0.7
-    if role.get("gossip"):
-        role["gossip"] = {"moving": [], **role["gossip"]}
+        _convert_site(role)
     if "shared" in role and "rounds" in role:  # of local SGD, with "drift" since 0.6 and the other since 0.7
         role["training"] = {"drift": None, "batch_norm": None, **role.get("training", {})}
     # Since 0.6, and "is_pinned" since 0.11. Only rank 0 reads it.
     new_joining = {"joins_calls": True, "has_joined_calls": False, "is_pinned": False}
     role["joining"] = new_joining | role.get("joining", {})
     if "velocity" in role and "rhythm" not in role:  # since 0.10
-        role["rhythm"] = (1, 0)
         _pin_joining(role)
-    return role
+    return {"velocity": [], "overflow": 0.0, "rhythm": (1, 0), **role}
+
+
+def _convert_site(role: dict[str, Any]) -> None:
+    """Up to 0.13 a site without a pipeline gossiped all weights as one slice, or took their mean.
+
+    What its codec had left out of the mean is in its weights, and is gossiped from now on.
+    """
+    gossip = role.pop("gossip")
+    role["retired"] = {"mean": role.pop("mean", None), "norms": role.pop("norms", None)}
+    role.setdefault("site_overflow", 0.0)
+    role.setdefault("slices", None)
+    if gossip is not None:
+        moving = gossip.get("moving", [])
+        role["retired"]["theta"] = gossip["theta"]
+        role["slices"] = {
+            "sites": gossip["sites"],
+            "nodes": [gossip["node"]],
+            "num_sent": 0,
+            "knows_copies": gossip["knows_copies"],
+            "trained": [index in moving for index in range(max(moving, default=-1) + 1)],
+        }
 
 
 def _pin_joining(role: dict[str, Any]) -> None:

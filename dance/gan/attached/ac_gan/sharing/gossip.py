@@ -1,0 +1,301 @@
+"""CHOCO gossip of the discriminators on a ring, one slice of their weights at a time.
+
+A slice goes directly to both neighbours, so a G-Node without data never sees it. It is mixed some steps
+later, when the neighbours' packets have had time to arrive, and is not sent again before that. Buffers stay
+local. In the paper's order of steps all weights are one slice, for which the sites wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import compress
+from typing import Any, ClassVar, TypedDict
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from dance.base.interrupts import defer_interrupt
+from dance.codecs import Codec, Uncompressed
+from dance.distributed.pcie import are_finite
+from dance.gan.attached.ac_gan.sharing.base import Sharing
+from dance.gan.attached.ac_gan.tuning import LEVELS, Tuning, get_max_lag, make_levels
+from dance.gan.attached.base import weights
+from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
+from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
+from dance.gossip import GossipOptions
+from dance.gossip.node import GossipNode
+from dance.gossip.step_size import default_step_size
+from dance.topology import ring
+
+_KIND = "discriminator"
+_MIN_SLICE_NUMEL = 8192  # a message for fewer weights costs more CPU time than it saves on the link
+_WHOLE_CODEC = "int8"  # for the weights themselves, which new neighbours need in place of a change
+
+
+class SlicedGossipState(TypedDict):
+    sites: list[int]
+    nodes: list[dict[str, object]]
+    num_sent: int
+    knows_copies: bool
+    trained: list[bool]  # for each parameter
+
+
+@dataclass(frozen=True)
+class _Rows:
+    """A part of a parameter, along its first dimension."""
+
+    parameter: Tensor
+    start: int
+    stop: int
+
+    def view(self) -> Tensor:
+        return _view_rows(self.parameter)[self.start : self.stop]
+
+
+@dataclass
+class _Round:
+    """Slices that are on their way."""
+
+    indices: list[int]
+    due_step: int
+
+
+class SlicedGossip(Sharing):
+    """The gossip of one site, with a `GossipNode` for each slice.
+
+    Unless the sites are in lock step it never waits for a neighbour, but stops sending while too many rounds
+    are on their way.
+    """
+
+    _max_slices: ClassVar[int] = DEFAULT_GOSSIP_EVERY
+    _max_step_size: ClassVar[float] = 1.0
+
+    def __init__(self, setup: RankSetup, links: Links) -> None:
+        super().__init__(setup, links)
+        options = setup.options
+        self._max_rounds = None if options.is_lock_step else get_max_lag(options) + 2
+        self._arrived: dict[int, deque[object]] = defaultdict(deque)  # the unmixed slices of each neighbour
+        self._lone_backups: list[Tensor] = []  # of each slice, while there is no neighbour
+        self._codec = make_levels(options.codecs)[0][_KIND]
+        self._slices = _divide(self._models.trained_parameters(), self._max_slices)
+        self._trained: set[Tensor] = set()
+        self._sites: list[int] = []
+        self._nodes: list[GossipNode] = []
+        self._rounds: deque[_Round] = deque()
+        self._num_sent = 0
+        self._knows_copies = True
+        self._hooks = [
+            optimizer.register_step_pre_hook(self._note_trained) for optimizer in self._models.optimizers
+        ]
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def restart(self, sites: Sequence[int], *, are_equal: bool) -> None:
+        """Forms a new ring of ``sites``. Unless their weights ``are_equal``, the first packets are whole."""
+        self._sites = list(sites)
+        self._rounds.clear()
+        self._arrived.clear()
+        self._lone_backups = []
+        self._num_sent = 0
+        self._knows_copies = are_equal
+        self._nodes = [self._make_node(index) for index in range(len(self._slices)) if len(sites) > 1]
+        self.neighbours = self._nodes[0].peers if self._nodes else ()
+        self._back_up_if_alone()
+
+    def _make_node(self, index: int) -> GossipNode:
+        graph = ring(len(self._sites))
+        step_size = min(self._max_step_size, default_step_size(self._codec, graph))
+        options = GossipOptions(step_size=step_size, guard=False, memory="copies", key=f"slice {index}")
+        theta = weights.flatten(self._view(index))
+        reference = theta if self._knows_copies else torch.zeros_like(theta)
+        position = self._sites.index(self._links.node)
+        return GossipNode(theta, graph, position, options, reference=reference, ids=self._sites)
+
+    def send(self, step: int, tuning: Tuning, due_step: int) -> None:
+        """Sends the slices of ``step``, so that all are sent once in the interval of ``tuning``."""
+        if step % DEFAULT_GOSSIP_EVERY == 0:
+            self._back_up_if_alone()
+        num_slices = len(self._nodes)
+        every = tuning.gossip_every
+        num_due = (step + 1) * num_slices // every - step * num_slices // every
+        num_free = num_slices - sum(len(round_.indices) for round_ in self._rounds)
+        indices = [(self._num_sent + offset) % num_slices for offset in range(min(num_due, num_free))]
+        if indices and len(self._rounds) != self._max_rounds:
+            self._send_slices(indices, self._codec, due_step)
+
+    def _send_slices(self, indices: list[int], codec: Codec, due_step: int) -> None:
+        packets = [self._encode(index, codec) for index in indices]
+        saved_nbytes = sum(self._nodes[index].theta.nbytes for index in indices) - sum(map(len, packets))
+        parts = [Part(packet) for packet in packets]
+        self._links.send(dict.fromkeys(self.neighbours, parts), saved_nbytes=saved_nbytes, is_gossip=True)
+        self._links.record_codec(_KIND, codec, self.neighbours)
+        self._rounds.append(_Round(indices, due_step))
+        self._num_sent += len(indices)
+
+    def _encode(self, index: int, codec: Codec) -> Tensor:
+        node = self._nodes[index]
+        is_whole = node.round == 0 and not self._knows_copies and not isinstance(codec, Uncompressed)
+        node.codec = _WHOLE_CODEC if is_whole else codec
+        is_frozen = node.round > 0 and not any(self._is_trained(rows) for rows in self._slices[index])
+        # A slice without a change packs into a few bytes.
+        theta = node.reference if is_frozen else weights.flatten(self._view(index))
+        if not are_finite([theta]):
+            self._return_to_public_copies()
+            theta = weights.flatten(self._view(index))
+        node.theta.copy_(theta)
+        return pack_packet(node.encode()[self.neighbours[0]])
+
+    def _back_up_if_alone(self) -> None:
+        if not self._nodes and are_finite(self._models.trained_parameters()):
+            self._lone_backups = [weights.flatten(self._view(index)) for index in range(len(self._slices))]
+
+    def repair(self) -> None:
+        """Returns to earlier weights if the present ones are not finite."""
+        if not are_finite(self._models.trained_parameters()):
+            self._return_to_public_copies()
+
+    def _return_to_public_copies(self) -> None:
+        weights.reset_after_nan(self._models, self._links.node)
+        # A new ring starts from zeros.
+        backups = [node.reference if node.reference.any() else node.theta for node in self._nodes]
+        for index, backup in enumerate(backups or self._lone_backups):
+            for view, values in self._pair_trained(index, backup):
+                view.copy_(values)
+
+    def mix(self, step: float) -> None:
+        """Waits for the neighbours' slices that are due by ``step``, and moves the weights towards them."""
+        while self._rounds and self._rounds[0].due_step <= step:
+            round_ = self._rounds[0]
+            counts = [self._collect(peer, len(round_.indices)) for peer in self.neighbours]
+            if min(counts) < len(round_.indices):
+                return
+            with defer_interrupt():
+                for index in round_.indices:
+                    self._mix_slice(index, {peer: self._arrived[peer].popleft() for peer in self.neighbours})
+                self._rounds.popleft()
+
+    def _collect(self, peer: int, count: int) -> int:
+        """Reads until ``count`` slices of ``peer`` are here, and returns how many are. All keep one order."""
+        slices = self._arrived[peer]
+        while len(slices) < count and (self._max_rounds is None or self._links.has_gossip(peer)):
+            slices.extend(self._links.receive(peer, is_gossip=True))
+        return len(slices)
+
+    def _mix_slice(self, index: int, parts: Mapping[int, object]) -> None:
+        node = self._nodes[index]
+        change = node.theta.zero_()  # mixing only adds to theta, and the script has trained since it was read
+        node.receive({peer: unpack_packet(part, len(change), peer) for peer, part in parts.items()})
+        for view, values in self._pair_trained(index, change):
+            view.add_(values)
+
+    def _view(self, index: int) -> list[Tensor]:
+        return [rows.view() for rows in self._slices[index]]
+
+    def _pair_trained(self, index: int, vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Pairs a slice's weights with their parts of ``vector``. No codec's error may reach frozen ones."""
+        views = self._view(index)
+        parts = torch.split(vector, [view.numel() for view in views])
+        for rows, view, part in zip(self._slices[index], views, parts, strict=True):
+            if self._is_trained(rows):
+                yield view, part.view(view.shape).to(view.device)
+
+    def _is_trained(self, rows: _Rows) -> bool:
+        return rows.parameter.requires_grad or rows.parameter in self._trained
+
+    def _note_trained(self, optimizer: Optimizer, *_: object) -> None:
+        """Is a pre hook of each step, since scripts often freeze their discriminator between its steps."""
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.requires_grad or parameter.grad is not None:
+                    self._trained.add(parameter)
+                else:
+                    self._trained.discard(parameter)
+
+    def state_dict(self) -> SlicedGossipState | None:
+        if self._max_rounds is not None:  # a round may be open
+            return None
+        return {
+            "sites": list(self._sites),
+            "nodes": [node.state_dict() for node in self._nodes],
+            "num_sent": self._num_sent,
+            "knows_copies": self._knows_copies,
+            "trained": [parameter in self._trained for parameter in self._models.trained_parameters()],
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Resumes from a ``state`` of the same ring. Otherwise the public copies stay, and catch up."""
+        if state is None or state.get("sites") != self._sites or "nodes" not in state:
+            self._knows_copies = False
+            return
+        for node, node_state in zip(self._nodes, self._slice_anew(state["nodes"]), strict=True):
+            node.load_state_dict(node_state)
+        self._num_sent = state["num_sent"]
+        self._knows_copies = state["knows_copies"]
+        self._trained = set(compress(self._models.trained_parameters(), state["trained"]))
+
+    def _slice_anew(self, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Returns ``states`` for the present slices, since a run may gain or drop its pipeline."""
+        if len(states) == len(self._nodes):
+            return states
+        sizes = [len(node.theta) for node in self._nodes]
+        new_states = [dict(states[-1]) for _ in sizes]  # the last slice has had the fewest rounds
+        for name in (name for name, value in states[-1].items() if isinstance(value, Tensor)):
+            vector = torch.cat([state[name] for state in states])
+            for state, part in zip(new_states, torch.split(vector, sizes), strict=True):
+                state[name] = part
+        return new_states
+
+
+class GossipBeforeFeedback(SlicedGossip):
+    """The paper's order: the feedback comes from a discriminator that knows of the other sites' last step."""
+
+    _max_slices = 1
+    _max_step_size = 0.5  # with one bit per weight, larger steps bring a ring together more slowly
+
+    def __init__(self, setup: RankSetup, links: Links) -> None:
+        super().__init__(setup, links)
+        self._codecs = [(level | setup.options.codecs.fixed_codecs)[_KIND] for level in LEVELS]
+        self._codec = self._codecs[-1]  # all sites need one step size, and each may take the coarsest codec
+
+    def send(self, step: int, tuning: Tuning, due_step: int) -> None:
+        if step % DEFAULT_GOSSIP_EVERY == 0:
+            self._back_up_if_alone()
+
+    def meets_in(self, step: int, tuning: Tuning) -> bool:
+        return bool(self._nodes) and step % tuning.gossip_every == 0
+
+    def exchange(self, tuning: Tuning) -> None:
+        self._send_slices([0], self._codecs[tuning.level], due_step=0)
+        self.mix(math.inf)
+
+
+def _view_rows(parameter: Tensor) -> Tensor:
+    return parameter.data if parameter.dim() > 0 else parameter.data.view(1)
+
+
+def _divide(parameters: Sequence[Tensor], max_slices: int) -> list[list[_Rows]]:
+    """Returns slices of about equal size."""
+    numel = sum(parameter.numel() for parameter in parameters)
+    num_slices = min(max(numel // _MIN_SLICE_NUMEL, 1), max_slices)
+    slice_numel = math.ceil(numel / num_slices)
+    slices: dict[int, list[_Rows]] = defaultdict(list)
+    offset = 0
+    for parameter in filter(Tensor.numel, parameters):
+        num_rows = len(_view_rows(parameter))
+        row_numel = parameter.numel() // num_rows
+        start = 0
+        while start < num_rows:
+            index, filled_numel = divmod(offset, slice_numel)
+            stop = min(num_rows, start + math.ceil((slice_numel - filled_numel) / row_numel))
+            slices[index].append(_Rows(parameter, start, stop))
+            offset += (stop - start) * row_numel
+            start = stop
+    return list(slices.values())
