@@ -98,7 +98,7 @@ class Encoder {
                   error_,
                   stride,
                   out,
-                  static_cast<uint32_t>(std::min<uint64_t>(capacity, kMaxChunkWords))};
+                  static_cast<uint32_t>(std::min<uint64_t>(capacity, kRoomyWords))};
     alignas(64) float values[kChunk];
     if (source_) {
       source_(part, chunk * kChunk, job.n, values);

@@ -1,11 +1,12 @@
-// The 64 elements of a block as vectors of bytes. Compiled per CPU target.
+// The 64 elements of a block as vectors of bytes, or of codes. Compiled per CPU target.
 //
 // blocks_x86.h and blocks_portable.h each define the following, on the types of this file:
 //
 // - Rounder<stochastic, sums_errors>(grid): `round(values, noise)` returns the codes of a block, and adds to
 //   `squared_errors()`
 // - decode_block(codes, centre, step, values): the inverse, for a step that is_moderate_step
-// - sum_codes(codes) and sum_bytes(bytes)
+// - sum_codes(codes), and place_of(i), the lane of element i in `Codes`
+// - narrow(codes), for codes below 256, and widen(low, high), which returns the codes low + 256 high
 // - transpose(bytes): exchanges bit j of byte 8 r + b with bit r of byte 8 j + b, so that values become planes and back
 // - find_groups(bytes): the mask of the groups that are not zero
 // - store_groups(bytes, mask, target) and load_groups(source, mask): those groups one after the other; the others load
@@ -35,8 +36,9 @@ struct Bytes {
   U8s of[kVectorsPerBlock];
 };
 
+// The codes of a block, in an order that suits the target.
 struct Codes {
-  Bytes low, high;
+  U16s of[2 * kVectorsPerBlock];
 };
 
 // A copy of the whole struct would go through memory.
@@ -52,38 +54,24 @@ DANCE_INLINE void store_bytes(void* target, const Bytes& bytes) {
   for (uint32_t v = 0; v < kVectorsPerBlock; ++v) store(static_cast<uint8_t*>(target) + sizeof(U8s) * v, bytes.of[v]);
 }
 
+// Returns the codes after `change` has been applied to each of their vectors.
+template <class Change>
+DANCE_INLINE Codes map(const Codes& codes, Change change) {
+  Codes changed;
+  for (uint32_t v = 0; v < 2 * kVectorsPerBlock; ++v) changed.of[v] = change(codes.of[v]);
+  return changed;
+}
+
 DANCE_INLINE void store_codes(Codes& target, const Codes& codes) {
-  store_bytes(&target.low, codes.low);
-  store_bytes(&target.high, codes.high);
+  for (uint32_t v = 0; v < 2 * kVectorsPerBlock; ++v) target.of[v] = codes.of[v];
 }
 
-// Returns bits `shift` to `shift + 7` of low + 256 high, for a shift of up to 8. x86 cannot shift single bytes.
-DANCE_INLINE Bytes take_bits(const Bytes& low, const Bytes& high, uint32_t shift) {
-  const auto of_low = static_cast<uint8_t>(0xff >> shift);
-  Bytes bytes;
-  for (uint32_t v = 0; v < kVectorsPerBlock; ++v) {
-    const auto lowered = (U8s)((U16s)low.of[v] >> shift);
-    const auto raised = (U8s)((U16s)high.of[v] << (8 - shift));
-    bytes.of[v] = ((lowered ^ raised) & of_low) ^ raised;
-  }
-  return bytes;
+DANCE_INLINE uint16_t lane_at(const Codes& codes, uint32_t place) {
+  return load<uint16_t>(reinterpret_cast<const uint8_t*>(&codes) + 2 * place);
 }
 
-DANCE_INLINE Bytes take_quotients(const Codes& codes, uint32_t k) {
-  return k <= 8 ? take_bits(codes.low, codes.high, k) : take_bits(codes.high, Bytes{}, k - 8);
-}
-
-// Returns the k lowest bits of `bits` below the quotients, for a k of up to 8. The quotients are given one larger.
-DANCE_INLINE Codes join_bits(const Bytes& bits, const Bytes& quotients, uint32_t k) {
-  const auto lowest = static_cast<uint8_t>((1 << k) - 1);
-  Codes codes;
-  for (uint32_t v = 0; v < kVectorsPerBlock; ++v) {
-    const auto quotient = (U16s)(quotients.of[v] - 1);
-    const auto raised = (U8s)(quotient << k);
-    codes.low.of[v] = ((bits.of[v] ^ raised) & lowest) ^ raised;
-    codes.high.of[v] = (U8s)(quotient >> (8 - k)) & lowest;
-  }
-  return codes;
+DANCE_INLINE Codes shift_right(const Codes& codes, uint32_t bits) {
+  return map(codes, [bits](U16s vector) { return vector >> bits; });
 }
 
 // Exchanges the bits `mask` of `high` with the bits `mask << distance` of `low`: one of the three stages of a
@@ -100,12 +88,6 @@ constexpr uint64_t kStageMasks[] = {0x5555555555555555u, 0x3333333333333333u, 0x
 // Whether 2^-16 times the step is a normal number, and all its multiples are finite.
 DANCE_INLINE bool is_moderate_step(float step) { return step >= 0x1p-110f && step < 0x1p112f; }
 
-DANCE_INLINE uint16_t code_at(const Codes& codes, uint32_t i) {
-  const auto* low = reinterpret_cast<const uint8_t*>(codes.low.of);
-  const auto* high = reinterpret_cast<const uint8_t*>(codes.high.of);
-  return static_cast<uint16_t>(low[i] | high[i] << 8);
-}
-
 }  // namespace
 }  // namespace dance::rice
 
@@ -114,3 +96,28 @@ DANCE_INLINE uint16_t code_at(const Codes& codes, uint32_t i) {
 #else
 #include "cpu/rice/blocks_portable.h"
 #endif
+
+namespace dance::rice {
+namespace {
+
+DANCE_INLINE uint16_t code_at(const Codes& codes, uint32_t i) { return lane_at(codes, place_of(i)); }
+
+DANCE_INLINE void clear_code(Codes& codes, uint32_t i) {
+  store(reinterpret_cast<uint8_t*>(&codes) + 2 * place_of(i), uint16_t{0});
+}
+
+DANCE_INLINE Bytes low_bytes(const Codes& codes) {
+  return narrow(map(codes, [](U16s vector) { return vector & 0xff; }));
+}
+
+// Returns the k lowest bits of `bits` below the quotients, for a k of up to 8. The quotients are given one larger.
+DANCE_INLINE Codes join_bits(Bytes bits, Bytes quotients, uint32_t k) {
+  for (uint32_t v = 0; v < kVectorsPerBlock; ++v) {
+    bits.of[v] = (U8s)((U16s)bits.of[v] << (8 - k));  // what a byte gets from its neighbour is shifted out below
+    quotients.of[v] -= 1;
+  }
+  return shift_right(widen(bits, quotients), 8 - k);
+}
+
+}  // namespace
+}  // namespace dance::rice

@@ -15,18 +15,16 @@ class Rounder {
       offsets[i] = noise[i];
       offsets[kBlock / 2 + i] = swap_bytes(noise[i]);
     }
-    uint8_t low[kBlock], high[kBlock];
+    uint16_t codes[kBlock];
     int32_t sum = 0;
     for (uint32_t i = 0; i < kBlock; ++i) {
       // NOLINTNEXTLINE(clang-analyzer-core.CallAndMessage): callers fill whole blocks
       const int32_t fixed = to_fixed_point(values[i], grid_.inverse);
-      const uint16_t code = to_code(round_fixed_point(fixed, stochastic ? offsets[i] : kHalfStep), grid_.centre);
-      low[i] = static_cast<uint8_t>(code);
-      high[i] = static_cast<uint8_t>(code >> 8);
+      codes[i] = to_code(round_fixed_point(fixed, stochastic ? offsets[i] : kHalfStep), grid_.centre);
       if (sums_errors) sum += squared_error<stochastic>(fixed);
     }
     squared_errors_ += sum;
-    return {load_bytes(low), load_bytes(high)};
+    return load<Codes>(codes);
   }
 
   uint32_t squared_errors() const { return squared_errors_; }
@@ -36,20 +34,30 @@ class Rounder {
   uint32_t squared_errors_ = 0;
 };
 
+DANCE_INLINE uint32_t place_of(uint32_t i) { return i; }
+
 DANCE_INLINE void decode_block(const Codes& codes, int32_t centre, float step, float* __restrict values) {
-  for (uint32_t i = 0; i < kBlock; ++i) values[i] = to_value(code_at(codes, i), centre, step);
+  for (uint32_t i = 0; i < kBlock; ++i) values[i] = to_value(lane_at(codes, i), centre, step);
 }
 
 DANCE_INLINE uint32_t sum_codes(const Codes& codes) {
   uint32_t sum = 0;
-  for (uint32_t i = 0; i < kBlock; ++i) sum += code_at(codes, i);
+  for (uint32_t i = 0; i < kBlock; ++i) sum += lane_at(codes, i);
   return sum;
 }
 
-DANCE_INLINE uint32_t sum_bytes(const Bytes& bytes) {
-  uint16_t sum = 0;
-  for (uint32_t i = 0; i < kBlock; ++i) sum += reinterpret_cast<const uint8_t*>(bytes.of)[i];
-  return sum;
+DANCE_INLINE Bytes narrow(const Codes& codes) {
+  uint8_t bytes[kBlock];
+  for (uint32_t i = 0; i < kBlock; ++i) bytes[i] = static_cast<uint8_t>(lane_at(codes, i));
+  return load_bytes(bytes);
+}
+
+DANCE_INLINE Codes widen(const Bytes& low, const Bytes& high) {
+  const auto* lows = reinterpret_cast<const uint8_t*>(&low);
+  const auto* highs = reinterpret_cast<const uint8_t*>(&high);
+  uint16_t codes[kBlock];
+  for (uint32_t i = 0; i < kBlock; ++i) codes[i] = static_cast<uint16_t>(lows[i] | highs[i] << 8);
+  return load<Codes>(codes);
 }
 
 DANCE_INLINE Bytes transpose(const Bytes& bytes) {

@@ -1,7 +1,7 @@
 // The functions of blocks.h for AVX2 and AVX-512. Included only by that file.
 //
-// Packing and unpacking work within each 128 bits. So four vectors of floats become one of bytes whose groups are out
-// of order, which one permutation repairs.
+// Packing and unpacking work within each 128 bits. So two vectors of floats become one of codes in which their groups
+// alternate, and four become one of bytes whose order one permutation repairs.
 #pragma once
 
 // NOLINTBEGIN(portability-simd-intrinsics)
@@ -100,25 +100,45 @@ DANCE_INLINE Bytes load_groups(const uint8_t* source, uint32_t mask) {
 }
 #endif
 
-// Adds the 32-bit lanes. With `are_even`, only the even ones are not zero.
-template <bool are_even>
+DANCE_INLINE uint32_t place_of(uint32_t i) {
+  const uint32_t in_pair = i % (2 * kFloatsPerVector);
+  return i - in_pair + in_pair % kFloatsPerVector / kGroup * 2 * kGroup + in_pair / kFloatsPerVector * kGroup +
+         i % kGroup;
+}
+
+DANCE_INLINE Bytes narrow(const Codes& codes) {
+  Bytes bytes;
+  for (uint32_t v = 0; v < kVectorsPerBlock; ++v) {
+    bytes.of[v] = order_packed(DANCE_X86(packus_epi16)((Vector)codes.of[2 * v], (Vector)codes.of[2 * v + 1]));
+  }
+  return bytes;
+}
+
+DANCE_INLINE Codes widen(const Bytes& low, const Bytes& high) {
+  Codes codes;
+  for (uint32_t v = 0; v < kVectorsPerBlock; ++v) {
+    const Vector lows = prepare_unpacking(low.of[v]);
+    const Vector highs = prepare_unpacking(high.of[v]);
+    codes.of[2 * v] = (U16s)DANCE_X86(unpacklo_epi8)(lows, highs);
+    codes.of[2 * v + 1] = (U16s)DANCE_X86(unpackhi_epi8)(lows, highs);
+  }
+  return codes;
+}
+
 DANCE_INLINE uint32_t sum_lanes(U32s lanes) {
   const __m256i folded = fold_to_256((Vector)lanes);
   __m128i sums = _mm_add_epi32(_mm256_castsi256_si128(folded), _mm256_extracti128_si256(folded, 1));
   sums = _mm_add_epi32(sums, _mm_unpackhi_epi64(sums, sums));
-  if (!are_even) sums = _mm_add_epi32(sums, _mm_srli_epi64(sums, 32));
+  sums = _mm_add_epi32(sums, _mm_srli_epi64(sums, 32));
   return static_cast<uint32_t>(_mm_cvtsi128_si32(sums));
 }
 
-DANCE_INLINE U32s sum_eights(const Bytes& bytes) {
-  U32s sums = {};
-  for (const U8s vector : bytes.of) sums += (U32s)DANCE_X86(sad_epu8)((Vector)vector, Vector{});
-  return sums;
-}
-
-DANCE_INLINE uint32_t sum_bytes(const Bytes& bytes) { return sum_lanes<true>(sum_eights(bytes)); }
+// The instruction adds signed pairs, so each code is lowered by 2^15 first.
 DANCE_INLINE uint32_t sum_codes(const Codes& codes) {
-  return sum_lanes<true>(sum_eights(codes.low) + (sum_eights(codes.high) << 8));
+  U32s sums = {};
+  for (const U16s vector : codes.of)
+    sums += (U32s)DANCE_X86(madd_epi16)((Vector)(vector ^ 0x8000), (Vector)(U16s{} + 1));
+  return sum_lanes(sums) + kBlock * 0x8000;
 }
 
 // The steps are those of codecs/rice.h, in 16 bits where they can be.
@@ -129,17 +149,13 @@ class Rounder {
 
   DANCE_INLINE Codes round(const float* values, const uint16_t* noise) {
     Codes codes;
-#pragma GCC unroll 2
-    for (uint32_t v = 0; v < kVectorsPerBlock; ++v) {
-      const U16s front = round_pair(values, noise, 4 * kFloatsPerVector * v);
-      const U16s back = round_pair(values, noise, 4 * kFloatsPerVector * v + 2 * kFloatsPerVector);
-      codes.low.of[v] = order_packed(DANCE_X86(packus_epi16)((Vector)(front & 0xff), (Vector)(back & 0xff)));
-      codes.high.of[v] = order_packed(DANCE_X86(packus_epi16)((Vector)(front >> 8), (Vector)(back >> 8)));
-    }
+#pragma GCC unroll 4
+    for (uint32_t v = 0; v < 2 * kVectorsPerBlock; ++v)
+      codes.of[v] = round_pair(values, noise, 2 * kFloatsPerVector * v);
     return codes;
   }
 
-  uint32_t squared_errors() const { return sum_lanes<false>(squared_errors_); }
+  uint32_t squared_errors() const { return sum_lanes(squared_errors_); }
 
  private:
   // Returns the offsets of the elements from i on, less the centre.
@@ -185,17 +201,12 @@ class Rounder {
 // A multiple is unpacked into the high half of its lane, and the step makes up for that.
 DANCE_INLINE void decode_block(const Codes& codes, int32_t centre, float step, float* values) {
   const float unit = step * 0x1p-16f;
-  for (uint32_t v = 0; v < kVectorsPerBlock; ++v) {
-    const Vector low = prepare_unpacking(codes.low.of[v]);
-    const Vector high = prepare_unpacking(codes.high.of[v]);
-    const U16s pairs[] = {(U16s)DANCE_X86(unpacklo_epi8)(low, high), (U16s)DANCE_X86(unpackhi_epi8)(low, high)};
-    for (const U16s pair : pairs) {
-      const auto multiples = (Vector)((pair >> 1 ^ -(pair & 1)) + static_cast<uint16_t>(centre));
-      store(values, __builtin_convertvector((I32s)DANCE_X86(unpacklo_epi16)(Vector{}, multiples), F32s) * unit);
-      values += kFloatsPerVector;
-      store(values, __builtin_convertvector((I32s)DANCE_X86(unpackhi_epi16)(Vector{}, multiples), F32s) * unit);
-      values += kFloatsPerVector;
-    }
+  for (const U16s pair : codes.of) {
+    const auto multiples = (Vector)((pair >> 1 ^ -(pair & 1)) + static_cast<uint16_t>(centre));
+    store(values, __builtin_convertvector((I32s)DANCE_X86(unpacklo_epi16)(Vector{}, multiples), F32s) * unit);
+    values += kFloatsPerVector;
+    store(values, __builtin_convertvector((I32s)DANCE_X86(unpackhi_epi16)(Vector{}, multiples), F32s) * unit);
+    values += kFloatsPerVector;
   }
 }
 

@@ -11,14 +11,16 @@ namespace {
 
 // ---- From values to codes
 
-// Returns the moments of whole blocks of values, which have been multiplied by `factor`.
-DANCE_OUTLINE Moments sum_moments(const float* values, uint32_t num_blocks, float factor) {
+// Returns the moments of whole blocks of values, which have been multiplied by `factor`. load_vector(i) returns those
+// from i on.
+template <class Load>
+DANCE_OUTLINE Moments sum_moments(Load load_vector, uint32_t num_blocks, float factor) {
   constexpr uint32_t kVectors = kLanes / kFloatsPerVector;
   F32s sums[kVectors] = {};
   F32s squares[kVectors] = {};
-  for (const float* end = values + kBlock * num_blocks; values < end; values += kLanes) {
+  for (uint64_t i = 0; i < kBlock * num_blocks; i += kLanes) {
     for (uint32_t v = 0; v < kVectors; ++v) {
-      const auto vector = load<F32s>(values + kFloatsPerVector * v);
+      const F32s vector = load_vector(i + kFloatsPerVector * v);
       sums[v] += vector;
       squares[v] += vector * vector;
     }
@@ -34,6 +36,10 @@ DANCE_OUTLINE Moments sum_moments(const float* values, uint32_t num_blocks, floa
     return lanes[0];
   };
   return {fold(sums), fold(squares), factor};
+}
+
+inline Moments sum_array(const float* values, uint32_t num_blocks, float factor) {
+  return sum_moments([=](uint64_t i) { return load<F32s>(values + i); }, num_blocks, factor);
 }
 
 inline uint32_t find_largest(const float* values, uint32_t n) {
@@ -70,16 +76,12 @@ inline void round_chunk(const EncodeJob& job, const float* values, Moments momen
     chunk.centre = grid.centre;
     if (job.error == 0 || is_fine_enough(grid, relative_step, squared_errors, job.n, job.error)) break;
   }
-  if (const uint32_t rest = job.n % kBlock; rest != 0) {
-    Codes& last = chunk.codes[job.n / kBlock];
-    std::memset(reinterpret_cast<uint8_t*>(&last.low) + rest, 0, kBlock - rest);
-    std::memset(reinterpret_cast<uint8_t*>(&last.high) + rest, 0, kBlock - rest);
-  }
+  for (uint32_t i = job.n; i % kBlock != 0; ++i) clear_code(chunk.codes[i / kBlock], i % kBlock);
 }
 
 // Sets the step and the codes of a chunk. Returns false if it is to be sent as zeros, and reports a non-finite value.
-inline bool make_codes(const EncodeJob& job, const float* values, Chunk& chunk, EncodeReport& report, Ahead ahead) {
-  const Moments moments = sum_moments(values, chunk.num_blocks, /*factor=*/1.0f);
+inline bool make_codes(const EncodeJob& job, const float* values, Moments moments, Chunk& chunk, EncodeReport& report,
+                       Ahead ahead) {
   if (is_moderate(moments.squares)) {
     round_chunk(job, values, moments, chunk, ahead);
     return true;
@@ -92,7 +94,7 @@ inline bool make_codes(const EncodeJob& job, const float* values, Chunk& chunk, 
   alignas(64) float scaled[kChunk];
   const float factor = l2_factor(largest);
   for (uint32_t i = 0; i < kBlock * chunk.num_blocks; ++i) scaled[i] = values[i] * factor;
-  round_chunk(job, scaled, sum_moments(scaled, chunk.num_blocks, factor), chunk, ahead);
+  round_chunk(job, scaled, sum_array(scaled, chunk.num_blocks, factor), chunk, ahead);
   return true;
 }
 
@@ -118,6 +120,18 @@ DANCE_OUTLINE void decode_values(const Chunk& chunk, uint32_t n, float* target, 
   }
 }
 
+// Does decode_values to add weighted values to `target`, with saturation where a sum could overflow.
+inline void add_values(const Chunk& chunk, uint32_t n, float* target, float weight, Ahead ahead) {
+  // Up to this step, any multiple is below half of the last digit of kLargest.
+  constexpr float kHarmlessStep = 0x1p86f;
+  if (chunk.step * bits_float(magnitude(weight)) <= kHarmlessStep) {
+    const auto add = [=](uint64_t i, float decoded) { return target[i] + weight * decoded; };
+    return decode_values(chunk, n, target, add, ahead);
+  }
+  const auto add = [=](uint64_t i, float decoded) { return accumulate<true>(target[i], weight, decoded); };
+  decode_values(chunk, n, target, add, ahead);
+}
+
 // Makes a chunk decode to zeros.
 inline void clear(Chunk& chunk) {
   std::memset(chunk.codes, 0, sizeof(Codes) * chunk.num_blocks);
@@ -136,58 +150,87 @@ inline uintptr_t address_ahead(const void* array, Dtype dtype, uint32_t num_chun
 
 // ---- The operations
 
-// Returns v, with zeros up to a whole block. It lies in `buffer` unless it is x itself.
-inline const float* load_values(const EncodeJob& job, const float* state, float* buffer) {
+// The values to encode, with zeros up to a whole block.
+struct Input {
+  const float* values;
+  Moments moments;
+};
+
+// The values lie in `buffer` unless they are x itself.
+template <Operation op>
+Input load_input(const EncodeJob& job, const float* state, float* buffer) {
   const uint32_t n = job.n;
+  const auto num_blocks = static_cast<uint32_t>(count_blocks(n));
   const float* x = cpu::load_elements(job.x, job.dtype, /*offset=*/0, buffer, n);
-  if (job.operation == Operation::feedback) {
-    for (uint32_t i = 0; i < n; ++i) buffer[i] = combine<Operation::feedback>(x[i], state[i]);
-  } else if (job.operation == Operation::difference) {
-    for (uint32_t i = 0; i < n; ++i) buffer[i] = combine<Operation::difference>(x[i], state[i]);
-  } else if (n % kBlock == 0) {
-    return x;
-  } else if (x != buffer) {
-    std::memcpy(buffer, x, sizeof(float) * n);
+  if (n % kBlock != 0) {
+    for (uint32_t i = 0; i < n; ++i) buffer[i] = combine<op>(x[i], op == Operation::encode ? 0.0f : state[i]);
+    for (uint32_t i = n; i % kBlock != 0; ++i) buffer[i] = 0;
+    return {buffer, sum_array(buffer, num_blocks, /*factor=*/1.0f)};
   }
-  for (uint32_t i = n; i % kBlock != 0; ++i) buffer[i] = 0;
-  return buffer;
+  if constexpr (op == Operation::encode) {
+    return {x, sum_array(x, num_blocks, /*factor=*/1.0f)};
+  } else {
+    const auto load_vector = [=](uint64_t i) {
+      const F32s vector = combine<op>(load<F32s>(x + i), load<F32s>(state + i));
+      store(buffer + i, vector);
+      return vector;
+    };
+    return {buffer, sum_moments(load_vector, num_blocks, /*factor=*/1.0f)};
+  }
 }
 
 template <Operation op>
 void update_state(const Chunk& chunk, const float* values, bool is_sound, float* state, uint32_t n, Ahead ahead) {
   if (!is_sound) {
     for (uint32_t i = 0; i < n; ++i) state[i] = unsent_state<op>(state[i]);
-    return;
+  } else if (op == Operation::difference) {
+    add_values(chunk, n, state, /*weight=*/1.0f, ahead);  // a reference follows its receivers
+  } else {
+    const auto update = [=](uint64_t i, float decoded) { return next_state<op>(state[i], values[i], decoded); };
+    decode_values(chunk, n, state, update, ahead);
   }
-  const auto update = [=](uint64_t i, float decoded) { return next_state<op>(state[i], values[i], decoded); };
-  decode_values(chunk, n, state, update, ahead);
 }
 
-EncodeReport encode(const EncodeJob& job) {
+// Writes a chunk whose kinds are chosen if it fits, and returns its words.
+inline uint32_t write_chunk(const EncodeJob& job, const Chunk& chunk, Ahead ahead) {
+  if (job.capacity >= kRoomyWords) return pack(chunk, job.out, ahead);
+  alignas(64) uint32_t buffer[kRoomyWords];
+  const uint32_t words = pack(chunk, buffer, ahead);
+  if (words <= job.capacity) std::memcpy(job.out, buffer, 4 * words);
+  return words;
+}
+
+template <Operation op>
+EncodeReport encode_as(const EncodeJob& job) {
   alignas(64) float value_buffer[kChunk];
   alignas(64) float state_buffer[kChunk];
-  const bool has_state = job.operation != Operation::encode;
-  float* state = has_state ? open_elements(job.state, job.state_dtype, state_buffer, job.n) : nullptr;
-  const float* values = load_values(job, state, value_buffer);
+  constexpr bool kHasState = op != Operation::encode;
+  float* state = kHasState ? open_elements(job.state, job.state_dtype, state_buffer, job.n) : nullptr;
+  const auto [values, moments] = load_input<op>(job, state, value_buffer);
   const uintptr_t next_x = address_ahead(job.x, job.dtype, job.stride);
-  const Ahead ahead{next_x, has_state ? address_ahead(job.state, job.state_dtype, job.stride) : next_x};
+  const uintptr_t next_words = job.out == nullptr ? next_x : reinterpret_cast<uintptr_t>(job.out);
+  const Ahead ahead{next_x, kHasState ? address_ahead(job.state, job.state_dtype, job.stride) : next_words};
 
   Chunk chunk;
   chunk.num_blocks = static_cast<uint32_t>(count_blocks(job.n));
   EncodeReport report{/*words=*/0, /*slope=*/0, /*first_nonfinite=*/-1};
-  if (make_codes(job, values, chunk, report, ahead)) {
+  if (make_codes(job, values, moments, chunk, report, ahead)) {
     report.slope = choose_kinds(chunk, job.stochastic, ahead);
-    alignas(64) uint32_t words[kMaxChunkWords + 2 * kMarginWords];
-    report.words = job.out == nullptr ? measure(chunk, ahead) : pack(chunk, words, ahead);
-    if (job.out != nullptr && report.words <= job.capacity) std::memcpy(job.out, words, 4 * report.words);
+    report.words = job.out == nullptr ? measure(chunk, ahead) : write_chunk(job, chunk, ahead);
   }
-  if (!has_state || job.out == nullptr) return report;
-  if (report.words == 0 || report.words > job.capacity) clear(chunk);
-  const auto update =
-      job.operation == Operation::feedback ? update_state<Operation::feedback> : update_state<Operation::difference>;
-  update(chunk, values, /*is_sound=*/report.first_nonfinite < 0, state, job.n, ahead);
-  cpu::store_elements(state, job.state, job.state_dtype, /*offset=*/0, job.n);
+  if constexpr (kHasState) {
+    if (job.out == nullptr) return report;
+    if (report.words == 0 || report.words > job.capacity) clear(chunk);
+    update_state<op>(chunk, values, /*is_sound=*/report.first_nonfinite < 0, state, job.n, ahead);
+    cpu::store_elements(state, job.state, job.state_dtype, /*offset=*/0, job.n);
+  }
   return report;
+}
+
+EncodeReport encode(const EncodeJob& job) {
+  if (job.operation == Operation::encode) return encode_as<Operation::encode>(job);
+  return job.operation == Operation::feedback ? encode_as<Operation::feedback>(job)
+                                              : encode_as<Operation::difference>(job);
 }
 
 // Parses a chunk, and returns whether it has words and is valid. Without a margin it is first copied to `buffer`.
@@ -223,8 +266,7 @@ void decode(const DecodeJob& job) {
   const float weight = job.weight;
   if (job.add) {
     open_elements(job.out, job.dtype, buffer, job.n);
-    const auto add = [=](uint64_t i, float decoded) { return accumulate<true>(out[i], weight, decoded); };
-    decode_values(chunk, job.n, out, add, ahead);
+    add_values(chunk, job.n, out, weight, ahead);
   } else {
     const auto scale = [=](uint64_t, float decoded) { return accumulate<false>(/*out=*/0, weight, decoded); };
     decode_values(chunk, job.n, out, scale, ahead);

@@ -20,7 +20,7 @@ struct EncodeJob {
   float error;        // the step is refined until this holds; 0 keeps it
   uint32_t stride;    // the chunk this many further on is prefetched
   uint32_t* out;      // null if the chunk is only measured; the state is then unchanged
-  uint32_t capacity;  // a chunk of more words is sent as zeros
+  uint32_t capacity;  // the words that may be written; a chunk of more is sent as zeros
 };
 
 struct EncodeReport {
@@ -43,6 +43,8 @@ struct DecodeJob {
 
 // Vectors are loaded and stored up to this far beyond their data.
 constexpr uint32_t kMarginWords = 16;
+// With this capacity any chunk is written in place.
+constexpr uint32_t kRoomyWords = kMaxChunkWords + 2 * kMarginWords;
 
 struct Kernels {
   EncodeReport (*encode)(const EncodeJob&);

@@ -34,24 +34,30 @@ struct Chunk {
 
 // All quotients that enter the queue, in order.
 struct Queue {
-  alignas(64) uint8_t bytes[kMaxUnaryBits + 4 * kMarginWords];
+  alignas(64) uint8_t bytes[kMaxUnaryBits + 8 * kMarginWords];
 };
 
 // Sets the kinds and masks, and returns the slope.
 DANCE_OUTLINE uint32_t choose_kinds(Chunk& chunk, bool stochastic, Ahead ahead) {
+  const uint32_t num_blocks = chunk.num_blocks;
   uint32_t sums[kBlocksPerChunk];
-  uint32_t num_groups[kBlocksPerChunk];
-  uint64_t b = 0;
-  for (const uint64_t num_blocks = chunk.num_blocks; b < num_blocks; ++b) {
+  for (uint64_t b = 0; b < num_blocks; ++b) {
     sums[b] = sum_codes(chunk.codes[b]);
-    const uint32_t mask = find_groups(chunk.codes[b].low);  // it counts only where k is 0, and so the high bytes are
-    chunk.masks[b] = static_cast<uint16_t>(mask);
-    num_groups[b] = count_ones(mask);
     ahead.request(/*quarter=*/1, b);
   }
-  for (; b < kBlocksPerChunk; ++b) sums[b] = num_groups[b] = chunk.masks[b] = 0;
+  for (uint32_t b = num_blocks; b < kBlocksPerChunk; ++b) sums[b] = 0;
+  uint32_t least_sum = ~0u;
+  for (uint32_t b = 0; b < num_blocks; ++b) least_sum = sums[b] < least_sum ? sums[b] : least_sum;
+  // Groups count only in blocks whose k is 0.
+  uint32_t num_groups[kBlocksPerChunk] = {};
+  std::memset(chunk.masks, 0, sizeof chunk.masks);
+  for (uint64_t b = 0, end = choose_k(least_sum) == 0 ? num_blocks : 0; b < end; ++b) {
+    const uint32_t mask = find_groups(narrow(chunk.codes[b]));
+    chunk.masks[b] = static_cast<uint16_t>(mask);
+    num_groups[b] = count_ones(mask);
+  }
   uint32_t slope = 0;
-  for (b = 0; b < kBlocksPerChunk; ++b) {
+  for (uint32_t b = 0; b < kBlocksPerChunk; ++b) {
     const uint32_t kind = choose_kind(choose_k(sums[b]), num_groups[b]);
     chunk.kinds[b] = static_cast<uint8_t>(kind);
     chunk.masks[b] |= kind >= kDense ? kAllGroups : 0;
@@ -65,28 +71,28 @@ DANCE_OUTLINE uint32_t measure(const Chunk& chunk, Ahead ahead) {
   uint32_t bits = 0;
   for (uint64_t b = 0, num_blocks = chunk.num_blocks; b < num_blocks; ++b) {
     bits += count_fixed_bits(chunk.kinds[b], count_ones(chunk.masks[b]));
-    bits += sum_bytes(take_quotients(chunk.codes[b], count_planes(chunk.kinds[b])));
+    bits += sum_codes(shift_right(chunk.codes[b], count_planes(chunk.kinds[b])));
     ahead.request(/*quarter=*/2, b);
     ahead.request(/*quarter=*/3, b);
   }
   return count_chunk_words(chunk.num_blocks, bits, chunk.centre);
 }
 
-// Sends the `waiting` quotients at the start of the queue, and returns the number of bits. It writes zeros after them.
-DANCE_OUTLINE uint32_t write_unary(Queue& queue, uint32_t waiting, uint8_t* out, Ahead ahead) {
-  const uint8_t* head = queue.bytes;
-  uint8_t* tail = queue.bytes + waiting;
+// Sends the quotients from `first` to `tail` in a queue, and returns the number of bits. It writes zeros after them.
+DANCE_OUTLINE uint32_t write_unary(const uint8_t* first, uint8_t* tail, uint8_t* out, Ahead ahead) {
+  const uint8_t* head = first;
   for (uint64_t offset = 3 * kChunk; head + 4 * kRound <= tail; head += 4 * kRound, out += 16) {
 #pragma GCC unroll 4
     for (uint32_t i = 0; i < 4; ++i) run_round(head + kRound * i, tail, out + 4 * i);
     ahead.request(offset);
-    offset += cpu::kLineBytes;
+    ahead.request(offset + cpu::kLineBytes);
+    offset += 2 * cpu::kLineBytes;
   }
   for (; head + kRound <= tail; head += kRound, out += 4) run_round(head, tail, out);
   // Each of the last quotients is that many ones and a zero. So the zeros are cleared in words of ones.
   uint32_t length = 0;
   uint64_t word = ~uint64_t{0};
-  const auto num_sent = static_cast<uint32_t>(head - queue.bytes);
+  const auto num_sent = static_cast<uint32_t>(head - first);
   uint32_t word_index = 0;
   for (; head < tail; ++head) {
     length += *head;
@@ -98,7 +104,15 @@ DANCE_OUTLINE uint32_t write_unary(Queue& queue, uint32_t waiting, uint8_t* out,
   return num_sent + length;
 }
 
+inline uint8_t* append(uint8_t* out, const void* source, uint64_t nbytes) {
+  std::memcpy(out, source, nbytes);
+  return out + nbytes;
+}
+
 // Writes a chunk whose kinds are chosen, and up to kMarginWords more. Returns its words.
+//
+// Rounds are bound by their stores, and planes by arithmetic, so the first rounds run between the blocks. The quotients
+// that they put back are kept apart until the last block has entered the queue.
 DANCE_OUTLINE uint32_t pack(const Chunk& chunk, uint32_t* __restrict words, Ahead ahead) {
   const uint32_t num_blocks = chunk.num_blocks;
   words[0] = float_bits(chunk.step);
@@ -110,30 +124,43 @@ DANCE_OUTLINE uint32_t pack(const Chunk& chunk, uint32_t* __restrict words, Ahea
   auto* const planes = reinterpret_cast<uint8_t*>(words + planes_at(num_blocks));
   uint8_t* out = planes;
   Queue queue;
-  uint8_t* tail = queue.bytes;
+  const uint8_t* head = queue.bytes;
+  uint8_t* entered = queue.bytes;
+  uint8_t* const returned = queue.bytes + kChunk + kBlock;
+  uint8_t* tail = returned;
+  uint8_t first_rounds[kChunk / 8];
+  uint8_t* round = first_rounds;
   uint16_t masks[kBlocksPerChunk];  // of the sparse blocks
   uint32_t num_sparse = 0;
   for (uint64_t b = 0; b < num_blocks; ++b) {
     const Codes& codes = chunk.codes[b];
     const uint32_t kind = chunk.kinds[b];
     if (const uint32_t k = count_planes(kind); k > 0) {
-      store_bytes(out, transpose(codes.low));
-      if (k > 8) store_bytes(out + kBlock, transpose(codes.high));
+      if (head + 2 * kBlock <= entered) {  // newer quotients may not have been stored yet
+        run_round(head, tail, round);
+        run_round(head + kRound, tail, round + 4);
+        head += 2 * kRound;
+        round += 8;
+      }
+      store_bytes(out, transpose(low_bytes(codes)));
+      if (k > 8) store_bytes(out + kBlock, transpose(narrow(shift_right(codes, 8))));
       out += 8 * k;
-      store_bytes(tail, take_quotients(codes, k));
-      tail += kBlock;
+      store_bytes(entered, narrow(shift_right(codes, k)));
+      entered += kBlock;
     } else {
       const uint16_t mask = chunk.masks[b];
-      store_groups(codes.low, mask, tail);
-      tail += kGroup * count_ones(mask);
+      store_groups(narrow(codes), mask, entered);
+      entered += kGroup * count_ones(mask);
       masks[num_sparse] = mask;
       num_sparse += kind == kSparse ? 1 : 0;
     }
     ahead.request(/*quarter=*/2, b);
   }
-  std::memcpy(out, masks, 2 * num_sparse);
-  out += 2 * num_sparse;
-  const uint32_t unary_bits = write_unary(queue, static_cast<uint32_t>(tail - queue.bytes), out, ahead);
+  out = append(out, masks, 2 * num_sparse);
+  out = append(out, first_rounds, round - first_rounds);
+  uint8_t* const waiting = returned - (entered - head);
+  std::memmove(waiting, head, entered - head);
+  const uint32_t unary_bits = write_unary(waiting, tail, out, ahead);
   return count_chunk_words(num_blocks, 8 * static_cast<uint32_t>(out - planes) + unary_bits, chunk.centre);
 }
 
@@ -244,8 +271,8 @@ DANCE_OUTLINE void unpack(const Parts& parts, Chunk& chunk, Ahead ahead) {
       if (k <= 8) {
         store_codes(chunk.codes[b], join_bits(low_bits, quotients, k));
       } else {
-        store_codes(chunk.codes[b],
-                    {low_bits, join_bits(transpose(load_bytes(planes + kBlock)), quotients, k - 8).low});
+        const Codes high = join_bits(transpose(load_bytes(planes + kBlock)), quotients, k - 8);
+        store_codes(chunk.codes[b], widen(low_bits, low_bytes(high)));
       }
       planes += 8 * k;
       head += kBlock;
