@@ -33,6 +33,12 @@ struct Task {
   const char* old() const { return job->old == nullptr ? nullptr : static_cast<const char*>(job->old) + offset(); }
   char* now() const { return job->now == nullptr ? nullptr : static_cast<char*>(job->now) + offset(); }
 
+  // Plain coding has too few steps to request all lines of a chunk in order, so it takes both halves at once.
+  Prefetcher prefetch_halves(const void* array) const {
+    const char* first_half = static_cast<const char*>(array) + offset();
+    return {first_half, first_half + nbytes() / 2, /*offset=*/0, /*end=*/nbytes() / 2};
+  }
+
   // Returns `data` if the chunk consists of whole blocks, and otherwise a zero-padded copy in `buffer`.
   const void* pad_if_needed(const void* data, void* buffer) const {
     return data == nullptr || chunk.n % kBlock == 0 ? data : copy_padded(data, buffer);
@@ -126,6 +132,7 @@ bool for_each_task(const std::vector<Task>& tasks, const Body& body) {
         prefetcher.first = job.old != nullptr ? task.old() : task.now();
         prefetcher.second = job.now != nullptr ? task.now() : task.old();
         if (prefetcher.first == nullptr) prefetcher.end = 0;
+        if (job.upcoming != nullptr) prefetcher = task.prefetch_halves(job.upcoming);
         if (!body(part, i, last, scratch, prefetcher)) failed = true;
       }
     } catch (const std::bad_alloc&) {
@@ -146,7 +153,7 @@ bool for_each_task(const std::vector<Task>& tasks, const Body& body) {
 // is copied first, because the kernels read up to kReadSlack bytes beyond it. The padding must decode to zeros.
 bool decode_chunk(Task& task, void* data, Scratch& scratch, Prefetcher& prefetcher) {
   const uint8_t* bytes = task.bytes;
-  if (task.job->payload + task.job->nbytes - (bytes + task.chunk.nbytes) < kReadSlack ||
+  if (task.job->payload + task.job->nbytes + task.job->slack - (bytes + task.chunk.nbytes) < kReadSlack ||
       (task.chunk.mode == Mode::dense && bytes - task.job->payload < kReadSlack)) {
     std::memset(scratch.bytes, 0, kReadSlack);
     std::memcpy(scratch.bytes + kReadSlack, bytes, task.chunk.nbytes);
@@ -280,6 +287,11 @@ void digest(std::vector<Job>& jobs) {
 
 void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
   std::vector<Task> tasks = make_tasks(jobs);
+  for (Job& job : jobs) {
+    // Without a digest, no earlier pass prefetches the next chunk.
+    if (job.old != nullptr || job.digests || job.numel <= kChunk || job.upcoming != nullptr) continue;
+    job.upcoming = static_cast<char*>(job.now) + size_t{kChunk} * job.layout.width;
+  }
   // Each part starts writing where it would if all earlier chunks had their largest size. The gaps are closed
   // afterwards.
   std::vector<uint64_t> bounds = {0};

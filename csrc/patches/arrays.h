@@ -21,9 +21,11 @@ struct Job {
   Layout layout = {1, 0};
   const uint8_t* payload = nullptr;
   uint64_t nbytes = 0;
-  uint64_t base = 0, result = 0;  // the digests of `old` and `now`
-  uint64_t changed = 0;           // the number of elements that differ
-  bool digests = true;            // if false, the CPU skips `result` where there is no base
+  uint64_t base = 0, result = 0;   // the digests of `old` and `now`
+  uint64_t changed = 0;            // the number of elements that differ
+  bool digests = true;             // if false, the CPU skips `result` where there is no base
+  const void* upcoming = nullptr;  // without digests: memory as large as `now` that the caller will need next
+  uint64_t slack = 0;              // the bytes after the payload that may be read
 };
 
 // The job of a `lossless` packet, which has no base and no digests.

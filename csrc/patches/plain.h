@@ -59,7 +59,7 @@ uint8_t* encode_plane(const uint8_t* bytes, uint32_t n, uint32_t num_low_bits, u
     uint8_t *rows = out + 4, *escapes = scratch.plain.escapes[level];
     uint32_t num_escapes = 0;
     for (uint32_t offset = 0; offset < 8 * stride; offset += kVectorNbytes) {
-      if (offset % 64 == 0) prefetch_lines(prefetcher, 1);
+      if (offset % 64 == 0) prefetch_lines(prefetcher, 2);
       const Bytes loaded = load<Bytes>(bytes + offset);
       const Bytes high_bits = loaded & high_mask;
       const Mask valid = valid_mask(offset, n);
@@ -118,7 +118,7 @@ const uint8_t* decode_plane(const uint8_t*& cursor, const uint8_t* end, uint32_t
   const Bytes second = Bytes{} + begin[1];
   const Bytes third = Bytes{} + begin[2];
   for (uint32_t i = 0; i < n; i += kVectorNbytes) {
-    if (i % 64 == 0) prefetch_lines(prefetcher, 1);
+    if (i % 64 == 0) prefetch_lines(prefetcher, 2);
     const Mask code_bit0 = load<Mask>(rows + i / 8);
     const Mask code_bit1 = load<Mask>(rows + stride + i / 8);
     Bytes decoded = select(code_bit1, select(code_bit0, expand(code_bit0 & code_bit1, escapes), third),
@@ -134,10 +134,12 @@ const uint8_t* decode_plane(const uint8_t*& cursor, const uint8_t* end, uint32_t
   return out;
 }
 
-// Distributes the bytes of n elements over the planes, with the exponent of a float rotated into the highest.
+// Distributes the bytes of n elements over the planes, with the exponent of a float rotated into the highest. `out`
+// is where they will be coded.
 template <class T, bool kFloat>
-void split_planes(const T* __restrict data, uint32_t n, Scratch::Plain& __restrict plain) {
-  if constexpr (has_plane_shuffles<T, kFloat>) return split_floats(data, n, plain);
+void split_planes(const T* __restrict data, uint32_t n, Scratch::Plain& __restrict plain,
+                  [[maybe_unused]] const uint8_t* out) {
+  if constexpr (has_plane_shuffles<T, kFloat>) return split_floats(data, n, plain, out);
   for (uint32_t i = 0; i < n; ++i) {
     const T element = kFloat ? exponent_first(data[i]) : data[i];
     for (uint32_t p = 0; p < sizeof(T); ++p) plain.planes[p][i] = static_cast<uint8_t>(element >> 8 * p);
@@ -171,7 +173,7 @@ void merge_planes(const uint8_t* const* planes, uint32_t n, T* __restrict data, 
 template <class T>
 uint32_t encode_plain(const Chunk& chunk, const T* data, uint8_t* out, Scratch& scratch, Prefetcher& prefetcher) {
   (chunk.layout.exponent_bits != 0 ? split_planes<T, /*kFloat=*/true>
-                                   : split_planes<T, /*kFloat=*/false>)(data, padded(chunk.n), scratch.plain);
+                                   : split_planes<T, /*kFloat=*/false>)(data, padded(chunk.n), scratch.plain, out);
   uint8_t* cursor = out;
   for (uint32_t p = 0; p < sizeof(T); ++p) {
     const uint32_t num_low_bits = p + 1 == sizeof(T) ? chunk.layout.low_bits() : 0;

@@ -17,11 +17,14 @@ constexpr bool has_plane_shuffles = sizeof(T) == 4 && kFloat;
 // NOLINTBEGIN(portability-simd-intrinsics): plain.h has the portable form
 // Both transpose 32 elements. The instructions work within halves of a vector, so vector k holds the elements from 4 k
 // and from 16 + 4 k on.
-inline void split_floats(const uint32_t* data, uint32_t n, Scratch::Plain& plain) {
+inline void split_floats(const uint32_t* data, uint32_t n, Scratch::Plain& plain, const uint8_t* out) {
   const __m256i by_byte =
       _mm256_broadcastsi128_si256(_mm_setr_epi8(0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15));
   for (size_t i = 0; i < n; i += 32) {
     cpu::prefetch_ahead(data + i, 32);
+    // The three planes of the mantissa will most likely be copied to `out` as they are.
+    __builtin_prefetch(out + 3 * i, /*rw=*/1, /*locality=*/2);
+    __builtin_prefetch(out + 3 * i + 48, /*rw=*/1, /*locality=*/2);
     __m256i v[4];
     for (size_t k = 0; k < 4; ++k) {
       const __m256i floats = _mm256_set_m128i(load<__m128i>(data + i + 16 + 4 * k), load<__m128i>(data + i + 4 * k));
@@ -63,7 +66,7 @@ template <class T, bool kFloat>
 constexpr bool has_plane_shuffles = false;
 
 template <class T>
-void split_floats(const T* data, uint32_t n, Scratch::Plain& plain);
+void split_floats(const T* data, uint32_t n, Scratch::Plain& plain, const uint8_t* out);
 template <class T>
 void merge_floats(const uint8_t* const* planes, size_t start, T* data);
 #endif

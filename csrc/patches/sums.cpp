@@ -4,7 +4,6 @@
 #include <algorithm>
 
 #include "base/error.h"
-#include "cpu/backend.h"
 #include "cpu/buffer.h"
 #include "cpu/float_mode.h"
 #include "cpu/kernels.h"
@@ -15,8 +14,9 @@
 namespace dance::patches {
 namespace {
 
-// Returns the next n elements of `rest`, and removes them from it. Lossless ones are decoded into `buffer`.
-const uint8_t* take_slice(Addend& rest, uint64_t n, void* buffer) {
+// Returns the next n elements of `rest`, and removes them from it. Lossless ones are decoded into `buffer`, while
+// `upcoming` is prefetched.
+const uint8_t* take_slice(Addend& rest, uint64_t n, void* buffer, const void* upcoming) {
   const uint8_t *begin = rest.payload, *end = rest.payload + rest.nbytes;
   if (!rest.is_lossless) rest.payload += n * dtype_nbytes(rest.dtype);
   for (uint64_t i = 0; rest.is_lossless && i < n; i += kChunk) {
@@ -26,16 +26,19 @@ const uint8_t* take_slice(Addend& rest, uint64_t n, void* buffer) {
   rest.nbytes = end - rest.payload;
   if (!rest.is_lossless) return begin;
   std::vector<Job> jobs = {make_job(buffer, n, rest.dtype)};
+  jobs[0].upcoming = upcoming;
   jobs[0].payload = begin;
   jobs[0].nbytes = rest.payload - begin;
+  jobs[0].slack = rest.nbytes;
   if (!decode(jobs)) throw FrameError("lossless: a chunk is invalid");
   return static_cast<const uint8_t*>(buffer);
 }
 
 // Calls body(begin, sum, spare) for each slice. `sum` has its size and its addends as packets of `none`, and `spare`
-// has room for its elements.
+// has room for its elements. `out` is the array that the body will write, if there is one.
 template <class Body>
-void for_each_slice(std::vector<Addend> rests, uint64_t numel, float weight, const Body& body) {
+void for_each_slice(std::vector<Addend> rests, uint64_t numel, float weight, const void* out, Dtype dtype,
+                    const Body& body) {
   const uint64_t num_threads = cpu::num_threads_for(numel, kChunksPerThread * kChunk);
   const uint64_t slice = std::min(numel, num_threads == 1 ? kChunk : num_threads * kChunksPerThread * kChunk);
   thread_local cpu::Buffer<float> buffer;
@@ -48,10 +51,17 @@ void for_each_slice(std::vector<Addend> rests, uint64_t numel, float weight, con
     sum.num_packets = static_cast<uint32_t>(packets.size());
     sum.numel = std::min(slice, numel - begin);
     sum.weight = weight;
-    for (size_t i = 0; i < packets.size(); ++i) {
+    // Memory would be idle while an addend is decoded, so each prefetches one of the arrays that the sum needs.
+    std::vector<const void*> upcoming = {cpu::element_address(out, dtype, begin)};
+    for (const Addend& rest : rests) {
+      if (!rest.is_lossless) upcoming.push_back(rest.payload);
+    }
+    upcoming.resize(rests.size() + 1);
+    for (size_t i = 0, num_decoded = 0; i < packets.size(); ++i) {
       packets[i].dtype = rests[i].dtype;
       packets[i].numel = sum.numel;
-      packets[i].payload = take_slice(rests[i], sum.numel, spare + (i + 1) * slice);
+      packets[i].payload = take_slice(rests[i], sum.numel, spare + (i + 1) * slice, upcoming[num_decoded]);
+      num_decoded += rests[i].is_lossless ? 1 : 0;
     }
     body(begin, sum, spare);
   }
@@ -61,7 +71,7 @@ void for_each_slice(std::vector<Addend> rests, uint64_t numel, float weight, con
 }  // namespace
 
 void decode_sum(const std::vector<Addend>& addends, uint64_t numel, float weight, void* out, Dtype dtype, bool add) {
-  for_each_slice(addends, numel, weight, [&](uint64_t begin, ReduceRequest& sum, float*) {
+  for_each_slice(addends, numel, weight, out, dtype, [&](uint64_t begin, ReduceRequest& sum, float*) {
     sum.out = cpu::element_address(out, dtype, begin);
     sum.out_dtype = dtype;
     if (!add) cpu::reduce(sum);
@@ -78,7 +88,7 @@ void decode_sum(const std::vector<Addend>& addends, uint64_t numel, float weight
 
 Encoded encode_values(const EncodeRequest& request, const std::vector<Addend>& addends, float weight) {
   Encoded result;
-  for_each_slice(addends, request.numel, weight, [&](uint64_t begin, ReduceRequest& sum, float* values) {
+  const auto encode_slice = [&](uint64_t begin, ReduceRequest& sum, float* values) {
     EncodeRequest uncompressed = request;
     uncompressed.x = cpu::element_address(request.x, request.dtype, begin);
     uncompressed.state = cpu::element_address(request.state, request.state_dtype, begin);
@@ -88,9 +98,11 @@ Encoded encode_values(const EncodeRequest& request, const std::vector<Addend>& a
     const int64_t nonfinite = (addends.empty() ? cpu::encode(uncompressed) : cpu::reduce(sum)).first_nonfinite;
     if (nonfinite >= 0 && result.first_nonfinite < 0) result.first_nonfinite = static_cast<int64_t>(begin) + nonfinite;
     std::vector<Job> jobs = {make_job(values, sum.numel, request.dtype)};
+    jobs[0].upcoming = cpu::element_address(request.x, request.dtype, begin + sum.numel);
     encode(jobs, request.payload + result.nbytes, payload_bound(request.numel - begin, jobs[0].layout.width));
     result.nbytes += jobs[0].nbytes;
-  });
+  };
+  for_each_slice(addends, request.numel, weight, /*out=*/nullptr, request.dtype, encode_slice);
   return result;
 }
 

@@ -6,7 +6,7 @@
 
 #include <vector>
 
-#include "codec_api.h"
+#include "cpu/backend.h"
 
 namespace dance::patches {
 

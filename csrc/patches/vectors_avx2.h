@@ -91,16 +91,22 @@ DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   }
 }
 
-// A shuffle stays within 128-bit halves, so each half loads its own 16 bytes of the source. A table gives the indices
-// for each byte of the mask; those of the second byte in a half skip what the first has taken.
+// Each eight bytes load their own part of the source, and a table gives the indices for their byte of the mask. Vectors
+// are put together from broadcasts, which need no shuffle.
 DANCE_HD Bytes expand(Mask mask, const uint8_t* source) {
-  const auto permutation = [&](uint32_t part) {
-    const uint64_t before = part % 2 == 0 ? 0 : count_ones(mask >> 8 * (part - 1) & 255);
-    return kShuffles.expand[mask >> 8 * part & 255] + before * 0x0101010101010101;
+  __m256i bytes[4], places[4];
+  for (uint32_t part = 0; part < 4; ++part) {
+    const uint32_t eight = mask >> 8 * part & 255;
+    bytes[part] = _mm256_broadcastq_epi64(load_eight(source));
+    places[part] = _mm256_broadcastq_epi64(load_eight(kShuffles.expand + eight));
+    source += count_ones(eight);
+  }
+  const auto join = [](const __m256i* parts) {
+    const __m256i low = _mm256_blend_epi32(parts[0], parts[1], 0x0c);
+    return _mm256_blend_epi32(low, _mm256_blend_epi32(parts[2], parts[3], 0xc0), 0xf0);
   };
-  const __m256i bytes = _mm256_setr_m128i(load<__m128i>(source), load<__m128i>(source + count_ones(mask & 0xffff)));
-  return (Bytes)_mm256_shuffle_epi8(bytes,
-                                    (__m256i)Longs{permutation(0), permutation(1), permutation(2), permutation(3)});
+  const auto second_eights = (__m256i)(Longs{0, 1, 0, 1} * 0x0808080808080808);
+  return (Bytes)_mm256_shuffle_epi8(join(bytes), join(places) | second_eights);
 }
 
 DANCE_HD Longs multiply_pairs(Words words) {
