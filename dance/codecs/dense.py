@@ -32,6 +32,7 @@ __all__ = [  # the classes in DENSE, for `dance.codecs`
     "Uncompressed",
 ]
 
+ROUNDINGS = ("nearest", "stochastic")  # by the lowest bit of the header's mode
 _BLOCK_RANGE = (32, 4096)
 _MX_BLOCK = 32  # elements per scale in the microscaling formats
 _EDEN_BLOCK = 1024
@@ -137,25 +138,14 @@ class _Blocks(Codec):
         return cls(block=spec.block)
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Integer(_Blocks):
-    """2 L + 1 equal steps between -max|x| and max|x| of each block (Dettmers 2016)."""
+class RoundingOption:
+    """What the option ``rounding`` means. A codec declares that field itself, as its last."""
 
-    levels: ClassVar[int]  # L: codes are -L to L
+    name: ClassVar[str]
+    rounding: str
 
-    rounding: str = "nearest"
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_choice(self.name, "rounding", self.rounding, ("nearest", "stochastic"))
-
-    @property
-    def contraction(self) -> float | None:
-        if self.stochastic:
-            return _contraction_from_variance(_variance_of_max(self.levels, self.block))
-        # The largest element m is exact. Each other has an error of at most e = m / 2L and at most itself, as
-        # zero is a level: error <= A and norm >= m^2 + A, where A <= (block - 1) e^2.
-        return 1.0 - _ARITHMETIC * (self.block - 1) / (4.0 * self.levels**2 + self.block - 1)
+    def _check_rounding(self) -> None:
+        check_choice(self.name, "rounding", self.rounding, ROUNDINGS)
 
     @property
     def unbiased(self) -> bool:
@@ -165,12 +155,33 @@ class _Integer(_Blocks):
     def stochastic(self) -> bool:
         return self.rounding == "stochastic"
 
+
+@dataclass(frozen=True, kw_only=True)
+class _Integer(RoundingOption, _Blocks):
+    """2 L + 1 equal steps between -max|x| and max|x| of each block (Dettmers 2016)."""
+
+    levels: ClassVar[int]  # L: codes are -L to L
+
+    rounding: str = "nearest"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_rounding()
+
+    @property
+    def contraction(self) -> float | None:
+        if self.stochastic:
+            return _contraction_from_variance(_variance_of_max(self.levels, self.block))
+        # The largest element m is exact. Each other has an error of at most e = m / 2L and at most itself, as
+        # zero is a level: error <= A and norm >= m^2 + A, where A <= (block - 1) e^2.
+        return 1.0 - _ARITHMETIC * (self.block - 1) / (4.0 * self.levels**2 + self.block - 1)
+
     def spec(self, numel: int) -> _native.Spec:
         return _native.Spec(id=self.id, mode=int(self.stochastic), block=self.block)
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> _Integer:
-        return cls(block=spec.block, rounding="stochastic" if spec.mode else "nearest")
+        return cls(block=spec.block, rounding=ROUNDINGS[spec.mode])
 
 
 @dataclass(frozen=True, kw_only=True)

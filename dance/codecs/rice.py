@@ -10,7 +10,8 @@ from typing import ClassVar
 import numpy as np
 
 from dance.codecs import _native
-from dance.codecs.base import Codec, check_choice, shorten_float32
+from dance.codecs.base import Codec, shorten_float32
+from dance.codecs.dense import ROUNDINGS, RoundingOption
 
 # As in csrc/codecs/rice.h.
 ERROR_RANGE = (0.001, 4.0)
@@ -25,7 +26,7 @@ _LEAST_CONTRACTING_BITS = 4.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rice(Codec):
+class Rice(RoundingOption, Codec):
     """``rice``: multiples of one step per 4,096 elements, in Rice codes (Rice 1979; Alistarh et al. 2017).
 
     Large values take many bits and small ones few, so heavy tails make a packet smaller, and not worse.
@@ -52,7 +53,7 @@ class Rice(Codec):
     rounding: str = "nearest"
 
     def __post_init__(self) -> None:
-        check_choice(self.name, "rounding", self.rounding, ("nearest", "stochastic"))
+        self._check_rounding()
         if self.bits is None:
             self._set_number("error", _DEFAULT_ERROR if self.error is None else self.error, ERROR_RANGE)
         elif self.error is None:
@@ -90,14 +91,6 @@ class Rice(Codec):
     def fixed_size(self) -> bool:
         return self.bits is not None
 
-    @property
-    def unbiased(self) -> bool:
-        return self.stochastic
-
-    @property
-    def stochastic(self) -> bool:
-        return self.rounding == "stochastic"
-
     def spec(self, numel: int) -> _native.Spec:
         """Returns the parameters, whose count is the payload's words; with ``error`` the encode sets it."""
         if numel > _MAX_NUMEL:
@@ -112,7 +105,7 @@ class Rice(Codec):
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> Rice:
-        rounding = "stochastic" if spec.mode & _STOCHASTIC else "nearest"
+        rounding = ROUNDINGS[spec.mode & _STOCHASTIC]
         argument = shorten_float32(spec.argument)
         if spec.mode & _SIZED:
             return cls(bits=argument, rounding=rounding)
