@@ -67,13 +67,13 @@ void check_padding(const DenseLayout& layout, const char* name, const uint8_t* p
 // ones fail. The first loop has no branch, and the second runs only to name the block.
 template <class Bits>
 void check_scales(const char* name, const uint8_t* scales, uint64_t num_scales, uint32_t smallest, uint32_t largest) {
-  const auto is_invalid = [&](uint64_t b) -> uint32_t {
+  const auto is_invalid = [&](uint64_t b) -> Bits {
     Bits bits;
     std::memcpy(&bits, scales + b * sizeof bits, sizeof bits);
     // A scale below `smallest` wraps around, so one comparison tests both bounds.
-    return bits != 0 && bits - smallest > largest - smallest ? 1 : 0;
+    return bits != 0 && static_cast<Bits>(bits - smallest) > static_cast<Bits>(largest - smallest) ? 1 : 0;
   };
-  uint32_t any_invalid = 0;
+  Bits any_invalid = 0;
   for (uint64_t b = 0; b < num_scales; ++b) any_invalid |= is_invalid(b);
   for (uint64_t b = 0; any_invalid != 0 && b < num_scales; ++b) {
     if (is_invalid(b) == 0) continue;

@@ -27,11 +27,15 @@ inline void store_element(void* array, Dtype dtype, uint64_t i, float value) {
   }
 }
 
-// Computes v of element i.
-inline float load_input_element(Operation operation, const SelectJob& job, uint64_t i) {
-  const float x = load_element(job.x, job.dtype, i);
-  if (operation == Operation::encode) return x;
-  const float state = load_element(job.state, job.state_dtype, i);
+// Loads element indices[i] of n. Each is a cache miss, and prefetching keeps more of them in flight than the CPU would.
+inline float load_prefetching(const void* array, Dtype dtype, const uint32_t* indices, uint64_t i, uint64_t n) {
+  constexpr uint64_t kAhead = 32;
+  if (i + kAhead < n) __builtin_prefetch(element_address(array, dtype, indices[i + kAhead]));
+  return load_element(array, dtype, indices[i]);
+}
+
+// Computes v for an operation with a state.
+inline float combine_as(Operation operation, float x, float state) {
   return operation == Operation::feedback ? combine<Operation::feedback>(x, state)
                                           : combine<Operation::difference>(x, state);
 }

@@ -7,6 +7,7 @@
 
 #include "cpu/buffer.h"
 #include "cpu/cache_line.h"
+#include "cpu/one_element.h"
 #include "cpu/parallel.h"
 #include "cpu/rice/arrays.h"
 
@@ -37,6 +38,16 @@ void clear_piece(float* out, uint64_t n) {
     std::fill_n(out + i, kLineFloats, 0.0f);
   }
   std::fill(out + i, out + n, 0.0f);
+}
+
+// Returns the first entry from `e` on whose index is at least `index`. Counting needs no unpredictable branches.
+uint64_t skip_below(const Entries& entries, uint64_t e, uint32_t index) {
+  constexpr uint32_t kWindow = 4;
+  while (e + kWindow <= entries.count && entries.indices[e + kWindow - 1] < index) e += kWindow;
+  uint32_t num_below = 0;
+  for (uint64_t i = e; i < std::min(e + kWindow - 1, entries.count); ++i)
+    num_below += entries.indices[i] < index ? 1 : 0;
+  return e + num_below;
 }
 
 }  // namespace
@@ -117,7 +128,8 @@ void PieceSum::add_entries(const Entries& entries, uint64_t& cursor, uint64_t be
                            float* out) const {
   const uint32_t* indices = entries.indices;
   uint64_t i = cursor;
-  if (i < entries.count && indices[i] < begin) i = std::lower_bound(indices, indices + entries.count, begin) - indices;
+  const bool is_misplaced = (i < entries.count && indices[i] < begin) || (i > 0 && indices[i - 1] >= begin);
+  if (is_misplaced) i = std::lower_bound(indices, indices + entries.count, begin) - indices;
   for (; i < entries.count && indices[i] < begin + n; ++i) {
     float& sum = out[indices[i] - begin];
     sum = add ? add_finite(sum, entries.values[i]) : entries.values[i];
@@ -153,6 +165,33 @@ void PieceSum::compute(uint32_t part, uint64_t begin, uint64_t n, float* out, bo
         codes,   codes + layout.codes_size, out, Dtype::float32, numel_, begin, layout.block, layout.bits,
         weight_, term.packet->seed};
     layout.kernels->decode[add](job, begin / layout.block, divide_up(begin + n, layout.block));
+  }
+}
+
+bool PieceSum::can_gather() const {
+  const auto is_readable = [](const Term& term) {
+    return is_sparse(term.packet->codec.id) || term.packet->codec.id == None::id;
+  };
+  return std::all_of(terms_.begin(), terms_.end(), is_readable);
+}
+
+void PieceSum::gather(const uint32_t* indices, uint64_t n, float* out) const {
+  std::fill_n(out, n, 0.0f);
+  for (const Term& term : terms_) {
+    const bool add = &term != terms_.data();
+    const auto take = [&](uint64_t i, float value) { out[i] = add ? add_finite(out[i], value) : value; };
+    if (term.layout) {
+      for (uint64_t i = 0; i < n; ++i)
+        take(i, weight_ * load_prefetching(term.packet->payload, term.packet->dtype, indices, i, n));
+      continue;
+    }
+    const Entries& entries = term.entries;
+    uint64_t e =
+        n == 0 ? 0 : std::lower_bound(entries.indices, entries.indices + entries.count, indices[0]) - entries.indices;
+    for (uint64_t i = 0; i < n; ++i) {
+      e = skip_below(entries, e, indices[i]);
+      if (e < entries.count && entries.indices[e] == indices[i]) take(i, entries.values[e]);
+    }
   }
 }
 

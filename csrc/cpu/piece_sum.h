@@ -26,9 +26,14 @@ class PieceSum {
   // The elements of a piece. It is 0 if the blocks have no small common multiple, or if lists would outgrow the array.
   uint64_t piece() const { return piece_; }
 
-  // Writes the sum of the piece of n elements from `begin` on. `part` is that of parallel_for, and each part must take
+  // Writes the sum of the piece of n elements from `begin` on. `part` is that of parallel_for, and is fastest with
   // its pieces in order. `is_array` says that `out` is not in the cache.
   void compute(uint32_t part, uint64_t begin, uint64_t n, float* out, bool is_array);
+
+  // Whether all packets are sparse or `none`, so that single elements can be read.
+  bool can_gather() const;
+  // Writes the sums of n elements, whose indices increase. The sum must have pieces.
+  void gather(const uint32_t* indices, uint64_t n, float* out) const;
 
   // Returns the nonzero elements of the sum at the cost of the packets' values. Returns nothing unless all packets are
   // sparse, their values are few, and the sum is finite.

@@ -9,6 +9,7 @@
 #include "cpu/parallel.h"
 #include "cpu/piece_sum.h"
 #include "cpu/rice/arrays.h"
+#include "cpu/select_kernels.h"
 
 namespace dance::cpu {
 namespace {
@@ -105,16 +106,18 @@ EncodeResult encode_dense_sum(const ReduceRequest& request) {
   return {};
 }
 
-// A selection needs the whole sum, unless the packets' few values decide it.
+// A selection may be decided by the packets' few values. Otherwise it reads the sum, which is kept if it is small.
 EncodeResult encode_sparse_sum(const ReduceRequest& request) {
   EncodeRequest target = *request.encode_into;
   // The sum is float32, and the values keep the type of the packet.
   target.codec.values = stored_as(target.codec.values, target.dtype);
   target.dtype = Dtype::float32;
-  PieceSum sum(request, /*target_block=*/1);
+  const bool is_streamed = sizeof(float) * request.numel > kReductionCacheNbytes && selects_from_pieces(target);
+  PieceSum sum(request, is_streamed ? kSelectChunk : 1);
   const std::optional<Entries> entries = selects_from_entries(target) ? sum.merge() : std::nullopt;
   const std::optional<EncodeResult> result = entries ? encode_entries(target, *entries) : std::nullopt;
   if (result) return *result;
+  if (is_streamed && sum.piece() == kSelectChunk && sum.can_gather()) return encode_sparse(target, &sum);
   const WholeSum whole(request, sum);
   target.x = whole.data();
   return encode_sparse(target);

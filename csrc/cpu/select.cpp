@@ -14,6 +14,7 @@
 #include "cpu/dispatch.h"
 #include "cpu/one_element.h"
 #include "cpu/parallel.h"
+#include "cpu/piece_sum.h"
 
 namespace dance::cpu {
 namespace {
@@ -47,7 +48,7 @@ Parts& thread_local_parts() {
 // The arguments of one pass over the array.
 struct Request {
   Operation operation;
-  SelectJob job;
+  SelectInput job;
   Bounds bounds;
   uint64_t max_count;
   bool writes_state;  // if set, non-finite elements are also listed
@@ -56,9 +57,10 @@ struct Request {
 // Cuts an array into chunks that, except for the first, start on a cache line of the state, or of x without one.
 // NumPy's arrays are seldom aligned to a line, and vectors that straddle two make feedback a third slower.
 struct ChunkBounds {
-  uint64_t misalignment;  // how many elements after the start of a cache line the array begins
+  uint64_t misalignment = 0;  // how many elements after the start of a cache line the array begins
 
-  ChunkBounds(Operation operation, const SelectJob& job) {
+  ChunkBounds(Operation operation, const SelectInput& job) {
+    if (job.sum != nullptr) return;
     const bool encodes = operation == Operation::encode;
     const uint64_t element_nbytes = dtype_nbytes(encodes ? job.dtype : job.state_dtype);
     misalignment = reinterpret_cast<uintptr_t>(encodes ? job.x : job.state) % kLineBytes / element_nbytes;
@@ -68,6 +70,15 @@ struct ChunkBounds {
     return (i + misalignment) / kSelectChunk * kSelectChunk + kSelectChunk - misalignment;
   }
 };
+
+// Returns a job whose x is valid in the chunk [first, last). That of a sum is computed into `buffer`.
+SelectJob open_chunk(const SelectInput& input, uint32_t part, uint64_t first, uint64_t last, float* buffer) {
+  SelectJob job = input;
+  if (input.sum == nullptr) return job;
+  input.sum->compute(part, first, last - first, buffer, /*is_array=*/false);
+  job.x = reinterpret_cast<const void*>(reinterpret_cast<uintptr_t>(buffer) - sizeof(float) * first);
+  return job;
+}
 
 // Divides the array into parts, and allocates for the worst case. Nothing may fail later, when the passes have begun to
 // write the state. With `writes_state` it also makes room to save the states of non-finite elements.
@@ -142,7 +153,8 @@ void prune(const SelectKernels& table, const SelectJob& job, uint64_t max_count,
 }
 
 // Collects the candidates of one part, chunk by chunk.
-void collect_part(const SelectKernels& table, const Request& request, Part& part) {
+void collect_part(const SelectKernels& table, const Request& request, uint32_t part_index, Part& part) {
+  alignas(64) float buffer[kSelectChunk];
   part.num_candidates = part.num_checked = part.num_nonfinite = 0;
   part.threshold = request.bounds.threshold;
   part.sent_threshold = request.bounds.sent_threshold;
@@ -157,8 +169,9 @@ void collect_part(const SelectKernels& table, const Request& request, Part& part
       drop_nonfinite(table, request, part);
       if (part.num_candidates > request.max_count) prune(table, request.job, request.max_count, part);
     }
-    part.num_candidates += collect(request.job, i, end, part.threshold, request.writes_state, part.sent_threshold,
-                                   part.indices.data() + part.num_candidates, part.values.data() + part.num_candidates);
+    part.num_candidates += collect(open_chunk(request.job, part_index, i, end, buffer), i, end, part.threshold,
+                                   request.writes_state, part.sent_threshold, part.indices.data() + part.num_candidates,
+                                   part.values.data() + part.num_candidates);
   }
   drop_nonfinite(table, request, part);
   // With several parts, each is pruned so that all fit into the buffers of the first.
@@ -173,7 +186,7 @@ uint64_t collect_all(const Request& request) {
   const SelectKernels& table = select_kernels();
   Parts& parts = thread_local_parts();
   parallel_for(parts.num_used, kPartsPerGrain, [&](uint32_t, uint64_t first, uint64_t last) {
-    for (uint64_t p = first; p < last; ++p) collect_part(table, request, *parts.list[p]);
+    for (uint64_t p = first; p < last; ++p) collect_part(table, request, static_cast<uint32_t>(p), *parts.list[p]);
   });
   uint64_t total = 0;
   for (uint64_t p = 0; p < parts.num_used; ++p) total += parts.list[p]->num_candidates;
@@ -219,7 +232,7 @@ uint64_t collect_from_state(const SelectJob& job, uint64_t count) {
       element = std::numeric_limits<float>::quiet_NaN();
     }
   }
-  const SelectJob state_job{job.state, nullptr, Dtype::float32, Dtype::float32, job.numel};
+  const SelectInput state_job{{job.state, nullptr, Dtype::float32, Dtype::float32, job.numel}};
   const uint64_t total = collect_all({Operation::encode, state_job, {0, kInfinityBits}, count, /*writes_state=*/false});
   for (uint64_t p = 0; p < parts.num_used; ++p) {
     const Part& part = *parts.list[p];
@@ -255,11 +268,20 @@ uint32_t find_kth_key(const float* values, uint64_t n, uint64_t rank, uint64_t s
 
 }  // namespace
 
-Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count) {
+void gather(Operation operation, const SelectInput& job, const uint32_t* indices, uint64_t n, float* values) {
+  const bool has_state = operation != Operation::encode;
+  if (job.sum != nullptr) job.sum->gather(indices, n, values);
+  for (uint64_t i = 0; i < n; ++i) {
+    if (job.sum == nullptr) values[i] = load_prefetching(job.x, job.dtype, indices, i, n);
+    if (has_state)
+      values[i] = combine_as(operation, values[i], load_prefetching(job.state, job.state_dtype, indices, i, n));
+  }
+}
+
+Bounds estimate_bounds(Operation operation, const SelectInput& job, uint64_t count) {
   constexpr uint64_t kMaxSampleSize = 16384;
   constexpr uint64_t kMinSampleSize = 256;
   constexpr uint32_t kGoldenRatioHash = 0x9E3779B1u;  // close to 2^32 divided by the golden ratio
-  constexpr uint64_t kSamplesAhead = 32;              // the distance of prefetching
   // The sample size is the first power of two that reaches 4 * sqrt(numel), within those limits. An array of less than
   // four times that size is not sampled, and all its elements become candidates.
   uint64_t sample_size = kMinSampleSize;
@@ -269,20 +291,12 @@ Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count
   const uint64_t stratum_size = job.numel / sample_size;
   // Takes one element of each stratum at a hashed offset, so that the sample cannot resonate with a pattern in the
   // array.
-  const auto sample_index = [&](uint64_t i) {
-    return i * stratum_size + (static_cast<uint32_t>(i * kGoldenRatioHash) * stratum_size >> 32);
-  };
-  const uint64_t x_nbytes = dtype_nbytes(job.dtype);
-  const uint64_t state_nbytes = dtype_nbytes(job.state_dtype);
+  uint32_t indices[kMaxSampleSize];
   for (uint64_t i = 0; i < sample_size; ++i) {
-    // Every element is a cache miss, and prefetching keeps more of them in flight than the CPU would.
-    const uint64_t later_index = sample_index((i + kSamplesAhead) & (sample_size - 1));
-    __builtin_prefetch(static_cast<const uint8_t*>(job.x) + later_index * x_nbytes);
-    if (operation != Operation::encode) {
-      __builtin_prefetch(static_cast<const uint8_t*>(job.state) + later_index * state_nbytes);
-    }
-    sample[i] = load_input_element(operation, job, sample_index(i));
+    indices[i] =
+        static_cast<uint32_t>(i * stratum_size + (static_cast<uint32_t>(i * kGoldenRatioHash) * stratum_size >> 32));
   }
+  gather(operation, job, indices, sample_size, sample);
   // `expected` of the `count` largest elements lie in the sample on average, with a standard deviation of at most about
   // its square root. The threshold is taken over four such deviations further down the sample.
   const double expected =
@@ -303,22 +317,27 @@ Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count
   return bounds;
 }
 
-int64_t update_all_states(Operation operation, const SelectJob& job) {
+int64_t update_all_states(Operation operation, const SelectInput& job) {
   const auto collect = select_kernels().collect[static_cast<int>(operation)];
   int64_t nonfinite_index[kMaxParts];
   std::fill_n(nonfinite_index, kMaxParts, int64_t{-1});
   const ChunkBounds chunks(operation, job);
-  parallel_for(job.numel, kGrain, [&](uint32_t part, uint64_t first, uint64_t last) {
-    uint32_t indices[kSelectChunk + kSelectSlack];
-    float values[kSelectChunk + kSelectSlack];
-    for (uint64_t i = first, end; i < last; i = end) {
-      end = std::min(chunks.chunk_end(i), last);
-      // Only non-finite elements reach a threshold of infinity, so nothing else is collected, and no state is zeroed.
-      const uint64_t num_nonfinite =
-          collect(job, i, end, kInfinityBits, /*writes_state=*/true, kInfinityBits, indices, values);
-      if (num_nonfinite > 0 && nonfinite_index[part] < 0) nonfinite_index[part] = indices[0];
-    }
-  });
+  parallel_for(divide_up(job.numel, kSelectChunk), kGrain / kSelectChunk,
+               [&](uint32_t part, uint64_t first, uint64_t last) {
+                 first *= kSelectChunk;
+                 last = std::min(last * kSelectChunk, job.numel);
+                 alignas(64) float buffer[kSelectChunk];
+                 uint32_t indices[kSelectChunk + kSelectSlack];
+                 float values[kSelectChunk + kSelectSlack];
+                 for (uint64_t i = first, end; i < last; i = end) {
+                   end = std::min(chunks.chunk_end(i), last);
+                   // Only non-finite elements reach a threshold of infinity, so nothing else is collected, and no state
+                   // is zeroed.
+                   const uint64_t num_nonfinite = collect(open_chunk(job, part, i, end, buffer), i, end, kInfinityBits,
+                                                          /*writes_state=*/true, kInfinityBits, indices, values);
+                   if (num_nonfinite > 0 && nonfinite_index[part] < 0) nonfinite_index[part] = indices[0];
+                 }
+               });
   for (const int64_t index : nonfinite_index) {
     if (index >= 0) return index;
   }
@@ -326,7 +345,8 @@ int64_t update_all_states(Operation operation, const SelectJob& job) {
 }
 
 // With error feedback the state is the residual, and v is the input plus that residual. Keys order values by magnitude.
-Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, uint64_t min_count, uint64_t max_count) {
+Chosen select_global(Operation operation, const SelectInput& job, Bounds bounds, uint64_t min_count,
+                     uint64_t max_count) {
   // The pass over the array also stores v as the new state. But a 16-bit state would hold v only rounded, which a
   // second attempt could not use, so such a state is written at the end.
   const bool writes_state = operation == Operation::feedback && job.state_dtype == Dtype::float32;

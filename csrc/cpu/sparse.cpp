@@ -190,44 +190,33 @@ Buffers& thread_local_buffers() {
   return buffers;
 }
 
-SelectJob make_select_job(const EncodeRequest& request) {
-  return {request.x, request.state, request.dtype, request.state_dtype, request.numel};
+// A request with the sum that stands in for its x, if there is one.
+struct Selection : EncodeRequest {
+  PieceSum* sum = nullptr;
+};
+
+SelectInput make_select_job(const Selection& request) {
+  return {{request.x, request.state, request.dtype, request.state_dtype, request.numel}, request.sum};
 }
 
 // The selection of randk: one random element of each stratum, of the whole array or of each block.
-Chosen select_strata(const EncodeRequest& request, uint64_t total) {
-  const CodecSpec& codec = request.codec;
-  const SelectJob job = make_select_job(request);
+Chosen select_strata(const Selection& request, uint64_t total) {
+  const SelectInput job = make_select_job(request);
   Buffers& buffers = thread_local_buffers();
   uint32_t* indices = buffers.indices.reserve(total);
   float* values = buffers.values.reserve(total);
-  const auto gather_element = [&](uint64_t i, uint64_t index) {
-    indices[i] = static_cast<uint32_t>(index);
-    values[i] = load_input_element(request.operation, job, index);
-  };
-  if (codec.scope == 0) {
-    parallel_for(total, kValueGrain, [&](uint32_t, uint64_t first, uint64_t last) {
-      for_each_stratum(request.seed, total, request.numel, first, last, gather_element);
-    });
-  } else {
-    parallel_for(divide_up(request.numel, codec.scope), std::max<uint64_t>(1, kValueGrain / codec.count),
-                 [&](uint32_t, uint64_t first, uint64_t last) {
-                   for_each_block(codec, request.numel, first, last,
-                                  [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t count) {
-                                    for_each_stratum(seed_of_block(request.seed, b), count, n, 0, count,
-                                                     [&](uint64_t i, uint64_t index) {
-                                                       gather_element(first_value + i, begin + index);
-                                                     });
-                                  });
-                 });
-  }
+  for_each_index(request.codec, request.seed, /*payload=*/nullptr, request.numel,
+                 [&] { return [indices](uint64_t i, uint64_t index) { indices[i] = static_cast<uint32_t>(index); }; });
+  parallel_for(total, kValueGrain, [&](uint32_t, uint64_t first, uint64_t last) {
+    gather(request.operation, job, indices + first, last - first, values + first);
+  });
   return {indices, values, total, update_all_states(request.operation, job), kInfinityBits};
 }
 
 // The selection of topk with a scope. It also writes the offsets within the blocks to the payload.
-Chosen select_blocks(const EncodeRequest& request, uint64_t total) {
+Chosen select_blocks(const Selection& request, uint64_t total) {
   const CodecSpec& codec = request.codec;
-  const SelectJob job = make_select_job(request);
+  const SelectInput job = make_select_job(request);
   const auto topk_of_block = select_kernels().topk_of_block[static_cast<int>(request.operation)];
   Buffers& buffers = thread_local_buffers();
   uint32_t* indices = buffers.indices.reserve(total);
@@ -268,8 +257,8 @@ Chosen select_blocks(const EncodeRequest& request, uint64_t total) {
 
 // The threshold of dgc where its sample would be the whole array: a key that selects the same elements as the rank-th
 // largest.
-uint32_t exact_threshold(const EncodeRequest& request, uint64_t rank) {
-  const SelectJob job = make_select_job(request);
+uint32_t exact_threshold(const Selection& request, uint64_t rank) {
+  const SelectInput job = make_select_job(request);
   const SelectKernels& table = select_kernels();
   Buffers& buffers = thread_local_buffers();
   uint32_t* indices = buffers.indices.reserve(job.numel + kSelectSlack);
@@ -289,12 +278,13 @@ uint32_t exact_threshold(const EncodeRequest& request, uint64_t rank) {
 }
 
 // The `rank`-th largest key of dgc's sample of `size` elements.
-uint32_t sampled_threshold(const EncodeRequest& request, uint64_t size, uint64_t rank) {
-  const SelectJob job = make_select_job(request);
+uint32_t sampled_threshold(const Selection& request, uint64_t size, uint64_t rank) {
+  const SelectInput job = make_select_job(request);
   // The second half is the scratch memory of find_kth_key.
   float* sample = thread_local_buffers().values.reserve(2 * size);
-  for_each_stratum(request.seed, size, job.numel, 0, size,
-                   [&](uint64_t i, uint64_t index) { sample[i] = load_input_element(request.operation, job, index); });
+  uint32_t* indices = thread_local_buffers().indices.reserve(size);
+  select_kernels().draw_strata(request.seed, size, job.numel, 0, size, indices);
+  gather(request.operation, job, indices, size, sample);
   uint64_t ties;
   const uint32_t bound =
       select_kernels().find_kth_key(sample, size, rank, /*slack=*/0, /*threshold=*/0, sample + size, &ties);
@@ -320,29 +310,29 @@ bool sends_exact_values(const EncodeRequest& request) {
 
 // The selection of dgc: between k and 2 k elements. The threshold is the key that 1.5 k elements reach, as estimated
 // from a sample.
-Chosen select_dgc(const EncodeRequest& request) {
+Chosen select_dgc(const Selection& request) {
   const uint64_t k = request.codec.count;
   const uint64_t numel = request.numel;
   const uint64_t sample_size = std::min(numel, kDgcSample);
   const uint64_t rank = std::min(sample_size, divide_up(3 * k * sample_size, 2 * numel));
-  const SelectJob job = make_select_job(request);
+  const SelectInput job = make_select_job(request);
   const uint32_t threshold =
       sample_size == numel ? exact_threshold(request, rank) : sampled_threshold(request, sample_size, rank);
   return select_global(request.operation, job, {threshold, sends_exact_values(request) ? threshold : kInfinityBits}, k,
                        std::min(2 * k, numel));
 }
 
-Chosen select_topk(const EncodeRequest& request, uint64_t total) {
+Chosen select_topk(const Selection& request, uint64_t total) {
   if (request.codec.scope > 0) return select_blocks(request, total);
-  const SelectJob job = make_select_job(request);
+  const SelectInput job = make_select_job(request);
   Bounds bounds = estimate_bounds(request.operation, job, total);
   if (!sends_exact_values(request)) bounds.sent_threshold = kInfinityBits;
   return select_global(request.operation, job, bounds, total, total);
 }
 
 // Runs the selection of the request's codec. For threshold, codec.argument is the threshold as float bits.
-Chosen select(const EncodeRequest& request, uint64_t total) {
-  const SelectJob job = make_select_job(request);
+Chosen select(const Selection& request, uint64_t total) {
+  const SelectInput job = make_select_job(request);
   switch (request.codec.id) {
     case RandK::id:
       return select_strata(request, total);
@@ -445,17 +435,21 @@ int64_t clear_overflows(const EncodeRequest& request) {
 
 }  // namespace
 
-EncodeResult encode_sparse(const EncodeRequest& request) {
+EncodeResult encode_sparse(const EncodeRequest& request, PieceSum* sum) {
   const CodecSpec& codec = request.codec;
   const uint64_t total = total_count(request.numel, codec.scope, codec.count);
   // Memory is allocated before the state is touched, so that a failure leaves the state unchanged.
   thread_local_buffers().finite_values.reserve(codec.id == Threshold::id ? request.numel
                                                : codec.id == Dgc::id     ? 2 * total
                                                                          : total);
-  EncodeResult result = send(request, select(request, total));
+  EncodeResult result = send(request, select({request, sum}, total));
   if (request.reports_overflow)
     result.first_nonfinite = earlier_index(result.first_nonfinite, clear_overflows(request));
   return result;
+}
+
+bool selects_from_pieces(const EncodeRequest& request) {
+  return request.codec.scope == 0 && !request.reports_overflow && request.numel > kDgcSample;
 }
 
 bool selects_from_entries(const EncodeRequest& request) {
@@ -466,7 +460,7 @@ bool selects_from_entries(const EncodeRequest& request) {
 
 std::optional<EncodeResult> encode_entries(const EncodeRequest& request, const Entries& entries) {
   if (entries.count == 0 || (request.codec.id == TopK::id && entries.count < request.codec.count)) return std::nullopt;
-  EncodeRequest compact = request;
+  Selection compact{request};
   compact.x = entries.values;
   compact.numel = entries.count;
   const Chosen chosen = select(compact, request.codec.count);

@@ -10,9 +10,15 @@
 
 namespace dance::cpu {
 
+class PieceSum;
+
 // Encodes with a sparse codec (arguments checked, numel > 0): selects, writes indices and values, finishes the state.
-// Any number of threads gives the same bits.
-EncodeResult encode_sparse(const EncodeRequest& request);
+// Any number of threads gives the same bits. A `sum` that can_gather, in pieces of kSelectChunk, may stand in for
+// request.x.
+EncodeResult encode_sparse(const EncodeRequest& request, PieceSum* sum = nullptr);
+
+// Whether encode_sparse takes a sum for this request.
+bool selects_from_pieces(const EncodeRequest& request);
 
 // Some elements of an array, in order of index.
 struct Entries {

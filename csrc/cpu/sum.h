@@ -80,25 +80,29 @@ DANCE_INLINE FloatsBits load_integers(const uint8_t* codes) {
   return (FloatsBits)_mm256_cvtepi16_epi32(load<__m128i>(codes));
 }
 
-// Returns vector k of a tile of minifloats, converted as float16. That keeps subnormal numbers exact, but the values
+// Returns vector k of a tile of 8-bit floats, converted as float16. That keeps subnormal numbers exact, but the values
 // lack the factor 2^(15 - Format::kBias).
 template <class Codec>
 DANCE_INLINE Floats load_minifloats(const uint8_t* codes, uint32_t k) {
   using Format = typename Codec::Minifloat;
   constexpr int kShift = Format::kDropped - Binary16::kDropped;  // aligns the two mantissas
   constexpr auto kMask = static_cast<short>(kSignBit16 | (Format::kSign - 1) << kShift);
-  __m128i halves;
-  if constexpr (Codec::bits == 8) {
-    halves = _mm_slli_epi16(_mm_cvtepi8_epi16(load_8_bytes(codes + k * kFloats)), kShift);
-  } else {
-    // A block has four words. Their bytes k % 4 hold four elements in the low nibbles, and the next four in the high.
-    const auto words = load<__m128i>(codes + k / 4 * 16);
-    const auto high_bytes = (__m128i)(__v8hi{0x80, 0x480, 0x880, 0xc80, 0x80, 0x480, 0x880, 0xc80} + short(k % 4 << 8));
-    const __m128i nibbles_on_top =
-        _mm_mullo_epi16(_mm_shuffle_epi8(words, high_bytes), _mm_setr_epi16(16, 16, 16, 16, 1, 1, 1, 1));
-    halves = _mm_srai_epi16(nibbles_on_top, 12 - kShift);
-  }
+  const __m128i halves = _mm_slli_epi16(_mm_cvtepi8_epi16(load_8_bytes(codes + k * kFloats)), kShift);
   return (Floats)_mm256_cvtph_ps(halves & _mm_set1_epi16(kMask));
+}
+
+// Returns vector k of a tile of E2m1 codes. Tables give the two bytes of each value as bfloat16, for a whole block at a
+// time; the compiler shares that among its four vectors.
+DANCE_INLINE Floats load_nibbles(const uint8_t* codes, uint32_t k) {
+  const auto both_halves = [](uint64_t low, uint64_t high) { return (__m256i)__v4du{low, high, low, high}; };
+  // A block has four words. Their bytes k % 4 hold four elements in the low nibbles, and the next four in the high.
+  const __m256i words = _mm256_broadcastsi128_si256(load<__m128i>(codes + k / 4 * 16));
+  const __m256i bytes = _mm256_shuffle_epi8(words, both_halves(0x0d0c090805040100, 0x0f0e0b0a07060302));
+  const __m256i nibbles = _mm256_srlv_epi64(bytes, _mm256_setr_epi64x(0, 0, 4, 4)) & _mm256_set1_epi8(15);
+  const __m256i low = _mm256_shuffle_epi8(both_halves(0xc0804000c0800000, 0xc0804000c0800000), nibbles);
+  const __m256i high = _mm256_shuffle_epi8(both_halves(0x404040403f3f3f00, 0xc0c0c0c0bfbfbf80), nibbles);
+  const auto pairs = (FloatsBits)(k % 4 < 2 ? _mm256_unpacklo_epi8(low, high) : _mm256_unpackhi_epi8(low, high));
+  return bits_float(k % 2 == 0 ? pairs << 16 : pairs & 0xffff0000u);
 }
 
 // Takes entry `index & 3` of a table that stands in both halves of a vector.
@@ -132,6 +136,10 @@ DANCE_INLINE void read_tile(const Addend& addend, const Tile& tile, float weight
   for (uint32_t k = 0; k < kTileVectors; ++k) {
     if constexpr (!has_scales<Codec>) {
       take(k, weigh(load_unscaled<Codec>(codes + k * tile.stride * (Codec::bits / 8))));
+    } else if constexpr (Codec::id == MxFp4::id) {
+      const auto* exponents = static_cast<const uint8_t*>(addend.scales) + tile.block;
+      const auto repeated = (FloatsBits)_mm256_set1_epi8(static_cast<char>(exponents[k / 4]));  // NOLINT
+      take(k, weigh(load_nibbles(codes, k) * bits_float(repeated << 24 >> 1)));
     } else if constexpr (has_minifloats<Codec>) {
       constexpr float kMissingFactor = 1 << (Binary16::kBias - Codec::Minifloat::kBias);
       take(k, weigh(load_minifloats<Codec>(codes, k) * (scale_of(k & 4) * kMissingFactor)));

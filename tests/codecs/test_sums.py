@@ -85,6 +85,33 @@ def test_sparse_sums(values, others, into):
     assert_oracles_bits(["topk:ratio=0.01", others, "topk:ratio=0.01"], arrays, into)
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("threads", [1, 2])
+@pytest.mark.parametrize(
+    "into", ["topk:ratio=0.01", "randk:ratio=0.02", "threshold:value=9.0", "dgc:ratio=0.01"]
+)
+def test_a_sum_beyond_the_caches_is_selected_from_without_being_stored(into, threads):
+    """Over 8 MiB the sum is computed in pieces. The last case fools the sample, and so needs two passes."""
+    numel = 2**21 + 77
+    x, y = draw(0, numel), draw(1, numel)
+    x[-3] = y[-3] = LARGEST
+    strata = np.arange(8192, dtype=np.uint64)
+    sampled = strata * 256 + (strata * 0x9E3779B1 % 2**32 * 256 >> 32)  # as in csrc/cpu/select.cpp
+    fooling = y.copy()
+    fooling[sampled] = 1e6 + strata
+    sparse = [dance.encode(x, "topk:ratio=0.01"), dance.encode(x, "randk:ratio=0.02,values=int8")]
+    for own, place, has_residual in ((y, 0, True), (y, 2, False), (fooling, 1, False)):
+        packets = [*sparse[:place], dance.encode(own, "none"), *sparse[place:]]
+        total = dance.reduce(packets, mean=has_residual)
+        residual, expected_residual = (np.roll(x, 9) if has_residual else None for _ in range(2))
+        state = [expected_residual] if has_residual else []
+        expected = (dance.encode_feedback if has_residual else dance.encode)(total, *state, into, seed=2)
+        with _native.num_threads(threads):
+            packet = dance.reduce(packets, codec=into, mean=has_residual, seed=2, residual=residual)
+        assert packet.to_bytes() == expected.to_bytes()
+        np.testing.assert_array_equal(residual, expected_residual)
+
+
 @pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("codec", ["topk:ratio=0.02", "randk:ratio=0.02,values=int8"])
