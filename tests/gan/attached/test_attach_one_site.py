@@ -196,7 +196,7 @@ def test_it_needs_only_torch_and_nothing_of_the_runner():
     code = f"import sys; sys.modules.update(dict.fromkeys({others})); import dance; dance.gan.attach"
     code += "; print(*{name.split('.')[2] for name in sys.modules if name.startswith('dance.gan.')})"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd="/")
-    assert {*done.stdout.split()} == {"attached", "common", "noise"}
+    assert {*done.stdout.split()} == {"attached", "common", "noise", "scores"}
 
 
 def test_a_process_alone_needs_a_loader_and_says_whether_it_had_batches():
