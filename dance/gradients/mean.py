@@ -48,7 +48,7 @@ class MeanSnapshot(TypedDict, total=False):
 
 
 def make_residuals(*, undo: bool) -> ErrorFeedback:
-    """Returns a holder of residuals. Its own codec is never used, because every call passes one."""
+    """Returns a holder of residuals. Its codec is never used, but `reshard` compares it with stored ones."""
     residuals = ErrorFeedback("int8", undo=undo)
     residuals.begin_step()
     return residuals

@@ -5,7 +5,6 @@ Zeros alone are no sign, because a ReLU and an embedding leave them too.
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor
 
 from dance.step_hooks import WeakHook
@@ -40,7 +39,6 @@ def is_pruned(weights: Tensor, grad: Tensor | None = None) -> bool:
     return bool(~is_zero.all() & (is_still.sum() >= _MIN_PRUNED_SHARE * len(is_still)))
 
 
-@torch.no_grad()
 def take_sample(values: Tensor, numel: int = _SAMPLED_NUMEL) -> Tensor:
     """Returns about ``numel`` evenly spaced elements. The stride is odd, so it seldom stays in one column."""
-    return values.flatten()[:: (values.numel() // numel) | 1]
+    return values.detach().flatten()[:: (values.numel() // numel) | 1]

@@ -21,6 +21,7 @@ from dance.gradients.mean import GradientMean, make_residuals
 from dance.lowrank.budget import Budget
 from dance.lowrank.look_ahead import LookAhead
 from dance.lowrank.peers import Peers
+from dance.lowrank.planner import Gradients
 from dance.lowrank.precision import refine
 from dance.lowrank.rate import Rate
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
@@ -189,11 +190,18 @@ class RoundMean(GradientMean):
             _send_plain(grads, self._residual, share, plain_codec, round_)
             reducer.rate.add_call(round_.stats)
         else:
-            peers = make_peers(submit=message.submit)
-            for (name, shape), values in zip(self.shapes.items(), grads, strict=True):
-                self.start_tiles((name,), [shape], values, peers, weight=share)
+            self._start_each(grads, share, make_peers(submit=message.submit))
         reducer.finish_step()
         self._late = message.late
+
+    def _start_each(self, grads: Sequence[Tensor], share: float, peers: Peers) -> None:
+        """Does `start_tiles` for each tensor, without its checks: `select` has made the residuals."""
+        for (name, shape), values in zip(self.shapes.items(), grads, strict=True):
+            residuals = [self.residuals.residual(name)]
+            gradients = Gradients(
+                names=(name,), shapes=[shape], values=values, residuals=residuals, budget=self.budget
+            )
+            self.low_rank.start(gradients, peers, weight=share)
 
     def _fix_codec(self, round_: Round) -> LowRankCodec:
         """Returns the codec of a round. A lone node keeps the link's setting for the others' return."""
