@@ -15,11 +15,11 @@ import torch
 
 import dance
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig
+from dance.gan import AcganConfig, FlganConfig, RunConfig
 from dance.gan.builtin.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.algorithms.network import Network
-from dance.gan.builtin.algorithms.standalone import Standalone
+from dance.gan.builtin.algorithms.whole_gans import Standalone
 from dance.gan.builtin.config.image_blocks import image_block
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.build import build_discriminator_net
@@ -110,17 +110,9 @@ def rows() -> list[tuple[str, RunConfig, dict[str, tuple[str, int]]]]:
             },
         ),
         (
-            "gossip-gan A",
+            "gossip-gan",
             replace(BASE, algorithm="gossip-gan", codec="none"),
             {"model": ("R/T N P(w + theta)", sync * N * packet("none", w + theta))},
-        ),
-        (
-            "gossip-gan B",
-            replace(BASE, algorithm="gossip-gan", codec="none", gossipgan=GossipganConfig(variant="b")),
-            {
-                "generator": ("R/T N P(w)", sync * N * packet("none", w)),
-                "discriminator": ("R/T N P(theta)", sync * N * packet("none", theta)),
-            },
         ),
         (
             "experts",

@@ -22,7 +22,7 @@ _METAVARS |= dict.fromkeys(("sums", "pairs", "copies"), "CODEC")
 # A repetition of these flags adds to their values; that of others replaces them.
 _REPEATABLE = {
     *("codec", "codecs", "operation", "numel", "ac_gan", "data", "mbps", "deviation"),
-    *("lose", "classes", "withdraw", "ranks", "only", "add"),
+    *("classes", "withdraw", "ranks", "only", "add"),
 }
 
 

@@ -92,7 +92,7 @@ def find_imports(path):
 def test_the_declared_packages_are_those_that_are_imported():
     imported = {module.partition(".")[0] for path in SOURCES for module in find_imports(path)}
     imported -= {*sys.stdlib_module_names, "dance", "sitecustomize"}
-    on_request = {"ml_dtypes", "pillow_heif", "tensorboard"}  # for one dtype, format or flag
+    on_request = {"ml_dtypes", "pillow_heif"}  # for one dtype or format
     for_type_checkers = {"typing_extensions"}
     assert imported - on_request - for_type_checkers == set(errors.PACKAGES)
 

@@ -187,9 +187,9 @@ def site(**settings: Any) -> SiteJob:
 
 
 def test_every_setting_is_shared_or_known_to_stay_local() -> None:
-    local = {"data", "partition", "out", "resume", "table", "tensorboard", "public_test"}
+    local = {"data", "partition", "out", "resume", "table", "public_test"}
     local |= {"threads", "device", "timeout"}
-    simulated = {"simulate", "links", "compute", "stragglers", "lose", "stack"}
+    simulated = {"simulate", "links", "compute", "stragglers", "stack"}
     simulated |= {"virtual_seconds", "evaluate_megabytes"}
     assert {each.name for each in fields(RunConfig)} - {*SHARED} == local | simulated
 

@@ -30,8 +30,7 @@ RUNS = {
     "hub, auto": replace(_MODEL, codec="auto"),
     "hub, auto in a time": replace(_MODEL, codec="auto", round_ms=50.0),
     "hub, two generators": replace(_MODEL, g_nodes=2, acgan=AcganConfig(feedback_weights="f2u")),
-    "hub, in turn": replace(_MODEL, g_nodes=2, acgan=AcganConfig(attachment="partition", rotate_every=3)),
-    "ring, overlap": replace(_MODEL, topology="ring", acgan=AcganConfig(order="overlap")),
+    "ring": replace(_MODEL, topology="ring"),
     "gradient": replace(_MODEL, acgan=AcganConfig(aggregation="gradient")),
     "low-rank": replace(_MODEL, acgan=AcganConfig(aggregation="low-rank")),
     "models exchanged": replace(_DATA, acgan=AcganConfig(sync_period=3)),
@@ -49,7 +48,7 @@ RUNS = {
     "gossip-gan": replace(
         _BASE,
         algorithm="gossip-gan",
-        gossipgan=GossipganConfig(variant="b", period=3),
+        gossipgan=GossipganConfig(period=3),
         codecs={"model": "none"},
     ),
     "experts": replace(_BASE, algorithm="experts", experts=ExpertsConfig(plan="kinds", distil=2)),

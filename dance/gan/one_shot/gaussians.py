@@ -26,10 +26,11 @@ from dance.gan.builtin.models.gaussians import (
     MIN_CLUSTER_IMAGES,
     Layout,
     fit,
+    is_valid_fit,
 )
 from dance.gan.builtin.models.painter import Fit
 from dance.gan.builtin.models.state import FITS, State, flatten_fits, unflatten_fits
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.one_shot.messages import decode, encode_fit, fit_form
 from dance.gan.one_shot.method import Method
 
@@ -82,15 +83,14 @@ def fit_node(config: RunConfig, data: NodeData, node: int) -> dict[str, Tensor]:
 
 def merge(
     config: RunConfig, shape: Sequence[int], fits: Mapping[int, Fit], class_names: Sequence[str] = ()
-) -> Finished:
+) -> FinishedGenerator:
     """Returns the generator of the nodes' fits. Raises DanceError for an invalid one, or a missing class."""
     num_classes = len(config.drawn_shares)
-    valid_labels = {0, *range(num_classes)}  # without classes all labels are 0
     missing_labels = set(range(num_classes))
     for node, node_fit in fits.items():
-        counts, labels = node_fit["clusters"].T
-        if counts.min() < 0 or not counts.any() or not valid_labels.issuperset(labels.tolist()):
+        if not is_valid_fit(node_fit["clusters"], num_classes):
             raise DanceError(f"gaussians: node {node} sent clusters of no images or of unknown classes")
+        counts, labels = node_fit["clusters"].T
         missing_labels.difference_update(labels[counts > 0].tolist())
     if missing_labels:
         label = min(missing_labels)
@@ -99,7 +99,7 @@ def merge(
             f"gaussians: no node has sent class {name!r}, for which one needs {MIN_CLUSTER_IMAGES} "
             f"images; add images, drop --conditional, or use --algorithm ac-gan"
         )
-    return Finished(config, shape, flatten_fits(FITS, fits))
+    return FinishedGenerator(config, shape, flatten_fits(FITS, fits))
 
 
 class SentOnce(Method):
@@ -134,8 +134,8 @@ class SentOnce(Method):
         self._has_sent = False  # an interrupted delivery may have completed at some nodes only
 
     @property
-    def generator(self) -> Finished:
-        return Finished(self.config, self.shape, flatten_fits(FITS, self._fits))
+    def generator(self) -> FinishedGenerator:
+        return FinishedGenerator(self.config, self.shape, flatten_fits(FITS, self._fits))
 
     def state(self, node: int) -> State:
         tensors, meta = super().state(node)

@@ -12,7 +12,7 @@ from dance.distributed.exchange import Exchange
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.state import State
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.one_shot.post import Post
 
 
@@ -51,7 +51,7 @@ class Method(ABC):
 
     @property
     @abstractmethod
-    def generator(self) -> Finished:
+    def generator(self) -> FinishedGenerator:
         """The generator of the hub."""
 
     def state(self, node: int) -> State:

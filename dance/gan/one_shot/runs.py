@@ -17,9 +17,9 @@ from dance.errors import NonFiniteError
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.models.state import State
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.following import OnEvaluation
-from dance.gan.builtin.session.attendance import Attendance, Outages, train_without_recovery
+from dance.gan.builtin.session.attendance import Attendance, train_without_recovery
 from dance.gan.builtin.session.checkpoints import Checkpoints
 from dance.gan.builtin.session.ending import VOTE_EVERY, Budget, describe_nonfinite, make_divergence_error
 from dance.gan.builtin.session.reports import Reports, Result
@@ -50,7 +50,6 @@ class OneShotRun:
             self.attendance = Attendance(session, session.rendezvous)
         self._session = session
         self._checkpoints = Checkpoints(session)
-        self._outages = Outages(session)
         self._interrupted = False
         self._num_rollbacks = 0
         self._last_loss_s = 0.0  # when a node was last lost
@@ -111,9 +110,7 @@ class OneShotRun:
 
     def _advance(self) -> None:
         """Trains one round or a few, and sends the first messages before the first of them."""
-        returning_nodes = self._outages.advance(self.rounds_done)
-        if returning_nodes:
-            self._admit(returning_nodes)
+        self._session.begin_round(self.rounds_done)
         if self.attendance is not None:
             self.attendance.check_group()
         if self.rounds_done == 0:
@@ -133,13 +130,13 @@ class OneShotRun:
             return 1
         end = self.rounds_done + 1
         while end % VOTE_EVERY and end < config.rounds:
-            if self._checkpoints.is_due(end) or self._reports.is_due(end) or self._outages.change_at(end):
+            if self._checkpoints.is_due(end) or self._reports.is_due(end):
                 break
             end += 1
         return end - self.rounds_done
 
     def _vote_on_ending(self) -> bool:
-        losses = filter(None, map(self.method.losses, self._session.local_nodes))
+        losses = filter(None, map(self.method.losses, self._session.exchange.nodes))
         if not all(math.isfinite(d_loss) for d_loss, _ in losses):
             self._collect_states()  # which costs too much to do it each time
         ending = self._budget.vote()
@@ -192,7 +189,7 @@ class OneShotRun:
             self._checkpoints.save(self._collect_states(), self.rounds_done)
 
     @property
-    def _generator(self) -> Finished | None:
+    def _generator(self) -> FinishedGenerator | None:
         return self.method.generator if self.method.post.has_hub else None
 
     # ---- diverged, lost and returning nodes ----------------------------------------------------------------
@@ -200,7 +197,8 @@ class OneShotRun:
     def _collect_states(self) -> dict[int, State]:
         """Returns the states of this process's nodes. One that is not finite is trained again first."""
         states = {}
-        for node in self._session.local_nodes:
+        exchange = self._session.exchange
+        for node in sorted(set(exchange.nodes) - exchange.lost):
             states[node] = self.method.state(node)
             while subject := describe_nonfinite(states[node][0]):
                 self._roll_back(node, subject)

@@ -227,7 +227,7 @@ def rejoin_on(device, name):
 
 
 def check_rejoining(rank):
-    names = ["hub", "ring, overlap", "gradient", "low-rank", "models exchanged", "generators gossip"]
+    names = ["hub", "ring", "gradient", "low-rank", "models exchanged", "generators gossip"]
     for name in names[rank::WORLD_SIZE]:
         torch.testing.assert_close(rejoin_on(GPU, name), rejoin_on(CPU, name), rtol=0, atol=0)
 

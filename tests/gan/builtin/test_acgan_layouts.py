@@ -272,51 +272,6 @@ def test_a_run_that_ends_before_the_layout_decides_is_told_so(caplog: pytest.Log
 # ---- model parallel ----------------------------------------------------------------------------------------
 
 
-def test_by_partition_a_d_node_serves_one_g_node_and_then_the_next() -> None:
-    settings = AcganConfig(attachment="partition", rotate_every=3)
-    nodes = model_parallel(replace(TINY, g_nodes=2, acgan=settings), rounds=6)
-    assert [nodes.served(node, 0) for node in nodes.network.d_ids] == [[0], [1], [0]]
-    assert [nodes.served(node, 3) for node in nodes.network.d_ids] == [[1], [0], [1]]
-    counts, image = nodes.network.exchange.counts, dance.codec("int4").packet_nbytes(5 * 32)
-    assert counts.of(kind="image").sent_bytes == 6 * 3 * image  # not times two G-Nodes
-    assert counts.of(node=0, kind="image").sent_bytes == 3 * (2 + 1) * image
-
-
-def test_smaller_fake_batches_are_what_g_nodes_send_and_learn_from() -> None:
-    config = replace(TINY, codec="none", g_optimizer="sgd", beta1=0.0, acgan=AcganConfig(fake_batch_size=2))
-    nodes = model_parallel(config)
-    reference = build_generator(config, SHAPE, 0)
-    nodes.round(0)
-    counts = nodes.network.exchange.counts
-    assert counts.of(kind="image").sent_bytes == 3 * dance.codec("none").packet_nbytes(2 * 32)
-    made = {n: reference.net.module(reference._draw_noise(0, n, 2)) for n in nodes.network.d_ids}
-    losses = [softplus(-nodes.discriminators[n].net.module(images)).sum() for n, images in made.items()]
-    reference.net.backward(torch.stack(losses).sum() / 6)
-    torch.testing.assert_close(nodes.generators[0].net.gradient, reference.net.gradient, rtol=1e-5, atol=1e-8)
-
-
-@pytest.mark.parametrize("topology", ["hub", "ring"])
-def test_overlap_answers_before_discriminators_move_and_waits_less(topology: str) -> None:
-    """After one round: the D-Nodes of order fresh, and the generator of a run without gossip, bit for bit."""
-    config = replace(TINY, topology=topology, links="100mbit,1000ms")
-
-    def after_one(settings: AcganConfig) -> tuple[ModelParallel, float]:
-        exchange = SimulatedExchange(4, parse_links("100mbit,1000ms"))
-        nodes = ModelParallel(replace(config, acgan=settings), exchange, parts(config))
-        nodes.round(0)
-        return nodes, exchange.elapsed_s(0)
-
-    fresh, fresh_s = after_one(AcganConfig())
-    overlap, overlap_s = after_one(AcganConfig(order="overlap"))
-    apart, _ = after_one(AcganConfig(period=1000))
-    for node, d in overlap.discriminators.items():
-        assert torch.equal(d.net.theta, fresh.discriminators[node].net.theta)
-    assert torch.equal(overlap.generators[0].net.theta, apart.generators[0].net.theta)
-    assert not torch.equal(overlap.generators[0].net.theta, fresh.generators[0].net.theta)
-    assert overlap.network.exchange.counts.of().sent_bytes == fresh.network.exchange.counts.of().sent_bytes
-    assert overlap_s < fresh_s - 1.5  # a way of 2 s less
-
-
 @pytest.mark.parametrize("local_steps", [1, 2])
 def test_averaged_gradients_keep_discriminators_equal_to_the_bit(local_steps: int) -> None:
     config = replace(TINY, local_steps=local_steps, acgan=AcganConfig(aggregation="gradient"))

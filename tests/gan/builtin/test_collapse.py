@@ -17,7 +17,7 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
 from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.output import collapse
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.report import read_metrics
 from dance.gan.scores import evaluator
 from dance.gan.scores.classifier import FeatureNetwork
@@ -58,11 +58,11 @@ def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
     monkeypatch.setattr("dance.gan.builtin.launch.engine.export_run", lambda *_: None)  # which takes seconds
     real = load("digits").images
 
-    def sample(generator: Finished, num_images: int, *, raw: bool = False) -> torch.Tensor:
+    def sample(generator: FinishedGenerator, num_images: int, *, raw: bool = False) -> torch.Tensor:
         """Real digits, and from round 3 on only the first. When real training collapses is up to rounding."""
         return real[torch.arange(num_images) * (generator.tensors["ema.rounds"] < 3)]
 
-    monkeypatch.setattr(Finished, "sample", sample)
+    monkeypatch.setattr(FinishedGenerator, "sample", sample)
     config = RunConfig(algorithm="standalone", rounds=2, ema=0, evaluate_images=200, out=str(tmp_path))
     assert "collapsed" not in train(config).summary
     good = load_generator(tmp_path).sample(10)

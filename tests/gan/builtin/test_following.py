@@ -65,31 +65,6 @@ def test_an_error_in_the_function_ends_the_run(tmp_path: Path) -> None:
         run(replace(TINY, out=str(tmp_path)), on_evaluation=fail, progress=False)
 
 
-def test_tensorboard(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    pytest.importorskip("tensorboard")
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
-    run(replace(TINY, tensorboard=True, out=str(tmp_path)))
-    events = EventAccumulator(str(tmp_path / "tensorboard"))
-    events.Reload()
-    lines = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
-    assert [(each.step, each.value) for each in events.Scalars("fid")] == [
-        (line["round"], pytest.approx(line["fid"])) for line in lines
-    ]
-    assert [each.step for each in events.Images("images")] == [2, 4]
-
-
-def test_tensorboard_has_no_picture_of_what_was_not_sent(tmp_path: Path) -> None:
-    pytest.importorskip("tensorboard")
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
-    run(replace(TINY, algorithm="experts", simulate=False, tensorboard=True, out=str(tmp_path)))
-    events = EventAccumulator(str(tmp_path / "tensorboard"))
-    events.Reload()
-    assert [each.step for each in events.Scalars("d_loss")] == [2, 4]
-    assert [each.step for each in events.Images("images")] == [4]
-
-
 def test_half_of_the_real_images_against_the_other_half() -> None:
     data = load("gaussians")
     evaluator = Evaluator(data, num_images=50)

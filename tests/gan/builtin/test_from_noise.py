@@ -14,7 +14,7 @@ from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.config import ALGORITHMS
 from dance.gan.builtin.models.from_noise import Choice
 from dance.gan.builtin.models.mixture import Mixture
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.steps.node import build_generator
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
@@ -42,7 +42,7 @@ def test_a_module_keeps_the_averaged_or_the_raw_generator(algorithm: str) -> Non
 
 def test_a_column_of_noise_chooses_the_class() -> None:
     config = replace(BASE, conditional=True, num_classes=3, label_shares=(1.0, 0.0, 3.0))
-    module = Finished(config, SHAPE, build_generator(config, SHAPE, 0).state_dict()).module()
+    module = FinishedGenerator(config, SHAPE, build_generator(config, SHAPE, 0).state_dict()).module()
     assert module.noise_size == config.latent + 1
     noise = torch.randn(50, module.noise_size, generator=torch.Generator().manual_seed(0))
     labels = torch.where(noise[:, -1] < torch.special.ndtri(torch.tensor(0.25)), 0, 2)

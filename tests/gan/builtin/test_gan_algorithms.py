@@ -19,7 +19,7 @@ from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.algorithms.flgan import Flgan
 from dance.gan.builtin.algorithms.mdgan import Mdgan, swap_pairs
 from dance.gan.builtin.algorithms.network import Network
-from dance.gan.builtin.algorithms.standalone import Standalone
+from dance.gan.builtin.algorithms.whole_gans import Standalone
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
 from dance.gan.builtin.steps.node import build_generator

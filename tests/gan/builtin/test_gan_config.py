@@ -11,11 +11,13 @@ from typing import Any
 import numpy as np
 import pytest
 
+import dance
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig, run
 from dance.gan.builtin.config.image_blocks import codec_text, image_block
 from dance.gan.builtin.config.named_settings import parse_setting, read_config_file
 from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.launch.engine import train
 
 
 @pytest.mark.parametrize(
@@ -45,7 +47,6 @@ from dance.gan.builtin.config.validation import validate
         ({"layout": "data-parallel", "acgan": AcganConfig(aggregation="gradient")}, ["delta", "gradient"]),
         # What nobody would read is refused, by default too, where D-Nodes average low-rank gradients.
         ({"acgan": AcganConfig(period=5)}, ["acgan.period: 5", "low-rank", "--acgan.aggregation parameters"]),
-        ({"acgan": AcganConfig(order="overlap")}, ["acgan.order: overlap", "low-rank"]),
         ({"acgan": AcganConfig(step_size=0.3)}, ["--acgan.step-size: 0.3", "low-rank"]),
         (
             {"codecs": {"gossip": "sign"}, "acgan": AcganConfig(aggregation="gradient")},
@@ -56,9 +57,6 @@ from dance.gan.builtin.config.validation import validate
             {"layout": "data-parallel", "acgan": AcganConfig(feedback_weights="f2a")},
             ["--acgan.feedback-weights: f2a", "--layout model-parallel"],
         ),
-        ({"layout": "data-parallel", "acgan": AcganConfig(fake_batch_size=8)}, ["fake-batch-size: 8"]),
-        ({"layout": "data-parallel", "acgan": AcganConfig(order="overlap")}, ["acgan.order: overlap"]),
-        ({"g_nodes": 5, "acgan": AcganConfig(attachment="partition")}, ["partition", "5", "--d-nodes"]),
         ({"d_optimizer": "lion"}, ["--d-optimizer", "lion", "block-adam"]),
         ({"rounds": 0}, ["rounds", "0"]),
         ({"batch_size": 0}, ["--batch-size", "0"]),
@@ -75,8 +73,6 @@ from dance.gan.builtin.config.validation import validate
         ({"d_decay_rounds": -1}, ["--d-decay-rounds", "-1"]),
         ({"device": "cuda"}, ["device", "cuda", "cpu"]),
         ({"algorithm": "gossip-gan", "g_nodes": 2}, ["--g-nodes", "2", "--g-nodes 1"]),
-        ({"flgan": FlganConfig(participation=0.0)}, ["flgan.participation", "> 0.0, got 0.0"]),
-        ({"flgan": FlganConfig(participation=0.5, deltas=True)}, ["0.5", "deltas"]),
         ({"flgan": FlganConfig(weights="votes")}, ["flgan.weights", "votes", "fegan"]),  # type: ignore[arg-type]
         ({"gossipgan": GossipganConfig(period=0)}, ["gossipgan.period", "0"]),
     ],
@@ -122,9 +118,9 @@ def test_a_world_of_another_size_is_refused(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_settings_of_a_gossip_go_with_one() -> None:
     for config in (
-        RunConfig(codecs={"gossip": "sign"}, acgan=AcganConfig(period=5, order="overlap", step_size=0.3)),
+        RunConfig(codecs={"gossip": "sign"}, acgan=AcganConfig(period=5, step_size=0.3)),
         RunConfig(topology="ring", acgan=AcganConfig(period=5)),
-        RunConfig(layout="model-parallel", acgan=AcganConfig(feedback_weights="f2a", fake_batch_size=8)),
+        RunConfig(layout="model-parallel", acgan=AcganConfig(feedback_weights="f2a")),
     ):
         assert config.aggregation == "parameters"
         validate(config)
@@ -154,7 +150,7 @@ KINDS = {
     ],
     "md-gan": ["image", "feedback", "model"],
     "fl-gan": ["model", "average", "delta", "step"],
-    "gossip-gan": ["model", "generator", "discriminator"],
+    "gossip-gan": ["model"],
 }
 
 
@@ -302,3 +298,49 @@ def test_a_rate_from_a_sweep_of_numpy_is_valid():
     validate(RunConfig(d_learning_rate=np.logspace(-4, -3, 2)[0]))
     with pytest.raises(ValueError, match="--rounds: expected a whole number, got '20'"):
         validate(RunConfig(rounds="20"))
+
+
+@pytest.mark.medium
+def test_a_run_takes_codecs_topologies_and_traces_and_resumes_with_them(tmp_path: Path) -> None:
+    path = dance.topology.from_matrix([[0.5, 0.5, 0], [0.5, 0, 0.5], [0, 0.5, 0.5]])
+    trace = dance.bandwidth.Trace(times_s=[0, 1000, 1001], mbps=[0.1, 5, 7])
+    small = {"d_nodes": 3, "rounds": 2, "g_widths": (4,), "d_widths": (4,), "evaluate_images": 50}
+    objects = {"codecs": {"image": dance.codec("int8:block=32")}, "topology": path, "links": trace}
+    train(
+        RunConfig(
+            layout="model-parallel", simulate=True, compute="0ms", out=str(tmp_path), **small, **objects
+        )
+    )
+    summary = train(RunConfig(resume=str(tmp_path), rounds=3, **objects)).summary
+    assert summary["codecs"]["image"] == "int8:block=32"
+    sent = json.loads((tmp_path / "sent.json").read_text())
+    assert [sent[node]["gossip"]["messages"] for node in "123"] == [3, 6, 3]  # once per round and neighbour
+    assert summary["virtual_s"] >= 8 * sent["0"]["image"]["bytes"] / 0.1e6
+
+
+def test_objects_become_the_text_that_names_them() -> None:
+    config = RunConfig(d_nodes=3, codec=dance.codec("fp16"), topology=dance.topology.ring(3))
+    assert config == RunConfig(d_nodes=3, codec="fp16", topology="ring")
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"topology": dance.topology.ring(3)}, "topology: the graph has 3 nodes, and the run 4"),
+        ({"codec": dance.policy.Auto()}, "codec: expected text or a Codec, got a Auto"),
+        ({"codecs": {"image": 8}}, "codecs: expected text or a Codec"),
+        ({"links": dance.bandwidth.Link()}, "links: expected text or a Trace"),
+    ],
+)
+def test_other_objects_are_refused_by_the_name_of_their_setting(
+    settings: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(ValueError, match=message):
+        train(RunConfig(simulate=True, **settings))
+
+
+def test_saved_settings_that_are_gone_are_ignored_with_a_warning() -> None:
+    saved = {"lose": [], "acgan": {"order": "overlap", "attachment": "all", "period": 2}}
+    with pytest.warns(UserWarning, match="acgan.order = overlap no longer exists") as warnings:
+        assert RunConfig.from_json(saved) == RunConfig(acgan=AcganConfig(period=2))
+    assert len(warnings) == 1

@@ -53,10 +53,10 @@ LAYOUTS = {
     "low-rank": replace(TINY, acgan=AcganConfig(aggregation="low-rank")),
     "adaptive": SWITCHING,
     "adaptive, gossip": replace(SWITCHING, acgan=replace(SWITCHING.acgan, aggregation="parameters")),
-    "overlap": replace(TINY, topology="ring", acgan=AcganConfig(order="overlap", fake_batch_size=30)),
+    "ring": replace(TINY, topology="ring"),
 }
 DELTAS = FlganConfig(deltas=True)
-VARIANT_B = GossipganConfig(variant="b", period=3)
+OFTEN = GossipganConfig(period=3)
 
 
 @pytest.fixture(autouse=True)
@@ -140,8 +140,8 @@ def test_20_rounds_are_8_and_12_resumed_in_every_layout(layout: str, tmp_path: P
     "changes",
     [
         {"algorithm": "fl-gan", "flgan": DELTAS, "codec": "int4"},
-        {"algorithm": "fl-gan", "flgan": FlganConfig(participation=0.5, weights="fegan")},
-        {"algorithm": "gossip-gan", "gossipgan": VARIANT_B, "codecs": {"model": "int8"}},
+        {"algorithm": "fl-gan", "flgan": FlganConfig(weights="fegan")},
+        {"algorithm": "gossip-gan", "gossipgan": OFTEN, "codecs": {"model": "int8"}},
     ],
 )
 def test_settings_of_rivals_resume_with_equal_bits(changes: dict[str, Any], tmp_path: Path) -> None:
@@ -262,7 +262,7 @@ def _real_and_simulated(folder: Path | str) -> list[tuple[str, RunConfig]]:
         ("table", replace(three, codecs={"gossip": "auto"}, table=str(file), rounds=24)),
         *(
             (name, replace(LAYOUTS[name], d_nodes=3, rounds=12))
-            for name in ("adaptive", "gradients", "low-rank", "overlap")
+            for name in ("adaptive", "gradients", "low-rank", "ring")
         ),
         ("md-gan", replace(three, algorithm="md-gan", rounds=9)),
         ("fl-gan", replace(three, algorithm="fl-gan", rounds=9)),
@@ -276,7 +276,7 @@ def _real_and_simulated(folder: Path | str) -> list[tuple[str, RunConfig]]:
                 algorithm="gossip-gan",
                 d_nodes=4,
                 rounds=9,
-                gossipgan=VARIANT_B,
+                gossipgan=OFTEN,
                 codecs={"model": "int8"},
             ),
         ),

@@ -127,9 +127,8 @@ SWITCHING = AcganConfig(sync_period=1, switch_above=-1e9, switch_after=0)
         {"algorithm": "fl-gan"},
         {"algorithm": "md-gan"},
         {"layout": "model-parallel", "g_nodes": 2},
-        {"layout": "model-parallel", "g_nodes": 2, "acgan": AcganConfig(fake_batch_size=4)},
         {"layout": "data-parallel"},
-        {"layout": "adaptive", "g_nodes": 2, "acgan": replace(SWITCHING, fake_batch_size=3)},
+        {"layout": "adaptive", "g_nodes": 2, "acgan": SWITCHING},
     ],
 )
 def test_every_algorithm_gives_the_same_labels_to_both_sides(

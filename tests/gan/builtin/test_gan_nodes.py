@@ -12,7 +12,7 @@ from torch.nn.functional import softplus
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.models.losses import r1_penalty
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.steps.node import build_discriminator, build_generator
 
 CONFIG = RunConfig(batch_size=4, latent=5, g_widths=(7,), d_widths=(6, 5), r1=0.5)
@@ -109,7 +109,7 @@ def test_sampling_changes_nothing_and_repeats() -> None:
     g.generate(0, [1])
     g.step_from_feedback({1: torch.ones(4, 1, 3, 5)}, 4)
     theta = g.net.theta.clone()
-    finished = Finished(CONFIG, (1, 3, 5), g.state_dict())
+    finished = FinishedGenerator(CONFIG, (1, 3, 5), g.state_dict())
     assert torch.equal(finished.sample(6), finished.sample(6))
     assert not torch.equal(finished.sample(6), finished.sample(6, raw=True))
     assert torch.equal(g.net.theta, theta)

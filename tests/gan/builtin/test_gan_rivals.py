@@ -17,11 +17,11 @@ from dance.bandwidth import parse_links
 from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.base import Algorithm, build
-from dance.gan.builtin.algorithms.flgan import Flgan, fegan_weights, participants
+from dance.gan.builtin.algorithms.flgan import Flgan, fegan_weights
 from dance.gan.builtin.algorithms.gossipgan import Gossipgan, peer_of
 from dance.gan.builtin.algorithms.mdgan import Mdgan
 from dance.gan.builtin.algorithms.network import LINK, Network
-from dance.gan.builtin.algorithms.standalone import Standalone
+from dance.gan.builtin.algorithms.whole_gans import Standalone
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import FlganConfig, GossipganConfig, MdganConfig
 from dance.gan.builtin.data.node_data import NodeData, run_data
@@ -68,39 +68,6 @@ def test_a_worker_alone_is_standalone_bit_for_bit(algorithm: str) -> None:
 
 
 # ---- FL-GAN ------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("share", "count"), [(1.0, 8), (0.5, 4), (0.01, 1)])
-def test_participants_are_a_share_of_the_workers_and_change(share: float, count: int) -> None:
-    drawn = [participants(0, turn, range(1, 9), share) for turn in range(12)]
-    assert all(len(set(each)) == count and set(each) <= set(range(1, 9)) for each in drawn)
-    assert drawn == [participants(0, turn, range(1, 9), share) for turn in range(12)]
-    assert (len({str(each) for each in drawn}) > 1) == (share < 1)
-
-
-def test_only_participants_train_and_their_mean_alone_goes_to_those_who_are_next() -> None:
-    config = replace(TINY, algorithm="fl-gan", d_nodes=4, flgan=FlganConfig(participation=0.5))
-    nodes = built(config)
-    assert isinstance(nodes, Flgan)
-    start = {node: model_of(nodes, node) for node in nodes.discriminators}
-    now, after = (participants(config.seed, turn, nodes.network.d_ids, 0.5) for turn in (0, 1))
-    for r in range(EPOCH - 1):
-        nodes.round(r)
-    for node in nodes.discriminators:
-        assert torch.equal(model_of(nodes, node), start[node]) == (node not in now)
-    trained_alone = built(replace(config, flgan=FlganConfig(epochs=100)))
-    assert isinstance(trained_alone, Flgan)
-    for r in range(EPOCH):
-        trained_alone.round(r)
-    nodes.round(EPOCH - 1)
-    mean = torch.stack([model_of(trained_alone, node) for node in now]).mean(0)
-    for node in after:
-        torch.testing.assert_close(model_of(nodes, node), mean, rtol=1e-6, atol=1e-7)
-    torch.testing.assert_close(
-        nodes.generators[0].net.theta, mean[: len(nodes.average.w)], rtol=1e-6, atol=1e-7
-    )
-    counts = nodes.network.exchange.counts
-    assert counts.of(kind="model").sent_messages == counts.of(kind="average").sent_messages == 2
 
 
 def test_up_and_down_have_codecs_of_their_own() -> None:
@@ -217,17 +184,16 @@ def test_what_coarse_deltas_lose_is_sent_later(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_peers_are_others_evenly_drawn_and_known_to_all() -> None:
-    drawn = [peer_of(0, r, 2, "model", 5) for r in range(2000)]
+    drawn = [peer_of(0, r, 2, 5) for r in range(2000)]
     assert set(drawn) == {0, 1, 3, 4}
     # Four peers, 2,000 draws: 500 each, deviation 19.4; five of them.
     assert all(abs(drawn.count(peer) - 500) < 97 for peer in set(drawn))
-    assert drawn == [peer_of(0, r, 2, "model", 5) for r in range(2000)]
+    assert drawn == [peer_of(0, r, 2, 5) for r in range(2000)]
 
 
-@pytest.mark.parametrize("variant", ["a", "b"])
-def test_who_is_sent_a_model_averages_it_and_nobody_else_changes(variant: str) -> None:
+def test_who_is_sent_a_model_averages_it_and_nobody_else_changes() -> None:
     config = replace(TINY, algorithm="gossip-gan", d_nodes=4)
-    settings = GossipganConfig(variant=variant, period=3)  # type: ignore[arg-type]
+    settings = GossipganConfig(period=3)
     nodes = built(replace(config, gossipgan=settings))
     apart = built(replace(config, gossipgan=replace(settings, period=1000)))
     assert isinstance(nodes, Gossipgan)
@@ -235,11 +201,10 @@ def test_who_is_sent_a_model_averages_it_and_nobody_else_changes(variant: str) -
     for r in range(3):
         nodes.round(r)
         apart.round(r)
-    wholes = {0: "generator", 1: "discriminator"} if variant == "b" else {0: "model", 1: "model"}
-    for part, kind in wholes.items():
+    for part in (0, 1):
         expected = {node: nets(apart, node)[part].theta.double() for node in apart.discriminators}
         before = dict(expected)
-        targets = [peer_of(config.seed, 2, source, kind, 4) for source in range(4)]
+        targets = [peer_of(config.seed, 2, source, 4) for source in range(4)]
         for source, target in enumerate(targets):
             expected[target] = (expected[target] + before[source]) / 2
         for node in nodes.discriminators:
@@ -248,24 +213,13 @@ def test_who_is_sent_a_model_averages_it_and_nobody_else_changes(variant: str) -
             assert torch.equal(theta, nets(apart, node)[part].theta) == (node not in targets)
 
 
-def test_in_variant_b_generators_and_discriminators_go_different_ways() -> None:
-    ways = [
-        [peer_of(0, r, node, kind, 6) for r in range(30) for node in range(6)]
-        for kind in ("generator", "discriminator")
-    ]
-    assert ways[0] != ways[1]
-
-
-@pytest.mark.parametrize("variant", ["a", "b"])
-def test_bytes_of_gossip_gan_are_those_of_its_messages(variant: str) -> None:
-    settings = GossipganConfig(variant=variant)  # type: ignore[arg-type]
-    config = replace(TINY, algorithm="gossip-gan", gossipgan=settings, codecs={"model": "int8"})
+def test_bytes_of_gossip_gan_are_those_of_its_messages() -> None:
+    config = replace(TINY, algorithm="gossip-gan", codecs={"model": "int8"})
     nodes = trained(config, 2 * EPOCH)
     assert isinstance(nodes, Gossipgan)
     assert nodes.period == EPOCH
     sizes = [len(net.theta) for net in nets(nodes, 0)]
-    packets = [sum(sizes)] if variant == "a" else sizes
-    each = sum(dance.codec("int8").packet_nbytes(numel) for numel in packets)
+    each = dance.codec("int8").packet_nbytes(sum(sizes))
     assert nodes.network.exchange.counts.of().sent_bytes == 2 * 3 * each
 
 

@@ -27,12 +27,9 @@ def non_saturating(logits: Tensor) -> Tensor:
     return softplus(-logits).sum()
 
 
-@pytest.mark.parametrize("order", ["fresh", "overlap"])
 @pytest.mark.parametrize("scheme", ["f2u", "f2a", "gman", "ua"])
-def test_every_generator_follows_the_joined_objective_of_all_its_discriminators(
-    scheme: str, order: str
-) -> None:
-    settings = AcganConfig(feedback_weights=scheme, weight_sharpness=3.0, order=order, period=1000)  # type: ignore[arg-type]
+def test_every_generator_follows_the_joined_objective_of_all_its_discriminators(scheme: str) -> None:
+    settings = AcganConfig(feedback_weights=scheme, weight_sharpness=3.0, period=1000)  # type: ignore[arg-type]
     config = replace(TINY, g_nodes=2, acgan=settings)
     nodes = ModelParallel(config, SimulatedExchange(5), noise_images(COUNTS))
     for d in nodes.discriminators.values():

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,8 +15,6 @@ from dance.distributed.exchange import Expected, Message, SimulatedExchange
 from dance.errors import PeerError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig
 from dance.gan.builtin.algorithms.base import Algorithm, build
-from dance.gan.builtin.config.simulation import parse_lost_nodes
-from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.runner.regrouping import copy_state, rebuild_algorithm
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -26,7 +22,7 @@ pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 DATA = replace(BASE, layout="data-parallel")
 RUNS = {
     "hub": BASE,
-    "ring, overlap": replace(BASE, topology="ring", acgan=AcganConfig(order="overlap")),
+    "ring": replace(BASE, topology="ring"),
     "pairs": replace(BASE, topology="random_matching"),
     "two generators": replace(BASE, g_nodes=2, acgan=AcganConfig(feedback_weights="f2u")),
     "sectors": replace(BASE, acgan=AcganConfig(sectors=True)),
@@ -138,50 +134,3 @@ def test_who_comes_back_holds_the_average_and_owes_nothing() -> None:
     nodes.round(5)
     expected = torch.stack([*own.values()]).double().mean(0)
     torch.testing.assert_close(nodes.generators[0].net.theta.double(), expected, rtol=0, atol=1e-6)
-
-
-def test_a_run_loses_nodes_and_gets_them_back(tmp_path: Path) -> None:
-    config = replace(BASE, d_nodes=4, rounds=8, simulate=True, lose=("2-3@3-6", "4@5"), out=str(tmp_path))
-    config = replace(config, batch_size=16, evaluate_every=2, evaluate_images=16, checkpoint_every=5)
-    train(config)
-    rows = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
-    early, late = (
-        {node: rows[k]["bytes_sent_by_node"][node]["feedback"] for node in "1234"} for k in (0, -1)
-    )
-    each = early["1"] // 2  # of the first two rounds
-    assert {node: total // each for node, total in late.items()} == {"1": 8, "2": 5, "3": 5, "4": 5}
-    saved = tmp_path / "checkpoints" / "round-00000005"
-    assert sorted(file.stem for file in saved.glob("*.json")) == ["node-000", "node-001", "node-004"]
-    train(RunConfig(resume=str(saved), out=str(tmp_path / "again")))
-    for file in (tmp_path / "checkpoints" / "round-00000008").glob("*.safetensors"):
-        again = tmp_path / "again" / "checkpoints" / "round-00000008" / file.name
-        assert file.read_bytes() == again.read_bytes()
-
-
-@pytest.mark.parametrize(
-    ("lose", "changes", "message"),
-    [
-        ("3", {}, "cannot read '3'"),
-        ("3@0", {}, "a first round of at least 1"),
-        ("3@9-9", {}, "a later last one"),
-        ("0@5", {}, "node 0 is a G-Node; D-Nodes are 1 to 3"),
-        ("4@5", {}, "node 4 does not exist"),
-        ("1-3@5", {}, "no D-Node is left after round 5"),
-        ("0@5", {"algorithm": "gossip-gan"}, "the generator of node 0"),
-        ("1@5", {"algorithm": "standalone"}, "standalone has one node"),
-    ],
-)
-def test_losses_that_cannot_be_are_refused(lose: str, changes: dict[str, Any], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        parse_lost_nodes(replace(BASE, lose=(lose,), **changes))
-
-
-def test_lost_nodes_follow_from_the_round() -> None:
-    lost = parse_lost_nodes(replace(BASE, d_nodes=9, lose=("3@200", "1,5-6@300-400")))
-    assert [sorted(lost(done)) for done in (199, 200, 300, 399, 400)] == [
-        [],
-        [3],
-        [1, 3, 5, 6],
-        [1, 3, 5, 6],
-        [3],
-    ]

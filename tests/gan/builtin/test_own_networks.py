@@ -76,7 +76,7 @@ class Applied(nn.Module):
     "config",
     [
         *(RUNS[name] for name in ("adaptive, switches", "hub", "hub, two generators", "generators gossip")),
-        replace(RUNS["md-gan"], loss="wgan-gp", lose=("2@1-4",)),
+        replace(RUNS["md-gan"], loss="wgan-gp"),
         replace(RUNS["fl-gan"], d_nodes=2, partition="iid", batch_size=200, loss="d2gan"),
         RUNS["gossip-gan"],
         RUNS["experts"],

@@ -30,7 +30,7 @@ from dance.gan.builtin.launch.resolving import Images, resolve
 from dance.gan.builtin.models import FlatModule, NetShape, gaussians, painter
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.checks import check_models
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.session.stopping import Stop
 from dance.gan.builtin.steps.node import build_discriminator
 from dance.gan.one_shot.experts.rounding import quantize_delta
@@ -86,7 +86,7 @@ def has_both_nodes(folder: Path) -> bool:
 @pytest.fixture
 def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
     """They take ten times as long as the rounds."""
-    monkeypatch.setattr(Finished, "sample", lambda _, count, **__: torch.zeros(count, 3, 28, 30))
+    monkeypatch.setattr(FinishedGenerator, "sample", lambda _, count, **__: torch.zeros(count, 3, 28, 30))
 
 
 SWITCHES = AcganConfig(sync_period=1, switch_after=0, switch_above=-1e9)
@@ -98,7 +98,6 @@ RUNS: dict[str, dict[str, Any]] = {
     "md-gan": {"algorithm": "md-gan", "conditional": True},
     "fl-gan": {"algorithm": "fl-gan"},
     "gossip-gan": {"algorithm": "gossip-gan"},
-    "a node returns": {"algorithm": "ac-gan", "lose": ("1@1-2",), "rounds": 3},
     "auto": {"algorithm": "ac-gan", "codec": "auto", "links": "10mbit,5ms", "compute": "50ms"},
 }
 

@@ -51,7 +51,7 @@ def test_a_run_of_an_earlier_version_keeps_its_rates(tmp_path: Path) -> None:
         ({}, "experts", "the default"),
         ({"codecs": {"model": "int2"}}, "experts", "the default"),
         ({"codec": "auto", "round_ms": 50.0}, "experts", "the default"),
-        ({"lose": ("2@1",), "conditional": False, "delta": 1e-6}, "experts", "the default"),
+        ({"conditional": False, "delta": 1e-6}, "experts", "the default"),
         ({"d_nodes": 1, "experts": ExpertsConfig(distil=2)}, "experts", "the default"),
         ({"layout": "adaptive"}, "ac-gan", "--layout"),
         ({"conditional": True}, "ac-gan", "--conditional"),

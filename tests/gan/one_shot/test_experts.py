@@ -20,7 +20,7 @@ from dance import cli
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError, PeerError
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.builtin.algorithms.standalone import Standalone
+from dance.gan.builtin.algorithms.whole_gans import Standalone
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.data.node_data import NodeData

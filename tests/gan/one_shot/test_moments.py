@@ -113,6 +113,15 @@ def test_further_steps_send_nothing() -> None:
     assert nodes.post.exchange.counts.state_dict() == sent
 
 
+def test_a_run_that_lacks_a_node_sends_nothing() -> None:
+    """Each node adds only its part of the noise that the total needs."""
+    nodes = moments_of(4, 300, 10.0, secure_sums=True)
+    nodes.post.exchange.lost = frozenset({2})
+    with pytest.raises(DanceError, match="needs every node, and lacks node 2"):
+        nodes.begin()
+    assert nodes.post.exchange.counts.bytes_sent == 0
+
+
 def test_too_few_images_are_an_error() -> None:
     nodes = moments_of(2, 20, 1.0)
     with pytest.raises(DanceError, match=r"too few images of class (0|1|0, 1) for epsilon 1"):

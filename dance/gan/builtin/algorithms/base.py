@@ -27,7 +27,7 @@ from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.gaussians import CODECS
 from dance.gan.builtin.models.painter import Fit, layout
 from dance.gan.builtin.models.state import add_prefix, strip_prefix
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.steps.node import DNode, GNode, build_discriminator
 from dance.gan.builtin.steps.painting import CriticNode
 
@@ -78,13 +78,8 @@ class Algorithm(ABC):
         for source in self.network.d_ids:
             if source in nodes:
                 edges += [(source, target) for target in targets if target != source]
-        for (source, target), fit in self._send_sketches(edges).items():
-            self.generators[target].fits[source] = fit
-
-    def _send_sketches(self, edges: Sequence[Edge]) -> dict[Edge, Fit]:
-        """Sends each source's Gaussians along the edges, and returns those that arrived here."""
         if not edges:
-            return {}
+            return
         local_fits: dict[Edge, Fit] = {}
         for source, target in edges:
             discriminator = self.discriminators.get(source)
@@ -99,7 +94,8 @@ class Algorithm(ABC):
             inbox = self.network.transfer(name, outbox, edges, shape, 0, codec=CODECS[name])
             for edge, tensor in inbox.items():
                 received_fits[edge][name] = tensor
-        return dict(received_fits)
+        for (source, target), fit in received_fits.items():
+            self.generators[target].fits[source] = fit
 
     @property
     def waits_first(self) -> bool:
@@ -111,9 +107,9 @@ class Algorithm(ABC):
         return True
 
     @property
-    def generator(self) -> Finished:
+    def generator(self) -> FinishedGenerator:
         """The generator of node 0, until its next step."""
-        return Finished(self.config, self.shape, self.generators[HUB].state_dict())
+        return FinishedGenerator(self.config, self.shape, self.generators[HUB].state_dict())
 
     def losses(self, node: int) -> tuple[float, float] | None:
         """Returns the last losses of D and G at a D-Node."""

@@ -2,7 +2,6 @@
 
 MD-GAN's baseline in Hardy et al. 2019. The average is weighted by the workers' numbers of images and goes
 back to all; the states of the optimizers stay at the workers. The server's generator is evaluated. Settings:
-    participation   the share of workers that trains, resampled every E epochs (McMahan et al. 2017)
     weights         "images", or "fegan": exp(share of the images * KL(own labels || all labels)), as in the
                     authors' code of FeGAN (Guerraoui et al. 2020). Only then do workers send the server their
                     numbers of images per class, once, before the first round
@@ -14,47 +13,30 @@ back to all; the states of the optimizers stay at the workers. The server's gene
 
 from __future__ import annotations
 
-import random
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.gan.builtin.algorithms.acgan.average import ModelAverage
-from dance.gan.builtin.algorithms.base import Algorithm, epoch_rounds
+from dance.gan.builtin.algorithms.base import epoch_rounds
+from dance.gan.builtin.algorithms.whole_gans import WholeGans
 from dance.gan.builtin.config import HUB, RunConfig
-from dance.gan.builtin.config.simulation import WHOLE
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.build import build_discriminator_net
-from dance.gan.builtin.steps.node import build_generator, local_round
 
 
-def participants(seed: int, period: int, workers: Sequence[int], share: float) -> list[int]:
-    """Returns the workers that train in a period, in order: a share of them, at least one."""
-    count = max(1, round(share * len(workers)))
-    rng = random.Random(derive_seed(seed, period, HUB, "participants", "model"))
-    return sorted(rng.sample(list(workers), count))
+class Flgan(WholeGans):
+    """The server is node 0, worker n is node 1 + n."""
 
-
-class Flgan(Algorithm):
-    """The server is node 0, worker n is node 1 + n.
-
-    Worker n uses the noise of G-Node n, so a single worker equals a standalone GAN, bit for bit.
-    """
+    period: int
 
     def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
-        super().__init__(config, exchange, parts)
         settings = config.flgan
+        super().__init__(config, exchange, parts, settings.epochs * epoch_rounds(config, parts))
         workers = self.network.all_d_ids
-        self.period = settings.epochs * epoch_rounds(config, parts)
-        self.discriminators = self._build_discriminators(parts)
-        self.generators = {
-            node: build_generator(config, self.shape, max(0, node - 1))
-            for node in sorted(self.network.local_nodes)
-        }
         num_images = sum(map(len, parts))
         # The weight of each worker in the average.
         self.shares = {node: len(part) / num_images for node, part in zip(workers, parts, strict=True)}
@@ -88,34 +70,17 @@ class Flgan(Algorithm):
     def round(self, round_index: int) -> None:
         if round_index == 0 and self.num_classes:
             self._send_histograms()
-        period_index = round_index // self.period
-        workers = self._participants(period_index)
-        for node, discriminator in self.discriminators.items():
-            if node in workers:
-                with self.network.charge_time(node, share=WHOLE):
-                    local_round(self.generators[node], discriminator, round_index)
-        if (round_index + 1) % self.period == 0:
-            total_share = sum(self.shares[node] for node in workers)
-            weights = {node: self.shares[node] / total_share for node in workers}
-            next_workers = self._participants(period_index + 1)
-            self.average.exchange(
-                self.generators, self.discriminators, round_index, weights=weights, receivers=next_workers
-            )
-            self._set_server_generators(self.average.w, self.period)
+        super().round(round_index)
+
+    def exchange(self, round_index: int) -> None:
+        total_share = sum(self.shares[node] for node in self.network.d_ids)
+        weights = {node: self.shares[node] / total_share for node in self.network.d_ids}
+        self.average.exchange(self.generators, self.discriminators, round_index, weights=weights)
+        self._set_server_generators(self.average.w, self.period)
 
     def communicates(self, round_index: int) -> bool:
         sends_histograms = round_index == 0 and self.num_classes > 0
-        ends_period = (round_index + 1) % self.period == 0
-        return self.needs_sketches(round_index) or sends_histograms or ends_period
-
-    def _participants(self, period: int) -> list[int]:
-        """Returns the workers that train in a period, without those that are lost."""
-        network = self.network
-        workers = participants(self.config.seed, period, network.all_d_ids, self.config.flgan.participation)
-        live_workers = [node for node in workers if node in network.d_ids]
-        if not live_workers:  # at least one worker must train
-            return network.d_ids[:1]
-        return live_workers
+        return sends_histograms or super().communicates(round_index)
 
     def admit(self, nodes: Collection[int]) -> None:
         super().admit(nodes)

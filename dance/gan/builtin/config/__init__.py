@@ -7,6 +7,7 @@ The docstring of each field is the help text of its flag. Nested configs such as
     defaults, image_blocks             values that depend on the algorithm, the model or the images
     validation, acgan_validation       the checks before a run starts
     flag_groups, simulation, process   the order of the help, simulated nodes, and device and terminal
+    objects                            codecs, topologies and traces as text
     data_paths, migration              how a run stores the path of its data; the migration of saved settings
 """
 
@@ -16,6 +17,7 @@ import dataclasses
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
@@ -25,6 +27,7 @@ from dance.base.moved import allow_former_names
 from dance.base.records import Count, Finite, NonNegative, Positive, PositiveInt
 from dance.gan.builtin.config.migration import migrate_attributes, migrate_settings
 from dance.gan.builtin.config.model_specs import MODEL_SPECS
+from dance.gan.builtin.config.objects import to_text
 from dance.gan.builtin.config.settings import (
     MESSAGE_NAMES,
     AcganConfig,
@@ -60,7 +63,8 @@ POINT_NUMEL = 2
 class RunConfig:
     """Settings of one training run. In a round every node makes `local_steps` D steps and one G step.
 
-    Each field is also a flag of `dance train`. Values are checked by `run`.
+    Each field is also a flag of `dance train`. Values are checked by `run`. In place of text, `codec` and
+    `codecs` also take a `Codec`, `topology` a `Topology` of the D-Nodes, and `links` a `Trace` for all nodes.
 
     Example::
 
@@ -228,9 +232,6 @@ class RunConfig:
     stragglers: str | None = None
     """Probability of a slow round and its factor on --compute, such as 0.1x5. Groups of nodes may differ, as
     in --links."""
-    lose: tuple[str, ...] = ()
-    """D-Nodes that a simulated run loses, and after how many rounds: 3@200 (node 3, for good), 5@300-400
-    (node 5 is back after 100 rounds), 2,6-9@50 (several)."""
     virtual_seconds: Positive | None = None
     """Stop early, after this many seconds of the virtual clock (needs --simulate)."""
     stack: Stack = "off"
@@ -254,8 +255,6 @@ class RunConfig:
     1,000 rounds). It takes some seconds, and needs labels."""
     checkpoint_every: Count = 500
     """Rounds between two checkpoints; 0 saves only at the end."""
-    tensorboard: bool = False
-    """Also write metrics and pictures for TensorBoard, into the subfolder tensorboard of the run."""
 
     layout: Layout = "adaptive"
     """Where G and D train: model-parallel (on different nodes), data-parallel (both at every worker) or
@@ -284,6 +283,11 @@ class RunConfig:
             path = getattr(self, name)
             if isinstance(path, (str, Path)):
                 object.__setattr__(self, name, os.path.expanduser(path))
+        as_text = partial(to_text, num_nodes=self.d_nodes, seed=self.seed)
+        for name in ("codec", "topology", "links"):
+            object.__setattr__(self, name, as_text(getattr(self, name)))
+        if isinstance(self.codecs, Mapping):
+            object.__setattr__(self, "codecs", {kind: as_text(codec) for kind, codec in self.codecs.items()})
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(migrate_attributes(state, self.from_json))

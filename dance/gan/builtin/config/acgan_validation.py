@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dance import topology
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.objects import parse_topology
 from dance.gan.builtin.config.settings import NEED_ODDS, AcganConfig, refusal
 
 
@@ -15,8 +15,6 @@ def check_acgan(config: RunConfig) -> None:
     _check_feedback_weights(config)
     if config.aggregation != "parameters":
         _refuse_gossip_settings(config)
-    if config.layout == "data-parallel":
-        _refuse_image_settings(config)
 
 
 def _check_topology(config: RunConfig) -> None:
@@ -24,7 +22,7 @@ def _check_topology(config: RunConfig) -> None:
     if config.topology == "hub":
         return
     try:
-        graph = topology.named(config.topology, config.d_nodes, seed=config.seed)
+        graph = parse_topology(config.topology, config.d_nodes, config.seed)
     except ValueError as error:
         raise refusal("topology", f"{error}; or hub") from None
     if not graph.symmetric or (config.d_nodes > 1 and graph.spectral_gap() == 0):
@@ -43,14 +41,12 @@ def _check_sectors(config: RunConfig) -> None:
             "--acgan.aggregation": settings.aggregation is not None,
             "--acgan.period": settings.period != AcganConfig.period,
             "--acgan.step-size": settings.step_size is not None,
-            "--acgan.order": settings.order != AcganConfig.order,
             "--topology": config.topology != "hub",
             "--codecs gossip": "gossip" in config.codecs,
             "--table": config.table is not None,
         },
-        "each D-Node alone trains its sector, with all labels and in all generators": {
+        "each D-Node alone trains its sector, with all labels": {
             "--acgan.feedback-weights": settings.feedback_weights != "mean",
-            "--acgan.attachment": settings.attachment != "all",
             "--conditional": config.conditional,
         },
     }
@@ -67,9 +63,6 @@ def _check_layout(config: RunConfig) -> None:
     if is_data_parallel and config.g_nodes > 1:
         problem = f"data parallel workers have their own generators, got {config.g_nodes}"
         raise refusal("g_nodes", f"{problem}; use --g-nodes 1 or --layout model-parallel")
-    if settings.attachment == "partition" and config.d_nodes < config.g_nodes:
-        problem = f"partition needs a D-Node for each of {config.g_nodes} G-Nodes, got {config.d_nodes}"
-        raise refusal("acgan.attachment", f"{problem}; use --acgan.attachment all, or more --d-nodes")
     if config.layout == "adaptive" and settings.g_sync != "delta":
         problem = f"the adaptive layout exchanges delta, got {settings.g_sync}; use --layout data-parallel"
         raise refusal("acgan.g_sync", problem)
@@ -79,8 +72,11 @@ def _check_layout(config: RunConfig) -> None:
 
 
 def _check_feedback_weights(config: RunConfig) -> None:
-    """Refuses a scheme for weighting the D-Nodes' feedback that does not work with the run's loss."""
+    """Refuses a scheme for weighting the D-Nodes' feedback that does not suit the run's layout or loss."""
     weights = config.acgan.feedback_weights
+    if weights != "mean" and config.layout == "data-parallel":
+        problem = f"{weights} is for images that travel, and data parallel workers send none"
+        raise refusal("acgan.feedback_weights", f"{problem}; use --layout model-parallel, or drop it")
     if weights != "mean" and config.loss == "d2gan":
         problem = f"{weights} weighs one logit per D-Node, and d2gan has two"
         raise refusal("acgan.feedback_weights", f"{problem}; use another --loss or weights mean")
@@ -107,18 +103,8 @@ def _refuse_gossip_settings(config: RunConfig) -> None:
     require_default("topology", config.topology, "hub")
     require_default("codecs gossip", config.codecs.get("gossip"), None)
     require_default("acgan.period", config.acgan.period, AcganConfig.period)
-    require_default("acgan.order", config.acgan.order, AcganConfig.order)
     if config.acgan.g_sync != "choco":  # with choco the generators gossip, and use the step size
         require_default("acgan.step_size", config.acgan.step_size, None)
-
-
-def _refuse_image_settings(config: RunConfig) -> None:
-    """Refuses any setting of images and feedback that is not at its default, in a run that sends none."""
-    for name in ("order", "fake_batch_size", "feedback_weights"):
-        value = getattr(config.acgan, name)
-        if value != getattr(AcganConfig, name):
-            problem = f"{value} is for images that travel, and data parallel workers send none"
-            raise refusal(f"acgan.{name}", f"{problem}; use --layout model-parallel, or drop it")
 
 
 def check_recipes(config: RunConfig) -> None:

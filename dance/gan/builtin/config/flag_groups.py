@@ -30,10 +30,6 @@ MOST_USED = (
 )
 EXPERIMENTAL = (
     "g_nodes",
-    "acgan.attachment",
-    "acgan.rotate_every",
-    "acgan.order",
-    "acgan.fake_batch_size",
     "acgan.feedback_weights",
     "acgan.weight_sharpness",
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -30,6 +31,17 @@ _OPTIMIZER_SETTINGS = {
     "flgan.d_optimizer": "fl-gan",
     "gossipgan.d_optimizer": "gossip-gan",
 }
+# Settings until version 0.13, with their defaults. No saved state depends on them.
+_RETIRED_SETTINGS: Mapping[str, object] = {
+    "lose": [],
+    "tensorboard": False,
+    "acgan.order": "fresh",
+    "acgan.attachment": "all",
+    "acgan.rotate_every": 100,
+    "acgan.fake_batch_size": None,
+    "flgan.participation": 1.0,
+    "gossipgan.variant": "a",
+}
 # The fields that ExpertsConfig had before `spread`. Runs that saved just these resume with unscaled noise.
 _EXPERTS_FIELDS_BEFORE_SPREAD = {"plan", "least_images", "batches", "distil", "previews"}
 
@@ -52,6 +64,13 @@ def migrate_settings(saved: Mapping[str, Any]) -> dict[str, Any]:
             continue
         if name in _OPTIONAL_CODEC_SETTINGS or codec != SPECS[algorithm].codecs[kind]:
             codecs.setdefault(kind, codec)
+
+    for name, default in _RETIRED_SETTINGS.items():
+        value = _pop_setting(settings, name)
+        if value not in (None, (), default):
+            warnings.warn(
+                f"the saved setting {name} = {value} no longer exists, and is ignored", stacklevel=1
+            )
 
     experts = settings.get("experts")
     if isinstance(experts, dict) and experts.keys() == _EXPERTS_FIELDS_BEFORE_SPREAD:

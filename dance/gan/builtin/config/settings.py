@@ -10,7 +10,6 @@ from msgspec import Meta
 from dance.base.records import Count, NonNegative, PositiveInt
 from dance.gan.builtin.config.specs import ALIASES, NETWORK_FIELDS
 
-Order = Literal["fresh", "overlap"]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
 Share = Annotated[float, Meta(gt=0, le=1)]
 Decay = Annotated[float, Meta(ge=0, lt=1)]
@@ -33,7 +32,6 @@ OUTPUT_AND_BUDGET_FIELDS = (
     "evaluate_megabytes",
     "evaluate_images",
     "evaluate_accuracy",
-    "tensorboard",
 )
 # Fields of RunConfig that an offline plan sends to all nodes. None of them names a path, or a function of a
 # module, which would be imported.
@@ -52,8 +50,6 @@ OFFLINE_PLAN_FIELDS = (
 MESSAGE_NAMES = {
     "delta": "model",
     "g-gossip": "model",
-    "generator": "model",
-    "discriminator": "model",
     "expert": "model",
     "d-gradient": "gradient",
     "g-gradient": "gradient",
@@ -85,14 +81,6 @@ class AcganConfig(AlgorithmSettings):
     step_size: Share | None = None
     """Step size of the gossip, which is not a learning rate. The default depends on the codec: 0.5 for sign
     (0.95 through a hub), 0.9 for int8 and 1.0 for none."""
-    order: Order = "fresh"
-    """When D-Nodes gossip: fresh (before they send feedback) or overlap (together with the feedback)."""
-    attachment: Literal["all", "partition"] = "all"
-    """G-Nodes that a D-Node serves: all, or partition (one of them, in turn)."""
-    rotate_every: Count = 100
-    """With --acgan.attachment partition, rounds until D-Nodes serve the next G-Node (R); 0 means never."""
-    fake_batch_size: PositiveInt | None = None
-    """Images that a G-Node sends to a D-Node per round. The default is the D-Node's batch size."""
     feedback_weights: Weights = "mean"
     """How a G-Node weights the feedback of the D-Nodes (docs/train/algorithms.md). All schemes but mean
     send every D-Node the same images."""
@@ -130,8 +118,6 @@ class FlganConfig(AlgorithmSettings):
     """Local epochs between two averages (E). The last average is evaluated."""
     deltas: bool = False
     """Send differences from the last average, with error feedback both ways, as codecs like int4 need."""
-    participation: Share = 1.0
-    """Share of the workers that trains and sends, resampled after each average (FedAvg)."""
     weights: Literal["images", "fegan"] = "images"
     """Weight of a worker in the average: images (how many it has) or fegan (exp of its label skew, for which
     every worker tells the server how many images of each class it has)."""
@@ -141,8 +127,6 @@ class FlganConfig(AlgorithmSettings):
 class GossipganConfig(AlgorithmSettings):
     """Settings of gossip-gan (Hardy et al. 2018), as in ``RunConfig(gossipgan=GossipganConfig())``."""
 
-    variant: Literal["a", "b"] = "a"
-    """Variant a sends G and D to the same random peer, and b sends them to independently sampled peers."""
     period: PositiveInt | None = None
     """Rounds between two exchanges (T). The default is one epoch of the average worker."""
 

@@ -1,4 +1,4 @@
-"""Parses --compute, --stragglers and --lose, which say how fast simulated nodes are and when they fail.
+"""Parses --compute and --stragglers, which say how fast simulated nodes are.
 
 Nodes are numbered from 0: first the G-Nodes, and then the D-Nodes.
 """
@@ -6,8 +6,7 @@ Nodes are numbered from 0: first the G-Nodes, and then the D-Nodes.
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from statistics import NormalDist
@@ -16,7 +15,6 @@ from dance.bandwidth.link import parse_node_values
 from dance.bandwidth.units import parse_seconds
 from dance.base.records import NonNegative, convert
 from dance.codecs.packet import derive_seed
-from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.settings import refusal
 
 # The shares of a node's training time per round. A forward pass costs one unit per image, and a backward pass
@@ -27,8 +25,6 @@ UPDATE = 3 / 4  # D: 2b images forward and backward
 FEEDBACK = 1 / 4  # D: b images forward, and backward without the weights
 WHOLE = 1.0  # a G and a D at one node
 
-_NODE_RANGE = r"\d+(?:-\d+)?"
-_LOSE_PATTERN = re.compile(rf"(?P<nodes>{_NODE_RANGE}(?:,{_NODE_RANGE})*)@(?P<start>\d+)(?:-(?P<end>\d+))?")
 _SEED_BITS = 64
 _MANTISSA_BITS = 53
 
@@ -119,62 +115,3 @@ def _parse_straggler(text: str) -> Straggler:
         if 0 <= probability <= 1 and 1 <= factor < math.inf:
             return Straggler(probability, factor)
     raise refusal("stragglers", f"{text!r}: expected a probability and a factor of at least 1, such as 0.1x5")
-
-
-@dataclass(frozen=True)
-class _Outage:
-    """A node is lost once `start` rounds are done, and is back once `end` are; `end` may be infinite."""
-
-    node: int
-    start: int
-    end: float
-
-
-def parse_lost_nodes(config: RunConfig) -> Callable[[int], frozenset[int]]:
-    """Returns a function from a number of rounds done to the nodes that are lost in the next one.
-
-    Raises ValueError for a text that cannot be read, and for a node that must not be lost.
-    """
-    outages = []
-    for text in config.lose:
-        for outage in _parse_outages(text):
-            _check_can_lose(config, text, outage.node)
-            outages.append(outage)
-
-    def find_lost_nodes(rounds_done: int) -> frozenset[int]:
-        return frozenset(outage.node for outage in outages if outage.start <= rounds_done < outage.end)
-
-    for outage in outages:
-        if len(find_lost_nodes(outage.start)) == config.d_nodes:
-            raise refusal("lose", f"no D-Node is left after round {outage.start}; keep one")
-    return find_lost_nodes
-
-
-def _parse_outages(text: str) -> Iterator[_Outage]:
-    """Yields an outage for each node in a text such as "2,6-9@300-400"."""
-    match = _LOSE_PATTERN.fullmatch(text)
-    if match is None:
-        raise refusal("lose", f"cannot read {text!r}; expected NODES@ROUNDS: 3@200, 5@300-400 or 2,6-9@50")
-    start = int(match["start"])
-    end = float(match["end"]) if match["end"] else math.inf
-    if not 1 <= start < end:
-        raise refusal("lose", f"{text}: expected a first round of at least 1 and a later last one")
-    for node_range in match["nodes"].split(","):
-        bounds = [int(bound) for bound in node_range.split("-")]  # a single node is both bounds
-        for node in range(bounds[0], bounds[-1] + 1):
-            yield _Outage(node, start, end)
-
-
-def _check_can_lose(config: RunConfig, text: str, node: int) -> None:
-    """Raises ValueError for a node that cannot be lost. `text` is the value of --lose that names it."""
-    first_d_node = config.num_nodes - config.d_nodes
-    if config.spec.pooled:
-        raise refusal("lose", f"{text}: {config.algorithm} has one node; use another --algorithm")
-    if config.spec.private:
-        raise refusal("lose", f"{text}: the sums of {config.algorithm} need every node; drop it")
-    if node == 0 and first_d_node == 0:
-        raise refusal("lose", f"{text}: the generator of node 0 is the one that is evaluated; lose another")
-    if not first_d_node <= node < config.num_nodes:
-        hint = f"D-Nodes are {max(1, first_d_node)} to {config.num_nodes - 1}"
-        problem = "is a G-Node" if node < first_d_node else "does not exist"
-        raise refusal("lose", f"{text}: node {node} {problem}; {hint}")

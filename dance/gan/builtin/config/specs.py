@@ -214,9 +214,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         builder="builtin.algorithms.gossipgan:Gossipgan",
         settings=("gossipgan",),
         codecs={"model": "lossless"},
-        kinds=lambda config: (
-            ("model",) if config.gossipgan.variant == "a" else ("generator", "discriminator")
-        ),
+        kinds=lambda _: ("model",),
         has_hub=lambda _: False,
         d_optimizer="adam",
         resizable=lambda _: True,
@@ -230,7 +228,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         private=True,
     ),
     "standalone": AlgorithmSpec(
-        builder="builtin.algorithms.standalone:Standalone",
+        builder="builtin.algorithms.whole_gans:Standalone",
         ignores=("codec", "round_ms", "outlier"),
         refuses={"megabytes": "standalone sends nothing; drop it, and limit the run by --rounds"},
         sends_while_training=False,
@@ -238,7 +236,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     ),
     "gaussians": AlgorithmSpec(
         builder="one_shot.gaussians:SentOnce",
-        ignores=(*NETWORK_FIELDS, "batch_size", "label_shares", "codec", "round_ms", "outlier", "lose"),
+        ignores=(*NETWORK_FIELDS, "batch_size", "label_shares", "codec", "round_ms", "outlier"),
         refuses=dict.fromkeys(
             ("attention", "grow_rounds", "mixture"), "gaussians trains no networks; drop it"
         ),

@@ -6,18 +6,19 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 
 import dance
-from dance.bandwidth import parse_links
 from dance.base import slurm
 from dance.gan.builtin.config import MODELS, RunConfig, under_torchrun
 from dance.gan.builtin.config.acgan_validation import check_acgan, check_recipes
 from dance.gan.builtin.config.image_blocks import codec_text
 from dance.gan.builtin.config.model_specs import MODEL_SPECS, model_of, network_argument_settings
 from dance.gan.builtin.config.named_settings import check_types
+from dance.gan.builtin.config.objects import parse_run_links
 from dance.gan.builtin.config.settings import USE_ATTACH, check_choice, refusal
-from dance.gan.builtin.config.simulation import parse_computing, parse_lost_nodes
+from dance.gan.builtin.config.simulation import parse_computing
 from dance.gan.common.devices import check_device
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
@@ -37,6 +38,16 @@ def check_names(config: RunConfig) -> None:
             else:
                 remedy = f"for your own losses, optimizers, schedulers and augmentation {USE_ATTACH}"
             raise ValueError(f"{name}: expected a name, got a {type(element).__name__}; {remedy}")
+    codecs = config.codecs.values() if isinstance(config.codecs, Mapping) else [config.codecs]
+    for name, values, noun in (
+        ("codec", [config.codec], "Codec"),
+        ("codecs", codecs, "Codec"),
+        ("topology", [config.topology], "Topology"),
+        ("links", [config.links], "Trace"),
+    ):
+        for value in values:
+            if not isinstance(value, str | None):
+                raise ValueError(f"{name}: expected text or a {noun}, got a {type(value).__name__}")
     if not isinstance(config.data, str):
         raise ValueError(
             f"data: expected a name or a path, got a {type(config.data).__name__}; "
@@ -87,12 +98,6 @@ def check_partition(text: str) -> None:
 def _check_numbers(config: RunConfig) -> None:
     if config.label_shares and not any(config.label_shares):
         raise refusal("label_shares", f"{config.label_shares} must not all be 0")
-    if config.flgan.deltas and config.flgan.participation < 1:
-        raise refusal(
-            "flgan.participation",
-            f"{config.flgan.participation} with deltas, but a worker that skips an average lacks their "
-            "reference; drop --flgan.deltas or use --flgan.participation 1",
-        )
 
 
 def _check_image_settings(config: RunConfig) -> None:
@@ -186,14 +191,13 @@ def _check_codec(setting: str, text: str | None) -> None:
 def _check_simulation(config: RunConfig) -> None:
     """Refuses invalid settings of a simulation, and valid ones in a run that is not simulated."""
     try:
-        parse_links(config.links, config.num_nodes)
+        parse_run_links(config.links, config.num_nodes)
     except ValueError as error:
         raise refusal("links", str(error)) from None
     parse_computing(config.compute, config.stragglers, config.num_nodes, config.seed)
-    parse_lost_nodes(config)
     if config.outlier is not None and config.simulate:
         raise refusal("outlier", f"{config.outlier:g} is for runs without --simulate; drop one")
-    simulation_settings = ["virtual_seconds", "evaluate_megabytes", "lose"]
+    simulation_settings = ["virtual_seconds", "evaluate_megabytes"]
     if not config.spec.pooled:  # a run of a single node is in one process anyway
         simulation_settings += ["links", "compute"]
     for name in simulation_settings:

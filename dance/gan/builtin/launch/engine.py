@@ -15,7 +15,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from dance.bandwidth import parse_links
 from dance.bandwidth.link import describe_traces
 from dance.base import slurm
 from dance.base.files import lock_folder
@@ -23,6 +22,7 @@ from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import needed_by
 from dance.gan.builtin.config import RunConfig, under_torchrun
+from dance.gan.builtin.config.objects import parse_run_links
 from dance.gan.builtin.config.process import say, silent
 from dance.gan.builtin.config.simulation import parse_computing
 from dance.gan.builtin.config.validation import check_names, is_custom_network, validate
@@ -39,7 +39,7 @@ from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.custom import registered
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.following import OnEvaluation, check_tensorboard
+from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.output.trained import export_run
 from dance.gan.builtin.session.agreement import make_session_id
 from dance.gan.builtin.session.reports import Result
@@ -143,8 +143,6 @@ def _train(
     with _register_models(config, models) as config:
         is_rank = under_torchrun() and not config.simulate
         validate(config, world_size=not is_rank)  # Ranks check the world size together, later.
-        if config.tensorboard and os.environ.get("RANK", "0") == "0":
-            check_tensorboard()
 
         images = None
         if choose and config.resume is None:
@@ -233,7 +231,7 @@ def _train_in_this_process(
     """Trains all nodes here, over simulated links."""
     compute_model = parse_computing(config.compute, config.stragglers, config.num_nodes, config.seed)
     compute_seconds = None if compute_model is None else compute_model.seconds
-    links = parse_links(config.links, config.num_nodes)
+    links = parse_run_links(config.links, config.num_nodes)
     for line in describe_traces(links):
         say(line)
     exchange = SimulatedExchange(config.num_nodes, links, compute_seconds)

@@ -79,6 +79,12 @@ class Layout:
         return sum(packet.nbytes for packet in packets)
 
 
+def is_valid_fit(clusters: Tensor, num_classes: int) -> bool:
+    """Returns whether the "clusters" of a peer count some images, all of known classes; without any, of 0."""
+    counts, labels = clusters.T
+    return bool(counts.min() >= 0 and counts.any()) and {0, *range(num_classes)}.issuperset(labels.tolist())
+
+
 def k_means(
     rows: Tensor,
     k: int,

@@ -42,7 +42,7 @@ _SMALL_BATCH_SIZE = 100  # likewise for painters and Gaussians, whose batches sh
 
 
 @dataclass(frozen=True)
-class Finished:
+class FinishedGenerator:
     """A generator as data. Its *raw* version has no moving average, and is not distilled."""
 
     config: RunConfig
@@ -80,7 +80,7 @@ class Finished:
             return torch.cat([module(*batch) for batch in zip(*splits, strict=True)]).cpu()
 
 
-def _load_network(generator: Finished, weights: Tensor) -> nn.Module:
+def _load_network(generator: FinishedGenerator, weights: Tensor) -> nn.Module:
     net = build_generator_net(generator.config, generator.shape)
     net.load(weights, strip_prefix(G_STATE, generator.tensors))
     return net.module
@@ -91,7 +91,7 @@ def _for_inference(module: nn.Module, config: RunConfig, shares: Sequence[float]
     return for_inference(module, config.latent, shares) if generator_of(config) is CUSTOM else module
 
 
-def _build_network(generator: Finished, raw: bool) -> nn.Module:
+def _build_network(generator: FinishedGenerator, raw: bool) -> nn.Module:
     config = generator.config
     tensors = generator.tensors
     module = _load_network(generator, tensors["w" if raw or not config.ema else "ema.average"])
@@ -111,7 +111,7 @@ def read_experts(tensors: Mapping[str, Tensor]) -> dict[int, Tensor]:
     return dict(zip(nodes.tolist(), weights, strict=True))
 
 
-def _build_experts(generator: Finished, raw: bool) -> nn.Module:
+def _build_experts(generator: FinishedGenerator, raw: bool) -> nn.Module:
     config = generator.config
     tensors = generator.tensors
     weights = read_experts(tensors)
@@ -134,7 +134,7 @@ def _build_experts(generator: Finished, raw: bool) -> nn.Module:
     return FromNoise(painters, config.latent, config.drawn_shares)
 
 
-def _build_gaussians(generator: Finished, raw: bool) -> nn.Module:
+def _build_gaussians(generator: FinishedGenerator, raw: bool) -> nn.Module:
     fits = list(unflatten_fits(FITS, generator.tensors).values())
     if not fits:
         raise DanceError("gaussians: no node has sent its clusters; resume the run when one is back")
@@ -143,14 +143,14 @@ def _build_gaussians(generator: Finished, raw: bool) -> nn.Module:
     return Smoothed(layout, fits, len(generator.config.drawn_shares))
 
 
-def _build_normals(generator: Finished, raw: bool) -> nn.Module:
+def _build_normals(generator: FinishedGenerator, raw: bool) -> nn.Module:
     fitted = Fitted(*(generator.tensors[name] for name in Fitted._fields))
     net = MixtureOfNormals(fitted, generator.shape)
     return FromNoise(net, net.latent, generator.config.drawn_shares)
 
 
 # By algorithm; all others train one network.
-_BUILDERS: Mapping[str, Callable[[Finished, bool], nn.Module]] = {
+_BUILDERS: Mapping[str, Callable[[FinishedGenerator, bool], nn.Module]] = {
     "experts": _build_experts,
     "gaussians": _build_gaussians,
     "moments": _build_normals,

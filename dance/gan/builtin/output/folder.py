@@ -23,8 +23,8 @@ from dance.gan.builtin.config.process import say
 from dance.gan.builtin.data.labels import cycle_labels
 from dance.gan.builtin.data.node_data import FOLDERS
 from dance.gan.builtin.output import collapse
-from dance.gan.builtin.output.finished import Finished
-from dance.gan.builtin.output.following import Board, OnEvaluation
+from dance.gan.builtin.output.finished import FinishedGenerator
+from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.output.report import RunWriter
 from dance.gan.builtin.output.rows import scores
 from dance.gan.builtin.output.trained import describe_error
@@ -83,11 +83,12 @@ class RunFolder(RunWriter):
         self.on_evaluation: OnEvaluation | None = None
         with guard.saving():
             super().__init__(config.folder, config.to_json(), resume_round)
-        self.board = Board(self.out / "tensorboard", resume_round or 0) if config.tensorboard else None
         if self.set_aside is not None:
             say(f"the earlier run in {self.out} is now in {self.set_aside}")
 
-    def evaluate(self, generator: Finished | None, line: Mapping[str, Any], *, final: bool = False) -> None:
+    def evaluate(
+        self, generator: FinishedGenerator | None, line: Mapping[str, Any], *, final: bool = False
+    ) -> None:
         """Samples and scores the generator, if there is one, and appends `line` with the scores.
 
         A failure is reported, and a stop drops the evaluation; only NonFiniteError is raised.
@@ -120,14 +121,12 @@ class RunFolder(RunWriter):
                 self._check_collapse(generator, final=final)
         self.metrics(self.last_line)
         self.evaluated_round = rounds_done
-        if self.board is not None:
-            self.board.add(to_json_value(self.last_line), self._picture_path(rounds_done))
         if self.on_evaluation is not None:
             self.on_evaluation(to_json_value(self.last_line))
 
     def end(
         self,
-        generator: Finished,
+        generator: FinishedGenerator,
         line: Mapping[str, Any],
         about: Mapping[str, Any],
         *,
@@ -177,7 +176,7 @@ class RunFolder(RunWriter):
                 self.curves()
         return summary
 
-    def _check_collapse(self, generator: Finished, *, final: bool) -> None:
+    def _check_collapse(self, generator: FinishedGenerator, *, final: bool) -> None:
         """Notes in `last_line` if the generator has collapsed, and keeps it if it is the best so far."""
         rounds_done = self.last_line["round"]
         real_batch = self._pick_real_images(_IMAGES)
@@ -197,7 +196,7 @@ class RunFolder(RunWriter):
             except DanceError as error:  # a full disk
                 say(f"the best generator so far is not kept: {error}")
 
-    def _add_scores(self, evaluator: Evaluator, generator: Finished) -> None:
+    def _add_scores(self, evaluator: Evaluator, generator: FinishedGenerator) -> None:
         """Adds the scores of the generator and of its raw version to `last_line`, with any caveat."""
         with self.guard.allow_interruption():
             evaluation = self._score(evaluator, generator, raw=False)
@@ -208,13 +207,13 @@ class RunFolder(RunWriter):
         if doubt:
             self.last_line["fid_doubt"] = doubt
 
-    def _score(self, evaluator: Evaluator, generator: Finished, *, raw: bool) -> Evaluation:
+    def _score(self, evaluator: Evaluator, generator: FinishedGenerator, *, raw: bool) -> Evaluation:
         """Samples all images at once, and hands them to the evaluator batch by batch."""
         batches = iter(torch.split(generator.sample(evaluator.num_images, raw=raw), BATCH))
         return evaluator.evaluate(lambda _: next(batches))
 
     def _measure_accuracy(
-        self, evaluator: Evaluator, generator: Finished, rounds_done: int
+        self, evaluator: Evaluator, generator: FinishedGenerator, rounds_done: int
     ) -> dict[str, float]:
         """Returns the test accuracy of a classifier trained on samples, and the membership test."""
         config = self.config
@@ -253,7 +252,7 @@ class RunFolder(RunWriter):
             return None
         return real_images(self.picture_data, count, by_class=bool(self.image_meta["class_names"]))
 
-    def _draw_latest(self, generator: Finished, rounds_done: int) -> Tensor:
+    def _draw_latest(self, generator: FinishedGenerator, rounds_done: int) -> Tensor:
         """Writes latest.png, a copy in pictures/, and one beside real images. Returns the generated ones."""
         names = self.image_meta["class_names"]
         title = f"generated, after round {rounds_done}"
@@ -275,7 +274,7 @@ class RunFolder(RunWriter):
             write_private_file(self.out / PRIVATE / "latest.png", draw(self._pick_real_images(len(images))))
         return images
 
-    def _draw_samples(self, generator: Finished) -> None:
+    def _draw_samples(self, generator: FinishedGenerator) -> None:
         """Writes samples.png, private/real.png and interpolation.png."""
         names = self.image_meta["class_names"]
         is_scatter_plot = are_points(self.image_meta["shape"])

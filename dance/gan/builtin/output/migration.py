@@ -24,6 +24,8 @@ def migrate_meta(saved: dict[str, Any], round_folder: Path) -> dict[str, Any]:
         with suppress(OSError, ValueError):
             meta["config"] = json.loads((round_folder.parent.parent / "config.json").read_bytes())
     settings = meta["config"] or {}
+    if settings.get("algorithm") == "experts" and "algorithm" in meta:  # the hub of version 0.2 has neither
+        meta["algorithm"] = {"plans": [], "rounds": [], **meta["algorithm"]}
     image_range = settings.get("image_range")
     is_deep = image_range is not None and image_range[1] > 255
     images: dict[str, Any] = {

@@ -33,7 +33,7 @@ _FILES = (
     "latest.png",
     "interpolation.png",
     "pictures",
-    "tensorboard",
+    "tensorboard",  # until version 0.13
     "exports",
     EVALUATION,
 )

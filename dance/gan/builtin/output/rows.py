@@ -40,8 +40,6 @@ _CONTENTS = {
     "average": "the average of all nodes",
     "sketch": "sums of those changes",
     "model": "parameters of its networks",
-    "generator": "parameters of its generator",
-    "discriminator": "parameters of its discriminator",
     "copy": "its discriminator as its neighbours know it",
     "joining": "its networks and optimizers, to a node that joins",
     "centre": "means of its image clusters",

@@ -20,7 +20,7 @@ from dance.gan.builtin.models.custom import is_known, registered
 from dance.gan.builtin.models.from_noise import Choice
 from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE, infer_shape
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator, export
@@ -49,7 +49,7 @@ def load_trained(
         shape = image_shape or image_meta["shape"]
         if not shape:
             shape = infer_shape(config, state.tensors["w"].numel(), folder)
-        module = Finished(config, shape, state.tensors).module(raw=raw)
+        module = FinishedGenerator(config, shape, state.tensors).module(raw=raw)
     if image_meta[RELATIVE]:
         _support_truncation(module, config)
 

@@ -14,11 +14,11 @@ from dance.errors import NonFiniteError
 from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.models.state import State
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.runner.regrouping import rebuild_algorithm
 from dance.gan.builtin.runner.replica import GanReplica
-from dance.gan.builtin.session.attendance import Attendance, Outages, train_without_recovery
+from dance.gan.builtin.session.attendance import Attendance, train_without_recovery
 from dance.gan.builtin.session.checkpoints import Checkpoints
 from dance.gan.builtin.session.ending import VOTE_EVERY, Budget, describe_nonfinite, make_divergence_error
 from dance.gan.builtin.session.reports import Reports, Result
@@ -51,7 +51,6 @@ class Training:
             for node, (tensors, meta) in states.items():
                 self.algorithm.restore(node, tensors, meta)
         self._budget = Budget(session)
-        self._outages = Outages(session)
         self._replica: GanReplica | None = None
         if session.rendezvous is not None:
             self._replica = GanReplica(self, Attendance(session, session.rendezvous))
@@ -104,11 +103,7 @@ class Training:
 
     def _train_round(self) -> None:
         """Trains one round. Raises NonFiniteError if a message shows that training has diverged."""
-        returning_nodes = self._outages.advance(self.rounds_done)
-        if returning_nodes is not None:
-            staying_nodes = set(self.session.local_nodes) - returning_nodes
-            states = {node: self.algorithm.state(node) for node in sorted(staying_nodes)}
-            self.continue_with(states, returning_nodes, self.rounds_done)
+        self.session.begin_round(self.rounds_done)
         if self._replica is not None:
             self._replica.begin_round()
         try:
@@ -126,27 +121,27 @@ class Training:
 
     def _check_losses(self) -> None:
         """Runs the costly check of all states if the loss of a discriminator is not finite."""
-        losses = filter(None, map(self.algorithm.losses, self.session.local_nodes))
+        losses = filter(None, map(self.algorithm.losses, self.session.exchange.nodes))
         if not all(math.isfinite(d_loss) for d_loss, _ in losses):
             self._collect_states()
 
     def _collect_states(self) -> dict[int, State]:
         """Returns the states of this process's nodes. Raises NonFiniteError if one has diverged."""
-        states = {node: self.algorithm.state(node) for node in self.session.local_nodes}
+        states = {node: self.algorithm.state(node) for node in self.session.exchange.nodes}
         if any(describe_nonfinite(tensors) for tensors, _ in states.values()):
             raise self._explain_divergence("states", self.rounds_done)
         return states
 
     def _explain_divergence(self, symptom: str, rounds_done: int) -> NonFiniteError:
         """Returns an error that names the part of a node's state which is not finite, or else `symptom`."""
-        states = map(self.algorithm.state, self.session.local_nodes)
+        states = map(self.algorithm.state, self.session.exchange.nodes)
         subjects = filter(None, (describe_nonfinite(tensors) for tensors, _ in states))
         return make_divergence_error(
             next(subjects, symptom), self.config, rounds_done, self.checkpoints.saved_round
         )
 
     @property
-    def _generator(self) -> Finished | None:
+    def _generator(self) -> FinishedGenerator | None:
         return self.algorithm.generator if HUB in self.session.exchange.nodes else None
 
     def _save_and_evaluate_if_due(self, *, is_at_traffic_mark: bool = False) -> None:

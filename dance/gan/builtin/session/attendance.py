@@ -1,4 +1,4 @@
-"""Keeps a process training while other nodes are lost and return, or loses simulated nodes on purpose."""
+"""Keeps a process training while other nodes are lost and return."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ from contextlib import suppress
 from functools import partial
 
 from dance.base.launch import is_orphaned
-from dance.distributed.exchange import ProcessGroupExchange, SimulatedExchange
+from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import AbortError, Replica, Roster
 from dance.errors import PeerError, RunEndedError
 from dance.gan.builtin.config import HUB
-from dance.gan.builtin.config.process import say
-from dance.gan.builtin.config.simulation import parse_lost_nodes
 from dance.gan.builtin.session.rendezvous import Rendezvous, RestartError
 from dance.gan.builtin.session.session import Session
 
@@ -99,35 +97,3 @@ def train_without_recovery(session: Session, train: Callable[[], bool]) -> None:
     session.exchange.any(False)
     if session.rendezvous is not None and not is_interrupted:
         session.rendezvous.end()
-
-
-class Outages:
-    """The nodes that `--lose` removes from a simulation."""
-
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._find_lost_nodes = parse_lost_nodes(session.config)
-
-    def change_at(self, rounds_done: int) -> bool:
-        """Returns whether nodes leave or return after so many rounds."""
-        exchange = self._session.exchange
-        return isinstance(exchange, SimulatedExchange) and self._find_lost_nodes(rounds_done) != exchange.lost
-
-    def advance(self, rounds_done: int) -> frozenset[int] | None:
-        """Sets a simulation to its next round. Returns the nodes that are back; None if nothing changes."""
-        exchange = self._session.exchange
-        if not isinstance(exchange, SimulatedExchange):
-            return None
-        exchange.round = rounds_done
-        if not self.change_at(rounds_done):
-            return None
-        earlier_lost_nodes = exchange.lost
-        exchange.lost = self._find_lost_nodes(rounds_done)
-        returning_nodes = earlier_lost_nodes - exchange.lost
-        num_nodes = self._session.config.d_nodes
-        attendance = f"{num_nodes - len(exchange.lost)} of {num_nodes} D-Nodes train"
-        for nodes, status in ((exchange.lost - earlier_lost_nodes, "lost"), (returning_nodes, "back")):
-            if nodes:
-                subject = f"node {min(nodes)} is" if len(nodes) == 1 else f"{len(nodes)} nodes are"
-                say(f"{subject} {status} after round {rounds_done}; {attendance}")
-        return returning_nodes

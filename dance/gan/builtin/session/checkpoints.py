@@ -12,7 +12,6 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.builtin.config.data_paths import hide_data
 from dance.gan.builtin.config.process import say
-from dance.gan.builtin.config.simulation import parse_lost_nodes
 from dance.gan.builtin.data.description import describe_images
 from dance.gan.builtin.data.label_history import hash_labels
 from dance.gan.builtin.models.state import State
@@ -121,9 +120,7 @@ class Checkpoints:
         saved_nodes = set(exchange.nodes) - start.joined
         if session.has_all_nodes:
             saved_nodes &= checkpoint.nodes_of(start.folder)
-        if isinstance(exchange, SimulatedExchange):
-            exchange.lost = parse_lost_nodes(session.config)(start.round)
-        shards = {node: checkpoint.load(start.folder, node) for node in sorted(saved_nodes - exchange.lost)}
+        shards = {node: checkpoint.load(start.folder, node) for node in sorted(saved_nodes)}
         self._restore_metadata(shards)
         self._warn_of_changed_data(shards)
 

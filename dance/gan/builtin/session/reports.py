@@ -17,7 +17,7 @@ from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.process import node_device, say
 from dance.gan.builtin.data.node_data import is_private
 from dance.gan.builtin.output.commands import RUN
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.output.progress import describe_metrics
@@ -128,8 +128,6 @@ class Reports:
         self._progress = Progress(self._title, self._session.config.rounds, done=rounds_done)
         with self._progress:
             yield
-            if self._folder.board is not None:
-                self._folder.board.close()
 
     @property
     def evaluated_round(self) -> int:
@@ -146,7 +144,7 @@ class Reports:
         """Returns whether an evaluation has fallen due since node 0's last one."""
         return any(map(self.is_due, range(max(0, hub_evaluated_round) + 1, rounds_done + 1)))
 
-    def evaluate(self, reporter: Reporter, generator: Finished | None, rounds_done: int) -> None:
+    def evaluate(self, reporter: Reporter, generator: FinishedGenerator | None, rounds_done: int) -> None:
         """Adds a line to metrics.jsonl, with scores if node 0 passes a generator.
 
         The run's bytes and seconds leave this out. Raises NonFiniteError for samples that are not finite.
@@ -156,7 +154,7 @@ class Reports:
             self._folder.evaluate(generator, line)
 
     def end(
-        self, reporter: Reporter, generator: Finished | None, rounds_done: int, *, interrupted: bool
+        self, reporter: Reporter, generator: FinishedGenerator | None, rounds_done: int, *, interrupted: bool
     ) -> bool:
         """Writes the last files. Returns whether the run was `interrupted`, before or during that."""
         session = self._session

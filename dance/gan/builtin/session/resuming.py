@@ -39,7 +39,6 @@ _CHANGEABLE_SETTINGS = {
     "links",
     "compute",
     "stragglers",
-    "lose",
     "stack",
     # Hardware.
     "table",

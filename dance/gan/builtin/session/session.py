@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dance.distributed.exchange import Exchange
+from dance.distributed.exchange import Exchange, SimulatedExchange
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.node_data import RunData
 from dance.gan.builtin.session.rendezvous import Rendezvous
@@ -41,7 +41,7 @@ class Session:
     def has_all_nodes(self) -> bool:
         return len(self.exchange.nodes) == self.exchange.num_nodes
 
-    @property
-    def local_nodes(self) -> list[int]:
-        """The nodes of this process that are not lost."""
-        return sorted(set(self.exchange.nodes) - self.exchange.lost)
+    def begin_round(self, round_index: int) -> None:
+        """Tells a simulation the round, on which its times of `--compute` depend."""
+        if isinstance(self.exchange, SimulatedExchange):
+            self.exchange.round = round_index

@@ -36,7 +36,7 @@ from dance.gan.builtin.models.state import (
     strip_prefix,
     unflatten_fits,
 )
-from dance.gan.builtin.output.finished import Finished, read_experts
+from dance.gan.builtin.output.finished import FinishedGenerator, read_experts
 from dance.gan.builtin.steps.optimizers import Rates, compute_lr_scale, make_optimizer
 from dance.gan.common.torch_defaults import rng, seeded
 from dance.gan.one_shot.experts.plan import make_plan
@@ -112,7 +112,7 @@ class Hub:
         return True
 
     @property
-    def generator(self) -> Finished:
+    def generator(self) -> FinishedGenerator:
         """The mixture, whose tensors are also the hub's state."""
         state = {
             "shares": torch.tensor(self.shares, dtype=torch.float64),
@@ -122,7 +122,7 @@ class Hub:
             state["received"] = torch.stack([*self.thetas.values()])
             if len(self.thetas) < len(self.sizes):
                 state["received.nodes"] = torch.tensor([*self.thetas])
-        return Finished(
+        return FinishedGenerator(
             self.config, self.shape, state | self._student | add_prefix(G_STATE, self._fixed_state)
         )
 

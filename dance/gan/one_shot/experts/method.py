@@ -20,7 +20,7 @@ from dance.gan.builtin.config.simulation import WHOLE
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.build import build_student
 from dance.gan.builtin.models.state import State
-from dance.gan.builtin.output.finished import Finished, read_experts
+from dance.gan.builtin.output.finished import FinishedGenerator, read_experts
 from dance.gan.builtin.steps.packets import NONE, decode_packet, parse_image_codec
 from dance.gan.one_shot.experts.hub import Hub
 from dance.gan.one_shot.experts.node import Expert
@@ -46,7 +46,7 @@ class Experts(Method):
         self.experts = {node: Expert(config, self.parts[node], node) for node in self.post.local_nodes}
         self._policies = {node: Auto(_CANDIDATES) for node in self.experts}
         self._collected_round = 0  # the round after which generators were sent
-        self._preview: Finished | None = None  # with generators that a simulation has not sent
+        self._preview: FinishedGenerator | None = None  # with generators that a simulation has not sent
         # At the hub, by node: its weights, and the round after which its generator has arrived.
         self._plans: dict[int, list[float]] = {}
         self._arrival_rounds: dict[int, int] = {}
@@ -174,7 +174,7 @@ class Experts(Method):
             return self.hub.finish()
 
     @property
-    def generator(self) -> Finished:
+    def generator(self) -> FinishedGenerator:
         return self._preview or self.hub.generator
 
     def losses(self, node: int) -> tuple[float, float] | None:
@@ -212,8 +212,9 @@ class Experts(Method):
             self._policies[node].load_state_dict(meta["choice"]["policy"])
             self.experts[node].load_state_dict(tensors)
         else:
-            self._plans = dict(meta.get("plans", ()))  # version 0.2 has saved neither
-            arrivals = meta.get("rounds", ())
-            self._arrival_rounds = {sender: arrival for sender, arrival in arrivals if sender in self.parts}
+            self._plans = dict(meta["plans"])
+            self._arrival_rounds = {
+                sender: arrival for sender, arrival in meta["rounds"] if sender in self.parts
+            }
             self.hub.load_state_dict(tensors)
         self._collected_round = meta["collected"]

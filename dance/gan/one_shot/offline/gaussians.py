@@ -29,8 +29,8 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.node_data import NodeData, check_labels
-from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Layout
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Layout, is_valid_fit
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.one_shot.gaussians import RANK, fit_node, merge
 from dance.gan.one_shot.messages import decode, encode_fit, fit_form
@@ -113,7 +113,7 @@ def gaussians(
     return out
 
 
-def merge_gaussians(files: Sequence[File]) -> tuple[Finished, tuple[str, ...]]:
+def merge_gaussians(files: Sequence[File]) -> tuple[FinishedGenerator, tuple[str, ...]]:
     """Merges files of one image shape. Returns the generator, and the names of the classes with images."""
     shape = files[0].parse(NodeFields).shape
     fits = []
@@ -148,10 +148,9 @@ def _read_fit(file: File, shape: tuple[int, int, int]) -> tuple[dict[str, Tensor
         raise file.make_error(f"clusters is {fields.clusters}")
     layout = Layout(shape=shape, clusters=fields.clusters, rank=fields.rank)
     fit = decode(file.read_message(fit_form(layout)))
-    counts, labels = fit["clusters"].T
-    valid_labels = {0, *range(len(fields.classes))}  # Without classes all labels are 0.
-    if not valid_labels.issuperset(labels.tolist()):
-        raise file.make_error("its clusters have unknown classes")
+    if not is_valid_fit(fit["clusters"], len(fields.classes)):
+        raise file.make_error("its clusters have no images, or unknown classes")
+    counts, _ = fit["clusters"].T
     return {key: tensor[counts > 0] for key, tensor in fit.items()}, fields.classes
 
 

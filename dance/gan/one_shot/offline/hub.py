@@ -24,7 +24,7 @@ from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.data.node_data import make_image_fit
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.migration import RELATIVE
 from dance.gan.builtin.output.rows import file_row, make_line
@@ -138,7 +138,7 @@ class _Inputs:
 class _Mixture:
     """The merged generator, its class names, and the share of all images that missing nodes hold."""
 
-    generator: Finished
+    generator: FinishedGenerator
     classes: tuple[str, ...]
     missing_share: float = 0.0
 

@@ -31,7 +31,7 @@ from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.node_data import NodeData, RunData, make_image_fit
 from dance.gan.builtin.models.state import State
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE
 from dance.gan.builtin.session.agreement import make_session_id
 from dance.gan.builtin.session.reports import Result
@@ -298,8 +298,8 @@ class _Alone(Method):
             self._expert.train_round()
 
     @property
-    def generator(self) -> Finished:
-        return Finished(self.config, self.shape, self._expert.g.state_dict())
+    def generator(self) -> FinishedGenerator:
+        return FinishedGenerator(self.config, self.shape, self._expert.g.state_dict())
 
     def losses(self, node: int) -> tuple[float, float]:
         return self._expert.losses

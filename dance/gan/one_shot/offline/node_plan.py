@@ -22,6 +22,7 @@ from dance.gan.builtin.config import MODELS, RunConfig
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.models.build import count_parameters, discriminator, generator
+from dance.gan.builtin.models.gaussians import is_valid_fit
 from dance.gan.builtin.steps.packets import decode_packet, parse_image_codec
 from dance.gan.one_shot.experts.hub import Hub
 from dance.gan.one_shot.messages import Packets
@@ -150,14 +151,8 @@ def check_offline_config(config: RunConfig, shape: Sequence[int]) -> None:
 def read_generator(file: File, plan: NodePlan, hub: Hub) -> Packets:
     """Returns the message in a generator file: weights, and the Gaussians of `--model painter`."""
     message = file.read_message(hub.generator_form(plan.codec))
-    if "clusters" in message:
-        clusters = decode_packet(message["clusters"])
-        counts, labels = clusters.T
-        if clusters.min() < 0 or not counts.any():
-            raise file.make_error("its sketches count no images")
-        valid_labels = {0, *range(len(plan.classes))}  # Without classes all labels are 0.
-        if not valid_labels.issuperset(labels.tolist()):
-            raise file.make_error("its sketches have unknown classes")
+    if "clusters" in message and not is_valid_fit(decode_packet(message["clusters"]), len(plan.classes)):
+        raise file.make_error("its sketches have no images, or unknown classes")
     return message
 
 

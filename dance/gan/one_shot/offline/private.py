@@ -38,7 +38,7 @@ from dance.gan.builtin.data.node_data import (
     make_image_fit,
 )
 from dance.gan.builtin.models.normals import Fitted
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE
 from dance.gan.builtin.steps.packets import FP16, NONE, decode_packet
 from dance.gan.common.torch_defaults import plain_torch
@@ -182,7 +182,7 @@ def _select_classes(mixture: Fitted, class_indices: Tensor) -> Fitted:
     )
 
 
-def load_private(file: File) -> tuple[Finished, tuple[str, ...]]:
+def load_private(file: File) -> tuple[FinishedGenerator, tuple[str, ...]]:
     """Returns the generator of one file, limited to the classes that its node has, and their names."""
     fields = file.parse(_Fields)
     mixture, counts = _read_mixture(file)
@@ -194,10 +194,10 @@ def load_private(file: File) -> tuple[Finished, tuple[str, ...]]:
         [_select_classes(mixture, class_indices)], [counts[class_indices]], fields.shape
     )
     class_names = tuple(fields.classes[index] for index in class_indices.tolist())
-    return Finished(config, fields.shape, mixture._asdict()), class_names
+    return FinishedGenerator(config, fields.shape, mixture._asdict()), class_names
 
 
-def merge_private(files: Sequence[File]) -> tuple[Finished, tuple[str, ...]]:
+def merge_private(files: Sequence[File]) -> tuple[FinishedGenerator, tuple[str, ...]]:
     """Returns the merged generator of files of one shape, and the names of its classes."""
     shape = files[0].parse(_Fields).shape
     classes = files[0].parse(_Fields).classes
@@ -215,7 +215,9 @@ def merge_private(files: Sequence[File]) -> tuple[Finished, tuple[str, ...]]:
                 f"no node has enough images of class {escape_invisible(name)}; add the file of one that has"
             )
     config = replace(_make_config(files), num_classes=len(classes))
-    return Finished(config, shape, _merge_mixtures(mixtures, counts_by_node, shape)._asdict()), classes
+    return FinishedGenerator(
+        config, shape, _merge_mixtures(mixtures, counts_by_node, shape)._asdict()
+    ), classes
 
 
 def _make_config(files: Sequence[File]) -> RunConfig:

@@ -24,7 +24,7 @@ from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.simulation import WHOLE
 from dance.gan.builtin.data.node_data import NodeData, is_one_node, is_private
 from dance.gan.builtin.models.state import State
-from dance.gan.builtin.output.finished import Finished
+from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.steps.packets import FP16, NONE, decode_packet
 from dance.gan.one_shot.messages import Slot
 from dance.gan.one_shot.method import Method
@@ -62,6 +62,11 @@ class Moments(Method):
             return
         post = self.post
         params = self.params
+        if post.exchange.lost:  # with secure sums the others' noise would not suffice
+            absent_nodes = ", ".join(map(str, sorted(post.exchange.lost)))
+            raise DanceError(
+                f"a private run needs every node, and lacks node {absent_nodes}; start a new one"
+            )
         nodes = {}
         for node in post.local_nodes:
             with post.charge_time(node, share=WHOLE):
@@ -200,8 +205,8 @@ class Moments(Method):
         return {node: decode_packet(message[kind]) for node, message in inbox.items()}
 
     @property
-    def generator(self) -> Finished:
-        return Finished(self.config, self.shape, self._fitted)
+    def generator(self) -> FinishedGenerator:
+        return FinishedGenerator(self.config, self.shape, self._fitted)
 
     def metrics(self) -> dict[str, Any]:
         return describe_guarantee(self.config) | self._key_metrics

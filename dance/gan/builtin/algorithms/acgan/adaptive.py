@@ -117,7 +117,6 @@ def decides_after(settings: AcganConfig) -> int:
 def _warn_of_idle_settings(config: RunConfig) -> None:
     """Warns of a run that ends before it decides, and of settings that apply only after a switch."""
     settings = config.acgan
-    default = AcganConfig()
     if config.d_nodes > 1 and config.rounds <= decides_after(settings):
         _LOG.warning(
             f"ac-gan: the adaptive layout decides after {decides_after(settings)} rounds whether it goes "
@@ -127,10 +126,8 @@ def _warn_of_idle_settings(config: RunConfig) -> None:
     flags = []
     if config.g_nodes > 1:
         flags.append("--g-nodes")
-    for name in ("order", "attachment", "fake_batch_size", "feedback_weights"):
-        if getattr(settings, name) != getattr(default, name):
-            flag = "--acgan." + name.replace("_", "-")
-            flags.append(flag)
+    if settings.feedback_weights != "mean":
+        flags.append("--acgan.feedback-weights")
     if flags:
         _LOG.warning(
             "ac-gan: %s: of use only once the adaptive layout has gone model parallel, as it does on skewed "

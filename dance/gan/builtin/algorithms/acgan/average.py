@@ -92,26 +92,22 @@ class FeedbackAverage:
         *,
         moments: Mapping[int, Tensor] | None = None,
         weights: Mapping[int, float] | None = None,
-        receivers: Sequence[int] | None = None,
     ) -> Tensor | None:
         """Returns the mean of the workers' vectors, as every node of this process knows it.
 
         All nodes call it together. `vectors` and `moments` are those of this process's workers. `turn` is
-        a number that no other average of this kind has. weights: of the workers that send a vector; None: all
-        send one, and all count equally. receivers: the workers that get the mean; None: all.
+        a number that no other average of this kind has. weights: of the workers; None: all count equally.
         Returns None if this process has neither the hub nor a node that gets the mean.
         """
         network = self.network
         vectors = {node: vector.to(network.device) for node, vector in vectors.items()}
-        senders = network.d_ids if weights is None else list(weights)
-        receivers = network.d_ids if receivers is None else receivers
         outbox = self._encode_at_workers(vectors, moments, turn)
-        inbox = self._deliver(self.kind, outbox, [(node, HUB) for node in senders], turn)
+        inbox = self._deliver(self.kind, outbox, [(node, HUB) for node in network.d_ids], turn)
 
-        targets = [*self.followers, *receivers]
+        targets = [*self.followers, *network.d_ids]
         edges = [(HUB, node) for node in targets]
         if HUB in network.local_nodes:
-            reply = self._reduce_at_hub(inbox, turn, weights, receivers)
+            reply = self._reduce_at_hub(inbox, turn, weights)
             self._deliver(self.reply_kind, address_packets(HUB, targets, reply), edges, turn)
         else:
             inbox = self._deliver(self.reply_kind, [], edges, turn)
@@ -184,7 +180,6 @@ class FeedbackAverage:
         inbox: Sequence[Message],
         turn: int,
         weights: Mapping[int, float] | None,
-        receivers: Sequence[int],
     ) -> dict[str, Packet]:
         """Returns the hub's packets for all: the mean, and that of the second moments. Updates the skew."""
         messages: dict[str, list[Message]] = defaultdict(list)
@@ -197,10 +192,10 @@ class FeedbackAverage:
                 dance.decode(move_packet(message.packet, total.device), out=total, add=True, weight=weight)
             if weights is None:
                 divide_exactly(total, len(messages[self.kind]))
-        packets = {self.reply_kind: self._encode(self.reply_kind, total, HUB, receivers, turn)}
+        packets = {self.reply_kind: self._encode(self.reply_kind, total, HUB, self.network.d_ids, turn)}
         if messages[MOMENT]:
             mean = torch.stack([decode_packet(message.packet) for message in messages[MOMENT]]).mean(0)
-            packets[MOMENT] = self.network.packet(MOMENT, mean, HUB, receivers, turn)
+            packets[MOMENT] = self.network.packet(MOMENT, mean, HUB, self.network.d_ids, turn)
         if self.measures:
             old_sketches = self.sketches
             self.sketches = torch.stack([decode_packet(message.packet) for message in messages[SKETCH]])
@@ -270,24 +265,19 @@ class ModelAverage:
         *,
         moments: Mapping[int, Tensor] | None = None,
         weights: Mapping[int, float] | None = None,
-        receivers: Sequence[int] | None = None,
     ) -> None:
         """Sets the workers to the new average. The options are those of `FeedbackAverage.mean`."""
         if not self.deltas:
             self.reference.zero_()
         vectors = {}
         for node, discriminator in discriminators.items():
-            if weights is None or node in weights:
-                model = torch.cat([generators[node].net.theta, discriminator.net.theta])
-                vectors[node] = model.to(self.reference).sub_(self.reference)
-        mean = self.average.mean(vectors, turn, moments=moments, weights=weights, receivers=receivers)
+            model = torch.cat([generators[node].net.theta, discriminator.net.theta])
+            vectors[node] = model.to(self.reference).sub_(self.reference)
+        mean = self.average.mean(vectors, turn, moments=moments, weights=weights)
         self.average.last_packets.clear()
-        if mean is None:  # this process holds only workers that do not receive the mean
-            return
+        assert mean is not None  # every node receives it
         self.reference += mean
-        if receivers is None:
-            receivers = list(discriminators)
-        self.copy_to_workers(generators, discriminators, receivers)
+        self.copy_to_workers(generators, discriminators, discriminators.keys())
 
     def copy_to_workers(
         self, generators: Mapping[int, GNode], discriminators: Mapping[int, DNode], nodes: Collection[int]

@@ -60,8 +60,8 @@ def make_guide(
     """
     if config.table is not None:
         return read_recipes(config.table)
-    batches = config.g_nodes if config.acgan.attachment == "all" else 1
-    batch_numel = (config.acgan.fake_batch_size or config.batch_size) * image_numel
+    batches = config.g_nodes
+    batch_numel = config.batch_size * image_numel
 
     rounds: dict[Recipe, float] = {}
     traffic: list[RoundTraffic] = []

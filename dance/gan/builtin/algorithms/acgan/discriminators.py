@@ -12,7 +12,6 @@ from typing import Any
 
 from torch import Tensor
 
-from dance.distributed.exchange import Expected, Message
 from dance.gan.builtin.algorithms.acgan.average import FeedbackAverage
 from dance.gan.builtin.algorithms.acgan.gossip import Gossip
 from dance.gan.builtin.algorithms.acgan.low_rank import LowRankAverage
@@ -100,24 +99,9 @@ class SyncedDiscriminators:
         """Ends the round of all D-Nodes, with a gossip if one is due."""
         if self.gossip is not None and self.gossip.due(round_index):
             self.gossip.aggregate(round_index)
-        else:
-            self._end_round()
-
-    def begin(self, round_index: int) -> tuple[list[Message], list[Expected]]:
-        """Returns the first messages of the gossip that is due; without one the round ends here."""
-        if self.gossip is not None and self.gossip.due(round_index):
-            return self.gossip.begin(round_index)
-        self._end_round()
-        return [], []
-
-    def _end_round(self) -> None:
+            return
         for discriminator in self.nodes.values():
             discriminator.optimizer.end_round()
-
-    def end(self, inbox: Sequence[Message], round_index: int) -> None:
-        """Applies the messages of `begin`."""
-        if self.gossip is not None and self.gossip.due(round_index):
-            self.gossip.end(inbox, round_index)
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         if self.average is not None:

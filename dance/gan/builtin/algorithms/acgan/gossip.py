@@ -21,6 +21,7 @@ from dance.codecs import Codec
 from dance.distributed.exchange import Expected, Message
 from dance.gan.builtin.algorithms.network import Edge, Network, address_packets
 from dance.gan.builtin.config import HUB, RunConfig
+from dance.gan.builtin.config.objects import parse_topology
 from dance.gan.builtin.models.state import add_prefix, strip_prefix
 from dance.gan.builtin.steps.optimizers import BlockAdam
 from dance.gan.builtin.steps.packets import decode_packet
@@ -34,7 +35,7 @@ COPY = "copy"
 
 
 class Gossip:
-    """A gossip of all D-Nodes every `period` rounds; in a round that is `due`: `begin`, deliver, `end`.
+    """A gossip of all D-Nodes every `period` rounds; call `aggregate` in a round that is `due`.
 
     `thetas` are the vectors of this process's nodes, all equal to `initial_theta` now.
     optimizers: those of the same nodes, where they share their `num_moments` second moments.
@@ -96,7 +97,7 @@ class Gossip:
             edges += [(node, ids[peer]) for peer in self.graph.neighbors(position, self.index)]
         return edges
 
-    def begin(self, round_index: int) -> tuple[list[Message], list[Expected]]:
+    def _begin(self, round_index: int) -> tuple[list[Message], list[Expected]]:
         """Returns the first messages, and those expected: to the relay, or between neighbours."""
         outbox: list[Message] = []
         expected: list[Expected] = []
@@ -120,9 +121,8 @@ class Gossip:
             expected = self._expect([(node, HUB) for node in self.network.d_ids], round_index)
         return outbox, expected
 
-    def end(self, inbox: Sequence[Message], round_index: int) -> None:
-        """Moves all nodes' vectors by the messages that arrived after `begin`."""
-        inbox = [message for message in inbox if message.kind in (self.kind, MOMENT)]
+    def _end(self, inbox: Sequence[Message], round_index: int) -> None:
+        """Moves all nodes' vectors by the messages that arrived after `_begin`."""
         if self.graph is None:
             self._relay(inbox, round_index)
         else:
@@ -134,10 +134,10 @@ class Gossip:
             self._agree_on_step_size()
 
     def aggregate(self, round_index: int) -> None:
-        """Runs a whole gossip, with a delivery of its own."""
-        outbox, expected = self.begin(round_index)
+        """Runs a whole gossip."""
+        outbox, expected = self._begin(round_index)
         inbox = self.network.deliver(outbox, expected, round_index, self.edges())
-        self.end(inbox, round_index)
+        self._end(inbox, round_index)
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         participant = self._participant(node)
@@ -292,7 +292,7 @@ class Gossip:
 def _build_graph(config: RunConfig, num_nodes: int) -> topology.Topology:
     """Returns the graph of the live nodes; a ring if the configured topology does not suit their number."""
     try:
-        graph = topology.named(config.topology, num_nodes, seed=config.seed)
+        graph = parse_topology(config.topology, num_nodes, config.seed)
     except ValueError:
         if num_nodes == config.d_nodes:
             raise

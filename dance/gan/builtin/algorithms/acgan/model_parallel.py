@@ -1,16 +1,13 @@
 """Model parallel AC-GAN: generators and discriminators on different nodes.
 
 One round:
-    1. every G-Node sends each D-Node that serves it a batch of images of its own; D-Nodes serve all G-Nodes
-       (attachment "all": Stackelberg GAN) or one, the next one every R rounds (attachment "partition")
+    1. every G-Node sends each D-Node a batch of images of its own; several G-Nodes are a Stackelberg GAN
     2. D-Nodes take L local steps against them and their private images
     3. D-Nodes aggregate (discriminators.py)
-    4. every D-Node answers the G-Nodes it serves with the gradient of its loss at the images; all G-Nodes
+    4. every D-Node answers the G-Nodes with the gradient of its loss at the images; all G-Nodes
        take one step. With feedback weights all D-Nodes score the same batch, and answer with their
        logits and the gradient of these (dance.gan.builtin.models.losses)
-Order "overlap" sends the gossip of 3 together with the answers of 4, which are then computed before
-discriminators move: a round waits for fewer messages in a row. With sectors the noise of 1 comes from the
-D-Node's own sector, and 3 is left out.
+With sectors the noise of 1 comes from the D-Node's own sector, and 3 is left out.
 
 Edges are pairs (sender, receiver).
 """
@@ -20,6 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import torch
@@ -43,7 +41,6 @@ from dance.gan.noise.sectors import Sectors
 # Replaces the D-Node's id in the noise seed when all D-Nodes get the same batch.
 _SHARED_BATCH = -1
 _LOGIT = "logit"
-_ANSWERS = ("feedback", _LOGIT)
 
 
 class ModelParallel(Algorithm):
@@ -73,17 +70,15 @@ class ModelParallel(Algorithm):
             assert previous_layout.delta is not None
             initial_net.theta.copy_(previous_layout.delta.theta)
             self._adopt_nodes(previous_layout, averages=averages)
-        fake_batch_size = config.acgan.fake_batch_size or config.batch_size
-        self.batch_shape = (fake_batch_size, *self.shape)
-        for generator in self.generators.values():
-            generator.batch_size = fake_batch_size
-            if config.acgan.sectors:
-                weights = dict.fromkeys(network.all_d_ids, 1.0)  # a lost node keeps its sector
+        self.batch_shape = (config.batch_size, *self.shape)
+        if config.acgan.sectors:
+            weights = dict.fromkeys(network.all_d_ids, 1.0)  # a lost node keeps its sector
+            for generator in self.generators.values():
                 generator.noise_sources = {
                     node: Sectors(node, weights, is_halved=True).randn for node in weights
                 }
         for discriminator in self.discriminators.values():
-            discriminator.fakes_per_g_node = fake_batch_size
+            discriminator.fakes_per_g_node = config.batch_size
 
         self.controller: Controller | None = None
         if config.follows_recipes:
@@ -119,56 +114,27 @@ class ModelParallel(Algorithm):
     def round(self, round_index: int) -> None:
         if self.controller is not None and self.controller.tick(round_index):
             self._set_period()
+        network = self.network
         images = self._send_images(round_index)
-        fakes = {}
-        for d_id in self.discriminators:
-            fakes[d_id] = torch.cat([images[g_id, d_id] for g_id in self.served(d_id, round_index)])
-        self.team.update(round_index, fakes)
-        edges = [(d_id, g_id) for g_id, d_id in self._edges(round_index)]
-        if self.config.acgan.order == "overlap":
-            answers, expected_answers = self._prepare_answers(round_index, images, edges)
-            gossip, expected_gossip = self.team.begin(round_index)
-            inbox = self.network.deliver(
-                gossip + answers, expected_gossip + expected_answers, round_index, edges
-            )
-            self.team.end([message for message in inbox if message.kind not in _ANSWERS], round_index)
-        else:
-            self.team.aggregate(round_index)
-            answers, expected_answers = self._prepare_answers(round_index, images, edges)
-            inbox = self.network.deliver(answers, expected_answers, round_index, edges)
-        self._step_generators([message for message in inbox if message.kind in _ANSWERS])
+        batches = {d_id: [images[g_id, d_id] for g_id in network.g_ids] for d_id in self.discriminators}
+        self.team.update(round_index, {d_id: torch.cat(fakes) for d_id, fakes in batches.items()})
+        self.team.aggregate(round_index)
+        edges = [(d_id, g_id) for g_id, d_id in product(network.g_ids, network.d_ids)]
+        answers, expected_answers = self._prepare_answers(round_index, batches, edges)
+        self._step_generators(network.deliver(answers, expected_answers, round_index, edges))
 
     def _set_period(self) -> None:
         """Applies the gossip period of the recipe in use; the controller has set the network's codecs."""
         if self.controller is not None and self.team.gossip is not None:
             self.team.gossip.period = self.controller.recipe.period
 
-    def served(self, node: int, round_index: int) -> list[int]:
-        """Returns the G-Nodes that a D-Node serves in a round."""
-        settings = self.config.acgan
-        g_ids = self.network.g_ids
-        if settings.attachment == "all":
-            return g_ids
-        turn = round_index // settings.rotate_every if settings.rotate_every else 0
-        return [g_ids[(self.network.d_ids.index(node) + turn) % len(g_ids)]]
-
-    def _edges(self, round_index: int) -> list[Edge]:
-        """Returns (G-Node, D-Node that serves it) in a round, in the order of G-Nodes."""
-        attachments = {d_id: self.served(d_id, round_index) for d_id in self.network.d_ids}
-        edges = []
-        for g_id in self.network.g_ids:
-            edges += [(g_id, d_id) for d_id in attachments if g_id in attachments[d_id]]
-        return edges
-
     def _send_images(self, round_index: int) -> dict[Edge, Tensor]:
         """Sends images from G-Nodes to D-Nodes: a batch for each, or one for all."""
-        edges = self._edges(round_index)
         network = self.network
+        d_ids = network.d_ids
+        edges = list(product(network.g_ids, d_ids))
         outbox = []
         for g_id, generator in self.generators.items():
-            d_ids = [d_id for source, d_id in edges if source == g_id]
-            if not d_ids:  # more G-Nodes than D-Nodes are left
-                continue
             batch_ids = d_ids if self.weighting is None else [_SHARED_BATCH]
             with network.charge_time(g_id, share=GENERATE):
                 batches = generator.generate(round_index, batch_ids)
@@ -181,14 +147,10 @@ class ModelParallel(Algorithm):
         return network.decode_inbox(network.deliver(outbox, expected, round_index, edges), network.device)
 
     def _prepare_answers(
-        self, round_index: int, images: Mapping[Edge, Tensor], edges: Sequence[Edge]
+        self, round_index: int, batches: Mapping[int, Sequence[Tensor]], edges: Sequence[Edge]
     ) -> tuple[list[Message], list[Expected]]:
         """Returns messages to send and to expect: gradients of losses or logits at the images."""
         network = self.network
-        attachments = {d_id: self.served(d_id, round_index) for d_id in self.discriminators}
-        batches = {}
-        for d_id, g_ids in attachments.items():
-            batches[d_id] = [images[g_id, d_id] for g_id in g_ids]
         expected = network.describe_incoming("feedback", edges, self.batch_shape, round_index)
         outbox: list[Message] = []
         if self.weighting is None:
@@ -200,11 +162,11 @@ class ModelParallel(Algorithm):
                 with network.charge_time(d_id, share=FEEDBACK):
                     answers = [discriminator.logit_gradients(batch) for batch in batches[d_id]]
                 gradients[d_id] = []
-                for g_id, (gradient, logits) in zip(attachments[d_id], answers, strict=True):
+                for g_id, (gradient, logits) in zip(network.g_ids, answers, strict=True):
                     gradients[d_id].append(gradient)
                     outbox.append(network.message(_LOGIT, logits, d_id, g_id, round_index))
-        for d_id, g_ids in attachments.items():
-            for g_id, gradient in zip(g_ids, gradients[d_id], strict=True):
+        for d_id in batches:
+            for g_id, gradient in zip(network.g_ids, gradients[d_id], strict=True):
                 outbox.append(network.message("feedback", gradient, d_id, g_id, round_index))
         return outbox, expected
 
@@ -224,8 +186,6 @@ class ModelParallel(Algorithm):
                 logits[message.source] = tensor
             else:
                 gradients[message.source] = tensor
-        if not gradients:
-            return
         batch_size = self.batch_shape[0]
         if self.weighting is None:
             generator.step_from_feedback(gradients, len(gradients) * batch_size)
