@@ -84,6 +84,8 @@ def codec(text: Like) -> Codec:
         hint = ""
         if isinstance(text, type):
             hint = f"; pass an instance, {text.__name__}()"
+        elif hasattr(text, "choose"):
+            hint = "; a policy cannot be used here, so name one codec"
         elif callable(text):
             hint = "; for a rule, define choose in a subclass of dance.policy.Policy"
         raise ValueError(

@@ -126,7 +126,7 @@ def training_follows_float32(rank, world, device, group):
 
 
 def large_calls_and_rules(rank, world):
-    """A tensor of several chunks, options that change in every call, and a candidate of `Auto`."""
+    """A tensor of several chunks, two sites, options that change in every call, and a candidate of `Auto`."""
 
     class Shrinking(dance.policy.Policy):
         def choose(self, send):
@@ -135,6 +135,9 @@ def large_calls_and_rules(rank, world):
     x = torch.full((world * 600_000,), rank + 1.0)
     dd.all_reduce(x, codec=Halves())
     assert (x == world * (world + 1) / 2).all()
+    x = torch.full((4 * NUMEL,), 1.0 + 2.0**-13)  # which float16 rounds to 1
+    dd.all_reduce(x, codec=Halves(), group=[[0], [*range(1, world)]])
+    assert (x == world).all()
     rule, auto = Shrinking(), dance.policy.Auto([Halves(), "int8"], max_error=0.001)
     for step in range(1, 5):
         x = draw(0)

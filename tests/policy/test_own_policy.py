@@ -259,6 +259,8 @@ def test_mistakes_name_their_remedy() -> None:
         ask(Policy(), send)
     with pytest.raises(ValueError, match=r"define choose in a subclass of dance\.policy\.Policy"):
         dance.codec(lambda send: "int8")
+    with pytest.raises(ValueError, match="a policy cannot be used here"):
+        dance.encode(torch.ones(4), ByRate())
     with pytest.raises(ValueError, match="only collectives can choose"):
         dance.ErrorFeedback().encode(torch.ones(4), "w")
     with pytest.raises(ValueError, match="momentum and warmup need a sparse codec"):
