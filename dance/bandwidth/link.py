@@ -10,14 +10,16 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from os import PathLike, fspath
 from os.path import expanduser, isfile  # isfile is False for a text that is longer than any file name
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
 
 from dance.bandwidth.trace import Trace, is_synthetic, parse_trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT, parse_mbps, parse_seconds
 from dance.base.read_text import add_error_context, read_text
 
 T = TypeVar("T")
+LinksLike: TypeAlias = "str | PathLike[str] | Trace | Links"
 
 _BETWEEN_RATES = re.compile(r"/(?!\s*s(?:ec|$|/))")  # not the slash in Mbit/s
 _NODE_RANGE = r"\d+\s*(?:-\s*\d*\s*)?"
@@ -146,12 +148,12 @@ def describe_traces(links: Links) -> list[str]:
     return lines
 
 
-def parse_links(text: str | None, num_nodes: int | None = None) -> Links:
+def parse_links(text: LinksLike | None, num_nodes: int | None = None) -> Links:
     """Parses the access links of all nodes.
 
     Args:
         text: One link (`parse_link`) or, with ``num_nodes``, clauses for groups of nodes; nodes without a
-            clause are unlimited. None: no limits.
+            clause are unlimited. A `Trace`, or the path of one, is for all nodes. None: no limits.
         num_nodes: Number of nodes.
 
     Returns:
@@ -163,8 +165,16 @@ def parse_links(text: str | None, num_nodes: int | None = None) -> Links:
     Example:
         >>> links = dance.bandwidth.parse_links("10mbit,5ms; 0: 1gbit", num_nodes=4)
     """
-    if text is None:
-        return Links()
+    if text is None or isinstance(text, Links):
+        return text or Links()
+    if isinstance(text, Trace):
+        return Links(default=Link(trace=text))
+    if isinstance(text, PathLike):
+        from dance.bandwidth.readers import read_trace
+
+        return parse_links(read_trace(fspath(text)))
+    if not isinstance(text, str):
+        raise ValueError(f'expected links to be a text such as "10mbit,5ms", a path or a Trace, got {text!r}')
     if num_nodes is None:
         return Links(default=parse_link(text))
     return Links(nodes=parse_node_values(text, num_nodes, parse_link))

@@ -20,7 +20,6 @@ from dance.codecs import _native
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding
 from dance.gan.attached.coding.headers import Arrival
-from dance.gan.attached.coding.tensor_codec import TensorCodec
 
 SHAPE = (8, 3, 256, 256)
 STEPS = (0.4, 0.06)  # for a discriminator and for a perceptual loss, on images from -1 to 1
@@ -58,7 +57,7 @@ def draw_images() -> torch.Tensor:
     return torch.tanh(0.7 * images / images.std())
 
 
-def prepare_case(name: str, codec: TensorCodec, images: torch.Tensor) -> ImageCase:
+def prepare_case(name: str, codec: ColumnCodec | CosineCodec, images: torch.Tensor) -> ImageCase:
     encoding = codec.encode(images)
     assert encoding is not None
     arrival = Arrival(encoding.header, memoryview(encoding.data), torch.empty_like(images))
@@ -72,7 +71,9 @@ def prepare_case(name: str, codec: TensorCodec, images: torch.Tensor) -> ImageCa
 
 def list_image_cases(images: torch.Tensor) -> list[ImageCase]:
     channels = images.shape[1]
-    codecs: dict[str, TensorCodec] = {"int4 with scaling": ColumnCodec("image", dance.codec("int4"), seed=0)}
+    codecs: dict[str, ColumnCodec | CosineCodec] = {
+        "int4 with scaling": ColumnCodec("image", dance.codec("int4"), seed=0)
+    }
     for step in STEPS:
         rounding = Rounding([step] * channels, [0.0] * channels, is_stochastic=True)
         codecs[f"cosine, step {step}"] = CosineCodec(rounding)

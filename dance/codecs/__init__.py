@@ -6,6 +6,7 @@
     encoding, decoding, reducing, mixing   one operation each
     recoding, outer_step                   ``lossless`` packets, and the fused passes of local SGD
     python, python_packets                 the methods of a user's codec, and its packets
+    images                                 the bits of a GAN's images, as a policy chooses them
     feedback, momentum                     error feedback, and its momentum correction
     feedback_snapshot, undo_log            its saved state, and the undoing of a step
     _native, arrays, gpu, fallback         the core, the memory that it gets, and a warning without kernels

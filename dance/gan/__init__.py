@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from dance.gan import models as models
     from dance.gan import styled as styled
     from dance.gan.attached import AttachedGan, attach
+    from dance.gan.attached.links.policy import Adaptive
     from dance.gan.builtin.config import RunConfig
     from dance.gan.builtin.config.settings import (
         AcganConfig,
@@ -56,6 +57,7 @@ else:
         __name__,
         {
             "attached": ["AttachedGan", "attach"],
+            "attached.links.policy": ["Adaptive"],
             "scores.at_sites.table": ["Scores", "SiteScores"],
             "builtin.config": ["RunConfig"],
             "builtin.config.settings": [
@@ -86,6 +88,7 @@ else:
 
 __all__ = [
     "AcganConfig",
+    "Adaptive",
     "AttachedGan",
     "CheckConfig",
     "ExpertsConfig",

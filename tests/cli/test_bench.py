@@ -398,10 +398,10 @@ def test_the_peers_of_cupy_compute_what_those_of_torch_do(
 
 def test_the_cases_of_ac_gan_have_the_codecs_of_its_messages(capsys):
     pytest.importorskip("torch")
-    from dance.gan.attached.ac_gan.tuning import LEVELS, MEAN_CODEC, STANDARD_LEVEL
+    from dance.gan.attached.base.codecs import GOSSIP_CODEC, LIMITS
 
     code, out, _ = run_cli(capsys, "--ac-gan", "dcgan", "--repetitions", "1", "--json")
-    codecs = LEVELS[STANDARD_LEVEL]["image"], LEVELS[STANDARD_LEVEL]["feedback"], MEAN_CODEC
+    codecs = LIMITS["image"].safe, LIMITS["feedback"].safe, GOSSIP_CODEC
     assert code == 0
     assert {row["codec"] for row in json.loads(out)["results"]} == {"-", *map(str, map(dance.codec, codecs))}
     assert "leave out --codec" in run_cli(capsys, "--ac-gan", "dcgan", "--codec", "int8")[2]

@@ -10,7 +10,7 @@ from torch import nn
 
 import dance
 import dance.distributed as dd
-from dance.gan.attached.links.link_report import LinkReport
+from dance.gan.attached.links.link_rates import LinkReport
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto, Fixed, PerLayer
 
@@ -127,14 +127,14 @@ def test_the_meters_of_exchanges_are_shown(read):
     run_ranks(read, 2)
 
 
-@pytest.mark.parametrize(("is_lower_bound", "seconds"), [(False, 0.008), (True, 0.002)])
-def test_a_gan_probes_upwards_only_from_a_lower_bound(is_lower_bound, seconds):
+@pytest.mark.parametrize(("is_lower_bound", "mbps"), [(False, 4.0), (True, 16.0)])
+def test_a_gan_probes_upwards_only_from_a_lower_bound(is_lower_bound, mbps):
     sent = LinkReport(
         dance.bandwidth.LinkEstimate(rate_mbps=4.0, latency_s=0.002), is_lower_bound, speedup=4.0
     )
     report = LinkReport.from_numbers(sent.to_numbers())
     assert report == sent
-    assert report.assume().predict_s(3000) == pytest.approx(seconds)
+    assert report.assumed_mbps == mbps
 
 
 def choose_automatically(rank, mbps, wrap):

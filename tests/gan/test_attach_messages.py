@@ -14,10 +14,9 @@ import torch.distributed as dist
 from processes import run_ranks
 
 import dance
-from dance.bandwidth import LinkEstimate
 from dance.distributed.exchange import Channels, Meters
 from dance.errors import PeerError
-from dance.gan.attached.base.codecs import LIMITS, Codecs
+from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.base.role import Progress
 from dance.gan.attached.coding import torch_columns
 from dance.gan.attached.coding.columns import Leaf, decode_in_core, encode_all
@@ -30,7 +29,7 @@ def through(tensor, kind, codec):
     [(header, data)] = encode_all([Leaf(tensor, kind, dance.codec(codec), 0)])
     header = json.loads(json.dumps(header))
     arrival = Arrival(header, memoryview(data), allocate(header, tensor.device))
-    if decode_in_core([arrival]) == [False]:
+    if not decode_in_core(arrival):
         torch_columns.fill(arrival.tensor, header, arrival.data)
     return arrival.tensor, len(data)
 
@@ -83,7 +82,7 @@ def test_the_core_gives_the_bytes_and_values_of_torchs_operations(kind, codec):
     arrivals = [
         Arrival(header, memoryview(data), allocate(header, table.device)) for header, data in encodings
     ]
-    for (header, data, decoded), is_decoded in zip(arrivals, decode_in_core(arrivals), strict=True):
+    for (header, data, decoded), is_decoded in zip(arrivals, map(decode_in_core, arrivals), strict=True):
         assert is_decoded or header["form"] == "raw" or codec == "lossless"
         expected = allocate(header, table.device)
         torch_columns.fill(expected, header, data)
@@ -97,7 +96,7 @@ def test_the_core_refuses_damaged_tensors_and_decodes_the_others():
     damaged = [data[:length] for length in range(len(data))]
     damaged += [data + b"\0", data[:-1] + bytes([data[-1] ^ 1]), larger_data]
     arrivals = [Arrival(header, memoryview(payload), torch.empty(16, 30)) for payload in [*damaged, data]]
-    assert decode_in_core(arrivals) == [False] * len(damaged) + [True]
+    assert [*map(decode_in_core, arrivals)] == [False] * len(damaged) + [True]
 
 
 def test_feedback_of_small_columns_is_not_drowned():
@@ -114,19 +113,6 @@ def test_probabilities_labels_and_infinities_survive_compression():
     for exact in (labels, labels.long(), labels * 1000, torch.cat([noise(64, 9), labels[:, :1]], 1), mask):
         assert torch.equal(through(exact, "input", "int8")[0], exact)
     assert through(labels.long(), "input", "int8")[1] == labels.numel()
-
-
-@pytest.mark.parametrize("kind", LIMITS)
-def test_the_codec_is_the_finest_that_the_link_carries_in_its_share_of_a_step(kind):
-    for codec in LIMITS[kind].ladder:
-        mbps = 1.01 * codec.packet_nbytes(1 << 16) * 8 / 1e6 / 0.03
-        links = {1: LinkEstimate(rate_mbps=1e6, latency_s=0), 2: LinkEstimate(rate_mbps=mbps, latency_s=0)}
-        assert Codecs("auto").choose(kind, 1 << 16, links, 0, 1.0) == codec
-    assert Codecs("auto").choose(kind, 1 << 16, {1: None}, 0, 1.0) == codec
-    for coarse in ("topk", "threshold:value=0.5", "dgc"):
-        assert Codecs(coarse).choose(kind, 1 << 16, links, 0, 1.0) == codec
-    assert Codecs("lossless").get_coarsest(kind) == dance.codec("lossless")
-    assert Codecs({kind: "sign"}).choose(kind, 1 << 16, links, 0, 1.0) == dance.codec("sign")
 
 
 def nested(depth):
@@ -163,7 +149,7 @@ def receives(rank):
     for name, (description, _) in FAULTY.items():
         group, links = dist.new_group(), Links(rank, Codecs("none"), Progress())
         if rank:
-            text = description if isinstance(description, str) else json.dumps(description)
+            text = description if isinstance(description, str) else json.dumps([description])
             head, channels = zlib.compress(text.encode()), Channels(group, (0, 1), [0], Meters())
             channels.send({0: bytearray(len(head).to_bytes(4, "little") + head)})
         else:

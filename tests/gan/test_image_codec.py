@@ -17,15 +17,13 @@ from grains import small_grains
 import dance
 from dance.bench.images import draw_images
 from dance.codecs import _native
-from dance.gan.attached.base.codecs import Codecs
+from dance.codecs.images import ImageBudget
 from dance.gan.attached.coding.columns import ColumnCodec, Leaf
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding
-from dance.gan.attached.coding.deflate import DeflateCodec
 from dance.gan.attached.coding.encoder import Encoder, encode_messages
-from dance.gan.attached.coding.headers import Encoding, make_header
+from dance.gan.attached.coding.forms import decode_to
+from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import view_as_volumes
-from dance.gan.attached.coding.tensor_codec import TensorCodec, decode_beside
-from dance.gan.attached.links import wire
 
 SHAPES = [
     (1, 1, 1, 1),
@@ -66,7 +64,7 @@ def test_codes_and_values_are_those_of_the_documented_format(shape):
         codes, expected = image_oracle.decode(encoding.data, values.shape)
         exact = image_oracle.transform(values, codec.rounding)
         assert np.abs(codes - exact).max() <= 0.5 + slack * np.abs(exact).max()
-        decoded = decode_beside(encoding, images)
+        decoded = decode_to(encoding, images.device)
         largest = np.abs(codes).max() * max(codec.rounding.steps) + 1
         assert np.abs(view_as_volumes(decoded).numpy() - expected).max() <= slack * largest
         assert codec.rounding.lows or torch.equal(codec.round(images), decoded)
@@ -86,14 +84,18 @@ def test_dtype_strides_and_threads_do_not_change_the_bytes(dtype):
         for view in views:
             encoding = codec.encode(view)
             assert encoding.data == expected.data
-            assert torch.equal(decode_beside(encoding, view), decode_beside(expected, view).to(dtype))
+            assert torch.equal(decode_to(encoding, view.device), decode_to(expected, view.device).to(dtype))
 
 
 def digest():
     total = hashlib.sha256()
     for images in (noise(shape).to(dtype) for shape in SHAPES for dtype in (torch.float32, torch.float16)):
         for codec in [*list_codecs(images), ColumnCodec("image", dance.codec("int4"), 0)]:
-            total.update(codec.encode(images).data + codec.round(images).numpy().tobytes())
+            encoding = codec.encode(images)
+            rounded = (
+                codec.round(images) if isinstance(codec, CosineCodec) else decode_to(encoding, images.device)
+            )
+            total.update(encoding.data + rounded.numpy().tobytes())
     return total.hexdigest()
 
 
@@ -126,38 +128,22 @@ def test_damaged_bytes_are_refused_and_forged_ones_do_no_harm():
         flipped = data[:index] + bytes([data[index] ^ 1 << index % 8]) + data[index + 1 :]
         for damaged in (flipped, data[:index]):
             with pytest.raises(dance.FrameError):
-                decode_beside(Encoding(header, damaged), images)
+                decode_to(Encoding(header, damaged), images.device)
             checksum = _native.crc32c(damaged[:-4]).to_bytes(4, "little")
             with suppress(dance.FrameError):
-                decode_beside(Encoding(header, damaged[:-4] + checksum), images)
+                decode_to(Encoding(header, damaged[:-4] + checksum), images.device)
     with pytest.raises(ValueError, match="length"):
-        decode_beside(Encoding(header | {"form": "deflate"}, b"\0" + zlib.compress(bytes(1 << 24))), images)
+        decode_to(
+            Encoding(header | {"form": "deflate"}, b"\0" + zlib.compress(bytes(1 << 24))), images.device
+        )
 
 
-def test_a_codec_of_one_class_crosses_the_wire():
-    class FirstRows(TensorCodec):
-        forms = ("first rows",)
-
-        def encode(self, tensor):
-            return Encoding(make_header(tensor) | {"form": "first rows"}, tensor[0].numpy().tobytes())
-
-        @staticmethod
-        def decode(arrival):
-            arrival.tensor[:] = torch.frombuffer(bytearray(arrival.data), dtype=torch.float32)
-
-    table = torch.arange(100.0).repeat(5, 1)
-    for codec in (FirstRows(), DeflateCodec(ColumnCodec("input", dance.codec("int8"), 0))):
-        encoding = codec.encode(table)
-        message = wire.Wire().pack(wire.describe([wire.Outline(["tensor"], 1)], [encoding]), [encoding.data])
-        parsed = wire.Wire().parse(memoryview(message), table.device, wire.ParsedParts())
-        assert torch.equal(*parsed.finish_tensors([False]), table)
-
-
-def send(images, kind, codec, setting="auto"):
-    """Returns the encoding under ``setting``, and the plain packet."""
-    leaf = Leaf(images, kind, dance.codec(codec), 0)
-    [[encoding]] = encode_messages({Encoder(1, Codecs(setting), {}): [leaf]}, step=0)
-    return encoding, ColumnCodec(*leaf[1:]).encode(images)
+def send(images, kind, codec, is_named=False):
+    """Returns the encoding under "auto", or in a codec that the script has named, and the plain packet."""
+    packets = dance.codec(codec)
+    leaf = Leaf(images, kind, packets if is_named else ImageBudget(packets=packets, bits=0.0), 0)
+    [[encoding]] = encode_messages({Encoder(1, {}): [leaf]}, step=0)
+    return encoding, ColumnCodec(kind, packets, 0).encode(images)
 
 
 IMAGES = {
@@ -181,14 +167,16 @@ IMAGES = {
 def test_without_matching_neither_bytes_nor_error_exceed_those_of_the_packet(name, kind, codec):
     images = IMAGES[name]
     encoding, packet = send(images, kind, codec)
-    decoded = decode_beside(encoding, images)
-    error, packet_error = (rms(each.double() - images) for each in (decoded, decode_beside(packet, images)))
+    decoded = decode_to(encoding, images.device)
+    error, packet_error = (
+        rms(each.double() - images) for each in (decoded, decode_to(packet, images.device))
+    )
     assert len(encoding.data) <= len(packet.data)
     assert error <= packet_error
     assert encoding.header["error"] == pytest.approx(error, rel=0.01, abs=0)
     assert kind == "feedback" or images.min() <= decoded.min() <= decoded.max() <= images.max()
     assert encoding.header["form"] == "cosine" or name not in ("photos", "tiny", "units", "volume")
-    assert send(images, kind, codec, {kind: codec})[0].data == packet.data
+    assert send(images, kind, codec, is_named=True)[0].data == packet.data
 
 
 @pytest.mark.parametrize(
@@ -210,5 +198,5 @@ def test_masks_stay_exact_in_fewer_bytes():
         torch.cat([PHOTOS, labels], 1),
     ):
         encoding, packet = send(mask, "input", "int8")
-        assert torch.equal(decode_beside(encoding, mask), mask)
+        assert torch.equal(decode_to(encoding, mask.device), mask)
         assert len(encoding.data) < 0.6 * len(packet.data)

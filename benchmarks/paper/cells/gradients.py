@@ -19,9 +19,9 @@ from benchmarks.markdown import table
 from benchmarks.paper.cells.task import BATCH, Cells
 from benchmarks.paper.wire import read_vector
 from dance.gan.attached.coding.cosine import Rounding
+from dance.gan.attached.coding.forms import decode_to
 from dance.gan.attached.coding.images import measure_ranges
 from dance.gan.attached.coding.rates import RateControl
-from dance.gan.attached.coding.tensor_codec import decode_beside
 from dance.gan.styled import Discriminator, Features, Generator
 
 Coder = Callable[[Tensor], Tensor]
@@ -36,7 +36,7 @@ def _round(images: Tensor, bits: int, *, is_stochastic: bool = False, is_tilted:
     rounding = Rounding(steps, [0.0] * 3, ranges.lows, ranges.highs, 0, is_stochastic, is_tilted)
     encoding = RateControl().encode(images, rounding, bits)
     assert encoding is not None
-    return decode_beside(encoding, images)
+    return decode_to(encoding, images.device)
 
 
 def _rotate(grad: Tensor, bits: int) -> Tensor:

@@ -24,6 +24,7 @@ with needed_by(__name__):
     from dance.distributed.exchange.channels import Cadence as Cadence
     from dance.distributed.exchange.channels import Channels as Channels
     from dance.distributed.exchange.message import Exchange, Expected, Message
+    from dance.distributed.exchange.traffic import Count as Count
     from dance.distributed.exchange.traffic import Meters as Meters
     from dance.distributed.exchange.traffic import Traffic
 

@@ -44,6 +44,7 @@ from typing import Literal, get_args
 from torch import nn
 from torch.optim import Optimizer
 
+from dance.bandwidth.link import LinksLike
 from dance.base.patching import PatchSet
 from dance.base.spelling import choose_min_nodes
 from dance.distributed.members import Members
@@ -60,7 +61,6 @@ from dance.gan.attached.cluster.groups import runs_alone
 from dance.gan.attached.cluster.notes import open_notes
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.launchers import connect_from_environment
-from dance.gan.attached.links.emulation import LinksSetting
 from dance.gan.attached.methods import MethodName, make_spec, resolve_default
 from dance.gan.scores.at_sites.board import Board
 from dance.topology import Topology
@@ -78,7 +78,7 @@ def attach(
     pipeline: int | Literal["auto"] | None = None,
     layout: Layout | None = None,
     codec: Setting = "auto",
-    links: LinksSetting | None = None,
+    links: LinksLike | None = None,
     every: int | None = None,
     topology: str | Topology | None = None,
     weight: float | Literal["data"] = 1.0,
@@ -123,6 +123,8 @@ def attach(
         codec: "auto" chooses by the measured links. A codec such as "int8" is used for every kind of tensor
             that tolerates it, and the coarsest safe codec for the others. A mapping sets codecs for the kinds
             "input", "sample", "image", "feedback", "discriminator" and "model", without that limit.
+            A `dance.policy.Policy` chooses for each message, of all kinds or of one in a mapping; "auto" is
+            `Adaptive`. Neither a policy nor a codec in Python is limited.
             "synchronous" takes one codec for its gradients, which may also be "lowrank" or "lowrank:bits=1".
         links: Emulates each rank's access link, for experiments on one machine: "10mbit,5ms" (rate, delay),
             "10mbit/50mbit" (up, down), "steps:10,0.5@30s" or another text of `dance.bandwidth.parse_links`,

@@ -13,9 +13,12 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
+import torch.distributed as dist
 from torch import nn
 
+from dance.bandwidth.link import LinksLike, parse_links
 from dance.base.moved import offer_moved_classes
+from dance.distributed import exchange
 from dance.distributed.members import Members
 from dance.gan.attached.base.arguments import Options, check_min_nodes, describe_settings
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
@@ -25,7 +28,6 @@ from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
 from dance.gan.attached.cluster.groups import Cluster, get_rank, runs_alone
 from dance.gan.attached.cluster.start import RankSetup, Start, Status, agree_on_start
 from dance.gan.attached.diagnostics.advice import log_replicas
-from dance.gan.attached.links.emulation import LinksSetting, emulate_link
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.attached.untrained_discriminator import allow_saving
@@ -47,7 +49,7 @@ class RoleBuilder:
         discriminators: ModelSet,
         options: Options,
         members: Members | None,
-        links: LinksSetting | None,
+        links: LinksLike | None,
     ) -> None:
         self.is_alone = runs_alone(members)
         self.rank = MAIN_RANK if self.is_alone else get_rank(members)
@@ -63,7 +65,12 @@ class RoleBuilder:
         self._discriminator_backup: ModelState | None = None
         self.spec = spec
         self._progress = Progress()
-        self.link = None if links is None or self.is_alone else emulate_link(links, self.rank, members)
+        self.link = None
+        if links is not None and not self.is_alone:
+            num_ranks = (
+                dist.get_world_size() if members is None else max(self.rank, *members.progress.nodes) + 1
+            )
+            self.link = exchange.EmulatedLink(parse_links(links, num_ranks), self.rank)
         self._cluster = None if self.is_alone else Cluster(members, self._settings, options, self._progress)
         self.attendance = None if self._cluster is None else self._cluster.attendance
 

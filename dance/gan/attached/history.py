@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import time
+from statistics import fmean
 
-from dance.gan.attached.base.role import Role
+from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.stats import RankStats
 
 MAX_ROWS = 4096
@@ -60,15 +61,21 @@ class History:
         nbytes = stats["bytes_sent"] - self._last_stats["bytes_sent"]
         raw_nbytes = stats["raw_bytes"] - self._last_stats["raw_bytes"]
         last_bits = self._rows[-1]["bits"] if self._rows else math.nan
+        links = {peer: link for peer, link in stats.get("links", {}).items() if peer in stats["nodes"]}
+        rates_mbps = {peer: link["mbps"] for peer, link in links.items() if link["mbps"]}
+        mbps = rates_mbps.get(MAIN_RANK) or max(rates_mbps.values(), default=stats.get("mbps"))
         row = {
             "step": self.role.progress.step,
             "seconds": time.monotonic() - self.start_s,
             "bytes": stats["bytes_sent"] - self._first_stats["bytes_sent"],
-            "mbps": stats.get("mbps") or math.nan,
+            "mbps": mbps or math.nan,
             "bits": _RAW_BITS * nbytes / raw_nbytes if raw_nbytes > 0 else last_bits,
         }
-        for kind, bits in stats.get("bits", {}).items():
-            row[f"{kind}_bits"] = bits
+        codings = [link["coding"] for link in links.values()]
+        for kind in dict.fromkeys(kind for coding in codings for kind in coding):
+            row[f"{kind}_bits"] = fmean(
+                coding[kind]["bits_per_value"] for coding in codings if kind in coding
+            )
         if "lag" in stats:
             row["lag"] = stats["lag"]
         return row

@@ -22,6 +22,8 @@ MBPS, STEPS, WIDTH = 4.0, 8, 256
 METHODS = {
     "ac-gan": {"method": "ac-gan", "pipeline": "auto"},
     "local sgd": {"layout": "data-parallel", "every": 2},
+    "fl-gan": {"method": "fl-gan", "every": 2},
+    "gossip-gan": {"method": "gossip-gan", "every": 2},
     "synchronous": {"method": "synchronous"},
 }
 
@@ -60,13 +62,13 @@ def train_with_links(rank, _):
     gan.close()
     results["resumed"] = gan.history, gan.stats()["bytes_sent"]
 
-    for links, error, words in [
-        ("fast", ValueError, "expected 10mbit,5ms"),
-        ("2: 1mbit", ValueError, "there are nodes 0 to 1"),
-        (10, TypeError, "expected links to be a text"),
-        ("1mbit" if rank else None, ValueError, "ranks differ in links"),
+    for links, words in [
+        ("fast", "expected 10mbit,5ms"),
+        ("2: 1mbit", "there are nodes 0 to 1"),
+        (10, "expected links to be a text"),
+        ("1mbit" if rank else None, "ranks differ in links"),
     ]:
-        with pytest.raises(error, match=words):
+        with pytest.raises(ValueError, match=words):
             build(links=links)
     return results
 

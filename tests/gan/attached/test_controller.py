@@ -1,11 +1,14 @@
-"""The controller's choices for links whose times are given, and on a recorded trace."""
+"""The choices of the controller and the policy, for links whose times are given, and on a recorded trace."""
 
+import itertools
 import math
 
 import numpy as np
 import pytest
 
-from dance.bandwidth import Trace
+from dance.bandwidth import LinkEstimate, Trace
+from dance.gan import Adaptive
+from dance.gan.attached.base.codecs import count_bits
 from dance.gan.attached.coding.tally import Load
 from dance.gan.attached.links.controller import (
     Budget,
@@ -17,6 +20,7 @@ from dance.gan.attached.links.controller import (
     choose_lag,
 )
 from dance.gan.attached.links.link_rates import divide_hub_link
+from dance.policy import Send
 
 AUTOMATIC = Limits(max_lag=6, fitting_lag=16, gossip_intervals=(20, 40, 80, 160))
 NUMEL = 64_000
@@ -57,15 +61,36 @@ def make_window(mbps, down, up, site_s=0.03, g_node_s=0.002, round_trip_s=0.0, s
     )
 
 
+class Sender:
+    """Asks the policy of one link once in each window."""
+
+    def __init__(self):
+        self._policy = Adaptive()
+        self._rounds = itertools.count(5, 5)
+
+    def choose(self, kind, mbps, budget, numel=NUMEL):
+        budget_s = None if budget.value_s is None else numel * budget.value_s
+        links = [LinkEstimate(rate_mbps=mbps, latency_s=0.0)]
+        return self._policy.choose(
+            Send(kind=kind, round=next(self._rounds), numel=numel, links=links, budget_s=budget_s)
+        )
+
+
 def send_packets(controller, rates, windows=30, **times):
+    """Returns the lag, the interval of gossip, and the bits of each link's samples and feedback."""
+    senders = [(Sender(), Sender()) for _ in rates]
     for _ in range(windows):
         measured = {}
-        for site, mbps in enumerate(rates):
-            bits = [(8, 4), (4, 2), (4, 1)][controller.links[site].level]
-            loads = (Load(NUMEL * bits[0] / 8, NUMEL), Load(NUMEL * bits[1] / 8, NUMEL / 2))
-            measured[site] = make_window(mbps, *loads, **times)
+        all_bits = []
+        for site, (mbps, (down, up)) in enumerate(zip(rates, senders, strict=True)):
+            link = controller.links[site]
+            codecs = down.choose("image", mbps, link.samples), up.choose("feedback", mbps, link.feedback)
+            all_bits.append([int(count_bits(codec.packets)) for codec in codecs])
+            measured[site] = make_window(
+                mbps, *(Load(NUMEL * bits / 8, NUMEL) for bits in all_bits[-1]), **times
+            )
         controller.update(measured, AUTOMATIC)
-    return controller.lag, controller.gossip_every, [link.level for link in controller.links.values()]
+    return controller.lag, controller.gossip_every, all_bits
 
 
 @pytest.fixture
@@ -74,11 +99,12 @@ def controller():
 
 
 def test_lag_codecs_and_gossip_follow_the_links(controller):
-    distant = send_packets(controller, [100] * 3, round_trip_s=0.1, gossip=225_000)
-    assert distant in [(2, 20, [1] * 3), (3, 20, [1] * 3)]
-    assert send_packets(controller, [10_000] * 3, gossip=225_000) == (0, 20, [0] * 3)
-    _, every, levels = send_packets(controller, [10_000, 20, 2], gossip=225_000)
-    assert levels == [0, 1, 2]
+    send_packets(controller, [100] * 3, windows=1, round_trip_s=0.1)
+    distant = send_packets(controller, [100] * 3, round_trip_s=0.1, gossip=225_000, step_s=0.045)
+    assert distant in [(2, 20, [[4, 4]] * 3), (3, 20, [[4, 4]] * 3)]  # 4 bits take 6 % of a step
+    assert send_packets(controller, [10_000] * 3, gossip=225_000, step_s=0.033) == (0, 20, [[8, 4]] * 3)
+    _, every, bits = send_packets(controller, [10_000, 20, 2], gossip=225_000, step_s=0.15)
+    assert bits == [[8, 4], [4, 2], [4, 1]]
     assert every > 20
 
 
@@ -108,8 +134,12 @@ def ride(fills, site_s=0.5, g_node_s=0.15, delay_s=0.025):
     drawn_s = down_s = trained_s = up_s = 0.0
     arrivals_s = [0.0] * 7
     all_bits = []
+    senders = {"image": (Sender(), link.samples), "feedback": (Sender(), link.feedback)}
+    mbps = RIDE[0]
     while up_s < trace.period_s:
-        bits = [max(budget.bits, 0.7) for budget in (link.samples, link.feedback)]
+        bits = [
+            max(sender.choose(kind, mbps, budget).bits, 0.7) for kind, (sender, budget) in senders.items()
+        ]
         start_s = up_s
         for _ in range(5):
             bit_s = NUMEL / 1e6 / trace.mean_mbps(up_s, up_s + 0.1)
@@ -136,46 +166,57 @@ def test_on_a_recorded_trace_filling_doubles_the_bits_in_about_equal_time():
     assert steps / filled_steps < 2 ** (1 / 6)  # the allowance for jitter
 
 
-def renew(budget, mbps, image_nbytes, step_s=1.0):
-    """Returns the bits after messages of 40,000 values and 2,500 other bytes."""
-    budget.renew(Direction(mbps, mbps, Load(image_nbytes + 2500, 0, image_nbytes, 40_000)), step_s)
-    return budget.bits
+class Matched:
+    """Messages of ``numel`` values and 2,500 other bytes."""
+
+    def __init__(self, numel=40_000):
+        self.bits = 0.0
+        self._numel = numel
+        self._budget = Budget()
+        self._sender = Sender()
+
+    def renew(self, mbps, image_nbytes, step_s=1.0):
+        self._budget.renew(
+            Direction(mbps, mbps, Load(image_nbytes + 2500, self._numel, image_nbytes, self._numel)), step_s
+        )
+        self.bits = self._sender.choose("image", mbps, self._budget, self._numel).bits
+        return self.bits
 
 
 def test_a_slow_link_behind_a_token_bucket_is_rarely_overloaded():
     """The link looks fast to messages of up to 2 bits per value, and affords none of them."""
-    budget = Budget()
+    budget = Matched()
     overloads = []
     for window in range(500):
         is_overloaded = budget.bits > 2
         overloads += [window] * is_overloaded
-        renew(budget, 0.1 if is_overloaded else 100, image_nbytes=round(5000 * max(budget.bits, 1)))
+        budget.renew(0.1 if is_overloaded else 100, image_nbytes=round(5000 * max(budget.bits, 1)))
     growth = math.ceil(math.log(2, 1.1))  # windows from the coarsest images to an overload
     assert np.diff(overloads).tolist() == [math.ceil(steps / 5) + growth + 1 for steps in (128, 1024, 1024)]
 
 
-@pytest.mark.parametrize(("rates_mbps", "nbytes"), [((0.1, 0.1), 5000), ((100, 0.1), 20_000)])
-def test_a_faster_link_counts_at_once_unless_short_messages_have_overloaded_it(rates_mbps, nbytes):
-    budget = Budget()
-    history = [renew(budget, mbps, nbytes) for mbps in (*rates_mbps, 100, 100)]
+@pytest.mark.parametrize(("rates_mbps", "numel"), [((0.1, 0.1), 40_000), ((1000, 0.1), 160_000)])
+def test_a_faster_link_counts_at_once_unless_short_messages_have_overloaded_it(rates_mbps, numel):
+    budget = Matched(numel)
+    history = [budget.renew(mbps, numel / 8) for mbps in (*rates_mbps, 100, 100)]
     assert history[1:] == [0, 3, 6]
 
 
 def test_shorter_steps_do_not_count_as_an_overloaded_link():
-    budget = Budget()
-    history = [renew(budget, mbps, 10_000, step_s) for mbps, step_s in [(2, 1.0), (1.5, 0.1), (100, 0.1)]]
+    budget = Matched()
+    history = [budget.renew(mbps, 10_000, step_s) for mbps, step_s in [(2, 1.0), (1.5, 0.1), (100, 0.1)]]
     assert history == [3, 0, 3]
 
 
 def test_slower_steps_raise_a_budget_only_if_they_last():
-    budget = Budget()
-    history = [renew(budget, 0.8, 20_000, step_s) for step_s in [1.0] + [1.5] * 16]
+    budget = Matched()
+    history = [budget.renew(0.8, 20_000, step_s) for step_s in [1.0] + [1.5] * 16]
     assert history == [(100_000 - 20_000) / 40_000] * 16 + [(150_000 - 20_000) / 40_000]
 
 
 def test_a_budget_rises_gradually_falls_at_once_and_pays_for_the_rest_of_a_message():
-    budget = Budget()
-    history = [renew(budget, mbps, image_nbytes=20_000) for mbps in (100, 100, 100, 0.8, 0.1)]
+    budget = Matched()
+    history = [budget.renew(mbps, image_nbytes=20_000) for mbps in (100, 100, 100, 0.8, 0.1)]
     assert history == [3, 6, 12, (800_000 / 8 - 8 * 2500) / 40_000, 0]
 
 

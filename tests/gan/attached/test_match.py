@@ -11,8 +11,10 @@ from processes import run_ranks
 from torch import nn
 from torch.nn import functional
 
+from dance.bandwidth import LinkEstimate
 from dance.bench.images import draw_images
 from dance.gan import attach
+from dance.gan.attached.links.controller import Direction
 from dance.gan.attached.links.link_rates import LinkRates
 
 pytestmark = pytest.mark.processes
@@ -24,10 +26,14 @@ def photos():
 
 
 def set_rates(rank, mbps_by_site):
-    mock.patch.object(
-        LinkRates, "find_fair_mbps", lambda _, peer, __: mbps_by_site.get(rank or peer, 0)
-    ).start()
-    mock.patch.object(LinkRates, "read_report").start()
+    def estimate_to(_, peer):
+        mbps = mbps_by_site.get(rank or peer)
+        return LinkEstimate(rate_mbps=mbps, latency_s=0.0) if mbps else None
+
+    def describe(_, site, load, *, is_incoming):
+        return Direction(mbps_by_site[site], mbps_by_site[site], load) if site else Direction(0.0, 0.0, load)
+
+    mock.patch.multiple(LinkRates, estimate_to=estimate_to, describe=describe).start()
 
 
 class Perfect(nn.Module):

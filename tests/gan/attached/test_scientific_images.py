@@ -10,11 +10,11 @@ from torch.nn.functional import interpolate
 
 import dance
 from dance.gan.attached.base.codecs import Tolerance
-from dance.gan.attached.coding.choosers import MatchedSamples, encode_source
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding
+from dance.gan.attached.coding.forms import decode_to
+from dance.gan.attached.coding.image_coders import MatchedSamples, encode_source
 from dance.gan.attached.coding.matching import Matcher
-from dance.gan.attached.coding.tensor_codec import decode_beside
 
 QUICK = settings(max_examples=25, derandomize=True, deadline=None)
 SHAPE = (3, 32, 32)
@@ -81,7 +81,7 @@ def test_the_background_of_a_source_image_arrives_flat(background, side):
     source = scans()
     assert encode_source(source, packets("input")).header["form"] == "cosine"
     source[:, :, 3 : 3 + side, 3 : 3 + side] = background
-    decoded = decode_beside(encode_source(source, packets("input")), source)
+    decoded = decode_to(encode_source(source, packets("input")), source.device)
     assert (decoded - source)[source == background].abs().max() < 1e-6
 
 
@@ -107,6 +107,6 @@ def test_highlights_and_shadows_stay_exact_in_few_bytes(dtype, channel_dimension
     source = plain.clamp(0.375, 0.625)
     encoding = encode_source(source, packets("input"))
     assert len(encoding.data) < 1.5 * len(encode_source(plain, packets("input")).data)
-    assert (decode_beside(encoding, source) == source)[source != plain].all()
+    assert (decode_to(encoding, source.device) == source)[source != plain].all()
     with pytest.raises(ValueError, match="masks"):
-        decode_beside(encoding._replace(data=encoding.data[:20]), source)
+        decode_to(encoding._replace(data=encoding.data[:20]), source.device)

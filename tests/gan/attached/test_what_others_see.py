@@ -23,7 +23,7 @@ from dance.gan.attached.coding import headers
 from dance.gan.attached.coding.matching import Allowance
 from dance.gan.attached.data_parallel.messages import Row
 from dance.gan.attached.diagnostics.advice import tell_seed
-from dance.gan.attached.links.link_report import LinkReport
+from dance.gan.attached.links.link_rates import LinkReport
 from dance.gan.scores.at_sites.evaluator import SampleOrder
 from dance.gan.styled.runs import SiteInfo
 
@@ -53,7 +53,7 @@ ROWS = {
     "Whether a step had": "ReportHead(has_lost_feedback has_step) Gradients(inverse_scale) Step(steps_taken)",
     "Times of computing, waiting": (
         "ReportHead(busy_us wait_ms clock_offset_s) LinkReport(estimate "
-        "is_lower_bound speedup share) Row(wait_ms pace)"
+        "is_lower_bound speedup) Row(wait_ms pace)"
     ),
     "torch's seed if it": "Hello(public_seed) Row(seed)",
     "The whole random state": "Call(random_state)",

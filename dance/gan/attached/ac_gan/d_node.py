@@ -49,7 +49,6 @@ from dance.gan.attached.ac_gan.sharing.donation import donate
 from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
 from dance.gan.attached.ac_gan.tuning import (
     make_first_tuning,
-    make_levels,
 )
 from dance.gan.attached.ac_gan.updates import UpdateQueue, take_result
 from dance.gan.attached.ac_gan.watches import ContainerWatch
@@ -115,7 +114,6 @@ class DNode(Role):
         self._sharing = sharing(setup, links)
         self._blended_norms = BlendedNorms(setup.discriminators, options.choice, self.sectors)
         self._hooks = [each.register_step_post_hook(self._meet_in_step) for each in self.models.optimizers]
-        self._levels = make_levels(options.codecs)
         self._tuning = make_first_tuning(options)
         self._nodes: tuple[int, ...] = ()
         self._sites: Sequence[int] = ()
@@ -277,7 +275,7 @@ class DNode(Role):
     def _adopt_settings(self, reply: EpochStart | Delivery) -> None:
         self._owes_report = True
         self._tuning = reply.tuning
-        self._links.assign_codecs(MAIN_RANK, self._levels[reply.tuning.level], reply.tuning.feedback_bits)
+        self._links.budgets_s[MAIN_RANK] = reply.tuning.value_s
         if reply.division is not None:
             self.sectors.set_weights(reply.division.weights)
             self.sectors.unlike_sites = reply.division.merge_unlike_sites(self.sectors.unlike_sites)

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from dance.distributed.connections import estimate_path
 from dance.gan.attached.ac_gan import quorum, tuning
 from dance.gan.attached.ac_gan.protocol.messages import StepReport
+from dance.gan.attached.base.codecs import GOSSIP_CODEC, count_bits
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.cluster.start import RankSetup
@@ -31,7 +32,7 @@ class Tuner:
         self._options = setup.options
         self._links = links
         self._is_automatic = setup.options.choice.pipeline == "auto"
-        self._levels = tuning.make_levels(setup.options.codecs)
+        self._gossip_codec = setup.options.codecs.fixed_codecs.get("discriminator", GOSSIP_CODEC)
         self._discriminators = setup.discriminators
         self._num_neighbours = 0
         self._first = tuning.make_first_tuning(setup.options)
@@ -97,9 +98,9 @@ class Tuner:
         """Returns the settings for the next reply to ``site``, and applies them to the link there."""
         controller = self._find_controller(site)
         link = controller.links[site]
-        self._links.assign_codecs(site, self._levels[link.level], link.samples.bits)
+        self._links.budgets_s[site] = link.samples.value_s
         every = max(controller.gossip_every, self._least_every)
-        return tuning.Tuning(controller.lag, every, link.level, link.feedback.bits)
+        return tuning.Tuning(controller.lag, every, link.feedback.value_s)
 
     def record_round(self, reports: Mapping[int, StepReport], g_node_s: float) -> None:
         groups: dict[Controller, list[int]] = defaultdict(list)
@@ -136,7 +137,7 @@ class Tuner:
                 new.site_s + new.total_wait_s - old.total_wait_s for old, new in pairwise([first, *steps])
             ],
             round_trip_s=0.0 if site == MAIN_RANK else self._estimate_round_trip_s(site, report),
-            gossip_nbytes=self._num_neighbours * self._levels[0]["discriminator"].packet_nbytes(numel),
+            gossip_nbytes=self._num_neighbours * numel * count_bits(self._gossip_codec) / 8,
             down=self._links.rates.describe(site, tally.sent.divide(len(steps)), is_incoming=False),
             up=self._links.rates.describe(site, tally.received.divide(len(steps)), is_incoming=True),
         )

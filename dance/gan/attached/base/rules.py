@@ -12,7 +12,6 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import Literal, TypeAlias, cast
 
-from dance.codecs import Eden
 from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.noise.sectors import Sectors
 
@@ -29,8 +28,6 @@ Rule: TypeAlias = Literal[
 AVERAGE_EVERY = 10  # steps between two rounds of local SGD, by default
 DEFAULT_GOSSIP_EVERY = 20  # steps in which a pipeline gossips each weight once
 MAX_LAG = 16  # of a pipeline, in steps
-# The default for gossip in slices, since one bit delivers the changes too late.
-MEAN_CODEC = Eden(bits=3)
 _BATCH_NORM_PHRASES = {
     "all-sites": "the batches of all sites, by offsets",
     "exact": "the batches of all sites, by exact statistics that cost round trips",

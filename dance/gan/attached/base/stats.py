@@ -18,7 +18,7 @@ class LinkStats(TypedDict):
 
     mbps: float | None
     is_lower_bound: bool  # whether the link may be much faster
-    codecs: dict[str, str]  # images in another format take at most about their bytes
+    codecs: dict[str, str]  # or else "cosine", "deflate" or "exact", if that format has travelled
     coding: dict[str, CodingStats]  # by kind, in both directions
 
 
@@ -33,9 +33,7 @@ class _CommonStats(TypedDict):
 class RankStats(_CommonStats, total=False):
     """The counters of all layouts, and those that only one layout has."""
 
-    mbps: float | None  # the estimated rate of this rank's link
     # The model parallel layout:
-    bits: dict[str, float]  # per value, for each kind of tensor; the mean over the links
     bytes_received: int
     messages_sent: int
     links: dict[int, LinkStats]
@@ -44,6 +42,7 @@ class RankStats(_CommonStats, total=False):
     gossip_every: int  # the steps in which each weight of a discriminator is gossiped once
     site_wait_s: dict[int, float]  # at rank 0, the ``wait_s`` of each site
     # The synchronous method:
+    mbps: float | None  # the estimated rate of this rank's link
     rounds: int  # all-reduces, each of which waits for the other sites
     # The data parallel layout:
     extra_steps: int  # taken while a round waited for a slower site or link

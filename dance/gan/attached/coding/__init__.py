@@ -1,11 +1,10 @@
 """The tensors of GAN messages as bytes. Unlike `dance.codecs`, this layer knows their shapes.
 
-A `tensor_codec.TensorCodec` is one file: `columns` wraps the packets of `dance.codecs`, `cosine` codes
-images, `extremes` keeps their backgrounds, and `deflate` shortens masks. A header's "form" names its codec.
+A header names the *form* of its tensor: `columns` wraps the packets of `dance.codecs`, `cosine` codes images,
+and `deflate` shortens masks and backgrounds. `forms` decodes them all.
 
-An `encoder.Encoder` serves one link, and asks `choosers` about each image. Images are *matched* if their site
-rounds its real ones alike (`matching`). Those take the bits of the link's budget; all others take at most
-the bytes of the packet codec that `base.codecs` allows.
+An `encoder.Encoder` serves one link, and fits images into a policy's `ImageBudget` with `image_coders`.
+Images are *matched* if their site rounds its real ones alike (`matching`).
 
     images, rates, tally     which tensors are images, the steps that meet a budget, and the real cost
     headers, torch_columns   what a receiver learns beside the bytes, and `columns` in torch's operations

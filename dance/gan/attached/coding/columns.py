@@ -1,6 +1,6 @@
 """Tensors as bytes: exact, or as a packet after their columns or channels were brought to a common scale.
 
-One call of the core takes the floating-point CPU tensors of many messages. The others, and those that it
+One call of the core encodes the floating-point CPU tensors of many messages. The others, and those that it
 refuses, go through `torch_columns`, which gives the same bytes.
 """
 
@@ -17,7 +17,6 @@ from dance.codecs import Codec, Lossless, _native
 from dance.codecs.packet import Packet
 from dance.gan.attached.coding import torch_columns
 from dance.gan.attached.coding.headers import CORE_DTYPES, Arrival, Encoding, make_header
-from dance.gan.attached.coding.tensor_codec import TensorCodec
 from dance.gan.attached.coding.torch_columns import FORMS
 
 
@@ -31,10 +30,9 @@ class Leaf(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ColumnCodec(TensorCodec):
+class ColumnCodec:
     """The functions of this module for a single tensor."""
 
-    forms = FORMS
     kind: str
     codec: Codec
     seed: int
@@ -49,11 +47,12 @@ class ColumnCodec(TensorCodec):
 
     @staticmethod
     def decode(arrival: Arrival) -> None:
-        if decode_in_core([arrival]) == [False]:
+        if not decode_in_core(arrival):
             torch_columns.fill(arrival.tensor, arrival.header, arrival.data)
 
     @staticmethod
     def recover(encoding: Encoding) -> ColumnCodec | None:
+        """Returns the codec that rounds other tensors as it has this one; None if that is exact."""
         header, data = encoding
         if header["form"] != "ranged":  # samples have no other rounded form
             return None
@@ -72,7 +71,7 @@ def encode_all(leaves: Sequence[Leaf]) -> list[Encoding]:
         is_on_host = type(leaf.tensor) is Tensor and leaf.tensor.is_cpu
         if is_on_host and not torch_columns.is_compressible(leaf.tensor, leaf.codec):
             encodings[index] = torch_columns.to_raw_bytes(leaf.tensor)
-        elif is_on_host and leaf.tensor.dtype in CORE_DTYPES and type(leaf.codec) is not Lossless:
+        elif is_on_host and leaf.tensor.dtype in CORE_DTYPES and _suits_core(leaf.codec):
             core_leaves[index] = leaf
         else:
             torch_leaves[index] = torch_columns.Outgoing(*leaf)
@@ -81,6 +80,10 @@ def encode_all(leaves: Sequence[Leaf]) -> list[Encoding]:
     if torch_leaves:
         encodings.update(zip(torch_leaves, torch_columns.to_bytes(list(torch_leaves.values())), strict=True))
     return [encodings[index] for index in range(len(leaves))]
+
+
+def _suits_core(codec: Codec | None) -> bool:
+    return codec is not None and type(codec) is not Lossless and not codec.is_python
 
 
 def _encode_in_core(leaves: Sequence[Leaf]) -> list[Encoding]:
@@ -101,27 +104,20 @@ def _encode_in_core(leaves: Sequence[Leaf]) -> list[Encoding]:
     return encodings
 
 
-def decode_in_core(arrivals: Sequence[Arrival]) -> list[bool]:
-    """Fills the tensors that the core can decode. Returns which."""
-    arrays = {}
-    jobs = []
-    for index, (header, data, tensor) in enumerate(arrivals):
-        if not tensor.is_cpu or header["form"] not in FORMS:
-            continue
-        if header["form"] == "raw" and not (_has_floats(tensor) and tensor.is_contiguous()):
-            continue
-        array = _find_floats(tensor, may_interleave=header["form"] != "int8")
-        arrays[index] = array
-        jobs.append((array.data_ptr(), _describe_columns(array), FORMS.index(header["form"]), data))
-    successes = [False] * len(arrivals)
-    if not jobs:
-        return successes
-    _sync_threads(arrays.values())
-    for (index, array), is_decoded in zip(arrays.items(), _native.decode_tensors(jobs), strict=True):
-        successes[index] = is_decoded
-        if is_decoded and array is not arrivals[index].tensor:
-            arrivals[index].tensor.copy_(array)
-    return successes
+def decode_in_core(arrival: Arrival) -> bool:
+    """Returns whether the core has filled the tensor."""
+    header, data, tensor = arrival
+    if not tensor.is_cpu or (
+        header["form"] == "raw" and not (_has_floats(tensor) and tensor.is_contiguous())
+    ):
+        return False
+    array = _find_floats(tensor, may_interleave=header["form"] != "int8")
+    _sync_threads([array])
+    job = (array.data_ptr(), _describe_columns(array), FORMS.index(header["form"]), data)
+    [is_decoded] = _native.decode_tensors([job])
+    if is_decoded and array is not tensor:
+        tensor.copy_(array)
+    return is_decoded
 
 
 def _sync_threads(arrays: Iterable[Tensor]) -> None:

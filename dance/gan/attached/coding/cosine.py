@@ -24,7 +24,6 @@ from dance.gan.attached.coding.images import (
     measure_ranges,
     view_as_volumes,
 )
-from dance.gan.attached.coding.tensor_codec import TensorCodec
 
 _MAX_CODE = 8190  # kMaxCode, less one for the rounding
 _MAX_TILE_NUMEL = 512
@@ -51,13 +50,13 @@ class Rounding(NamedTuple):
 
 
 @dataclass(frozen=True)
-class CosineCodec(TensorCodec):
+class CosineCodec:
     """For floating-point tensors of four or five dimensions."""
 
-    forms = ("cosine",)
     rounding: Rounding
 
     def encode(self, tensor: Tensor) -> Encoding | None:
+        """Returns None if the rounding cannot hold the values."""
         images = tensor if _suits_core(tensor) else _copy_for_core(tensor)
         if images.is_cuda:
             codes = _allocate_codes(images, images.device)
@@ -93,7 +92,7 @@ class CosineCodec(TensorCodec):
         return CosineCodec(Rounding(*_native.read_image_rounding(memoryview(encoding.data), channels)))
 
     def round(self, tensor: Tensor) -> Tensor:
-        """Needs no entropy coder. If this codec clamps, ``tensor`` is clamped to its own range.
+        """Returns what a receiver would decode. If this codec clamps, that is to the range of ``tensor``.
 
         NaN and infinity stay in their places, and no value leaves the range of the dtype.
         """

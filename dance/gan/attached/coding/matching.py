@@ -18,9 +18,12 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from dance.base.records import convert
 from dance.gan.attached.base.codecs import COARSEST_NEAREST_STEP, COARSEST_STEP, FINEST_STEP, Tolerance
 from dance.gan.attached.base.role import Notices
+from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import CosineCodec
+from dance.gan.attached.coding.forms import decode_to
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import (
     Floats,
@@ -31,10 +34,8 @@ from dance.gan.attached.coding.images import (
     measure_spreads,
     unify_scales,
 )
-from dance.gan.attached.coding.tensor_codec import find_codec
 from dance.gan.common import trees
 
-AllowanceRow = tuple[Shape, Floats, Floats, float, bool, bool]  # in a message
 MAX_SHAPES = 32
 _MEASURE_STEPS = 8  # after so many first batches, one in so many is measured, since that waits for a GPU
 _MEMORY_BATCHES = 8
@@ -62,20 +63,12 @@ class Allowance(NamedTuple):
         return is_same_kind and all(1 - _MIN_NEWS <= ratio <= most for ratio in ratios)
 
 
-def read_allowances(rows: Sequence[AllowanceRow]) -> dict[Shape, Allowance]:
-    """Returns a peer's allowances. Raises ValueError or TypeError; the core checks the numbers' range."""
-    if len(rows) > MAX_SHAPES:
-        raise ValueError(f"it matches {len(rows)} shapes of images, and the limit is {MAX_SHAPES}")
-    return {
-        tuple(shape): Allowance(
-            [*map(float, steps)],
-            [*map(float, centers)],
-            float(fineness),
-            bool(is_bounded),
-            bool(is_stochastic),
-        )
-        for shape, steps, centers, fineness, is_bounded, is_stochastic in rows
-    }
+def read_allowances(rows: object) -> dict[Shape, Allowance]:
+    """Returns a peer's allowances, from pairs. Raises ValueError; the core checks the numbers' range."""
+    allowances = dict(convert(rows, list[tuple[Shape, Allowance]]))
+    if len(allowances) > MAX_SHAPES:
+        raise ValueError(f"it matches {len(allowances)} shapes of images, and the limit is {MAX_SHAPES}")
+    return allowances
 
 
 class _RealImages:
@@ -168,6 +161,10 @@ def _make_allowance(reals: Sequence[_RealImages]) -> Allowance:
     return Allowance(steps, reals[0].centers, fineness, math.isfinite(max_step), is_stochastic)
 
 
+def _recover_codec(samples: Encoding) -> CosineCodec | ColumnCodec | None:
+    return (CosineCodec if samples.header["form"] == "cosine" else ColumnCodec).recover(samples)
+
+
 @dataclass
 class _Outputs:
     """The generator's latest outputs of one shape, and the real images for them."""
@@ -184,7 +181,7 @@ class _Outputs:
         index = min(index, len(self.samples) - 1)
         ranges = measure_ranges(self.samples[index])
         encoding = self.encodings[index]
-        if encoding.header["form"] in CosineCodec.forms:
+        if encoding.header["form"] == "cosine":
             ranges = ranges.narrow([_NOISE_STEPS * x for x in CosineCodec.recover(encoding).rounding.steps])
         return ranges if ranges.is_finite else None
 
@@ -262,10 +259,16 @@ class Matcher:
         if has_image_shape(real.shape):
             self._allow(real.detach(), tolerance)
         outputs = self._outputs[shape]
-        codec, *other_codecs = (find_codec(item.header["form"]).recover(item) for item in outputs.encodings)
+        codec, *other_codecs = map(_recover_codec, outputs.encodings)
         if codec is None or any(other != codec for other in other_codecs):
             return real
-        rounded = codec.round(real.detach().to(outputs.dtype)).to(real.dtype)
+        values = real.detach().to(outputs.dtype)
+        rounded = (
+            codec.round(values)
+            if isinstance(codec, CosineCodec)
+            else decode_to(codec.encode(values), real.device)
+        )
+        rounded = rounded.to(real.dtype)
         return rounded + (real - real.detach()) if real.requires_grad else rounded
 
     def _allow(self, real: Tensor, tolerance: Tolerance) -> None:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 
-from dance.gan.attached.base.codecs import LIMITS, count_bits
+from dance.codecs import Codec
+from dance.codecs.images import ImageBudget
+from dance.gan.attached.base.codecs import LIMITS
 from dance.gan.attached.base.stats import CodingStats
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import Shape
 
-_FORMATS = {"scaled": "packet", "ranged": "packet", "extremes": "cosine"}
-_EXACT_FORMS = ("raw", "int8")
+_FORMATS = {"raw": "exact", "int8": "exact", "scaled": "packet", "ranged": "packet", "extremes": "cosine"}
 
 
 @dataclass
@@ -20,7 +21,7 @@ class Load:
     """The messages in one direction, except gossip."""
 
     nbytes: float = 0.0
-    fine_nbytes: float = 0.0  # that their tensors would take as fine packets
+    numel: float = 0.0  # of the tensors that may be compressed
     matched_nbytes: float = 0.0  # of the images under `AttachedGan.match`
     matched_numel: float = 0.0
 
@@ -29,7 +30,7 @@ class Load:
         for encoding in encodings:
             kind = encoding.header.get("kind", "")
             if kind in LIMITS:
-                self.fine_nbytes += _count_values(encoding) * count_bits(LIMITS[kind].fine) / 8
+                self.numel += _count_values(encoding)
             if kind in ("image", "feedback") and tuple(encoding.header["shape"][1:]) in matched_shapes:
                 self.matched_nbytes += len(encoding.data)
                 self.matched_numel += _count_values(encoding)
@@ -42,31 +43,35 @@ class Tally:
     def __init__(self) -> None:
         self.by_kind: dict[str, CodingStats] = {}
         """Of the largest tensor in the latest message with that kind."""
+        self.codecs: dict[str, Codec | str] = {}
+        """By kind, in which this end has last sent it."""
         self.restart_loads()
 
     def restart_loads(self) -> None:
         self.sent = Load()
         self.received = Load()
 
-    def record(self, encodings: Iterable[Encoding]) -> None:
-        """Takes the tensors of one message. Raises ValueError or TypeError if a header is invalid."""
-        largest: dict[str, Encoding] = {}
-        for encoding in sorted(encodings, key=_count_values):
-            kind = encoding.header.get("kind", "")
-            if kind in LIMITS and _count_values(encoding):
-                largest[kind] = encoding
+    def record(self, encodings: Iterable[Encoding], codecs: Mapping[str, Codec]) -> None:
+        """Takes the tensors of one message. Raises ValueError or TypeError if a header is invalid.
+
+        ``codecs`` are by kind, for a message that this end sends.
+        """
+        largest = {item.header.get("kind", ""): item for item in sorted(encodings, key=_count_values)}
         for kind, encoding in largest.items():
+            if kind not in LIMITS or not _count_values(encoding):
+                continue
             form = encoding.header["form"]
-            error = self.by_kind[kind]["rms_error"] if kind in self.by_kind else None
-            if "error" in encoding.header:
-                error = float(encoding.header["error"])
-            elif form in _EXACT_FORMS:
-                error = 0.0
-            elif kind in self.by_kind and self.by_kind[kind]["format"] == "exact":
-                error = None
-            name = "exact" if form in _EXACT_FORMS else _FORMATS.get(form, form)
+            name = _FORMATS.get(form, form)
+            last = self.by_kind.get(kind)
+            error = None if last is None or last["format"] == "exact" else last["rms_error"]
+            if "error" in encoding.header or name == "exact":
+                error = float(encoding.header.get("error", 0.0))
             bits = 8 * len(encoding.data) / _count_values(encoding)
             self.by_kind[kind] = CodingStats(format=name, bits_per_value=bits, rms_error=error)
+            if kind in codecs:
+                codec = codecs[kind]
+                packets = codec.packets if isinstance(codec, ImageBudget) else codec
+                self.codecs[kind] = packets if name == "packet" else "none" if form == "raw" else name
 
 
 def _count_values(encoding: Encoding) -> int:

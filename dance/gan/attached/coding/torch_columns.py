@@ -111,7 +111,8 @@ class Outgoing:
                 continue
             if form == "int8":
                 return _Body(form, _view_bytes(self._tensor.to(torch.int8)))
-            packet = encode(self._normalized_columns.flatten(), self._codec, seed=self._seed)
+            shape = self._tensor.shape if self._codec.is_python else -1
+            packet = encode(self._normalized_columns.flatten().view(shape), self._codec, seed=self._seed)
             if self._scales.nbytes + packet.nbytes < self._tensor.nbytes:
                 return _Body(form, _view_bytes(self._scales), packet)
         return _Body("raw", _view_bytes(self._tensor.permute(self.header["order"])))

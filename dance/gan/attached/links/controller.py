@@ -1,8 +1,8 @@
-"""`Controller` sets the lag, the gossip and the bits of links. It reads no clock, and gets only numbers.
+"""`Controller` sets the lag, the gossip and the time budgets of links. It reads no clock, and gets numbers.
 
 A step's samples and feedback make a *circuit*: the G-Node computes, they cross the link, the site computes,
 and they cross back. With a lag, ``lag + 1`` circuits overlap, until the slowest of these stages sets the
-pace. Without a pipeline only the bits are left to choose, and each sender has just a `Budget`.
+pace. Each sender's policy chooses the codecs within its budget.
 """
 
 from __future__ import annotations
@@ -14,25 +14,20 @@ from dataclasses import dataclass, field
 from statistics import fmean, median
 from typing import NamedTuple
 
-from dance.gan.attached.base.codec_choice import CodecChoice
 from dance.gan.attached.coding.tally import Load
 
 WINDOW_STEPS = 5  # between two choices; a period of a script that trains its critic five times
-STANDARD_LEVEL = 1  # of packets; 0 is fine, and 2 congested
 _HISTORY = 16  # of steps for a compute time, and of windows for the least step and the least round trip
 _MEMORY_STEPS = 500  # for which times at another lag stay valid; trying it again costs 1 % of the steps
 _LAG_COST = 0.25  # the further steps for equal quality, per step of lag; a rough figure from small DCGANs
 _MIN_GAIN = 1.05  # by which another lag must be better than the present one, so that noise does not move it
 _JITTER_ORDER = 6  # of the norm that stands for the greater of two noisy times; equal ones gain an eighth
-# The shares of a step for which a link may carry: matched images, fine packets, gossip, and all together.
+# The shares of a step for which a link may carry: matched images, gossip, and all together.
 _MATCHED_SHARE = 0.125
-_FINE_SHARE = 0.1
 _GOSSIP_SHARE = 0.2
 _FULL_SHARE = 0.75
 _SAMPLE_SHARE = 2 / 3  # of the time that the lag hides; feedback needs half the bits for the same error
 _MIN_LINK_S = 0.005  # shorter transfers cannot be told from the scheduler's delays
-_BUCKET_NBYTES = 1 << 14
-_HOLD_STEPS = 128
 
 
 class Direction(NamedTuple):
@@ -62,7 +57,7 @@ class Window:
 class Limits(NamedTuple):
     max_lag: int | None  # None if the script has fixed the lag
     fitting_lag: int  # in the G-Node's memory
-    gossip_intervals: Sequence[int]  # to choose from, rising; always equally many
+    gossip_intervals: Sequence[int]  # to choose from, rising
     queue_s: float = 0.0  # for which the reports of a slow site await the next update
 
 
@@ -93,44 +88,31 @@ def choose_lag(circuits: Sequence[Circuit], lag: int) -> int:
 
 
 class Budget:
-    """The bits per value of matched images in one direction. They fall at once, and rise gradually.
-
-    Short messages pass a token bucket at once, so a slow link may look fast until longer ones overload it.
-    After an overload they keep to the slow rate for a while, and then grow by only a tenth at a time.
-    """
+    """The seconds for which each value may occupy one direction of a link; None until its rate is known."""
 
     def __init__(self) -> None:
-        self.bits = 0.0
+        self.value_s: float | None = None
         self._step_times_s: deque[float] = deque(maxlen=_HISTORY)
-        self._last_mbps = 0.0
-        self._held_mbps = 0.0
-        self._held_steps = 0
 
     def renew(self, link: Direction, step_s: float, hidden_s: float = 0.0) -> None:
         """The fastest recent step counts, or a link that stalls the steps would raise all budgets."""
         load = link.load
-        if not load.matched_numel:
+        if not load.numel or not link.mbps:
             return
         self._step_times_s.append(step_s)
-        is_doubtful = self._held_mbps > 0 and load.nbytes < _BUCKET_NBYTES
-        mbps = min(link.fair_mbps, self._held_mbps) if is_doubtful and self._held_steps else link.fair_mbps
-        self._held_steps = max(self._held_steps - WINDOW_STEPS, 0)
-        link_s = max(_MATCHED_SHARE * min(self._step_times_s), _MIN_LINK_S)
-        if link.fair_mbps:
-            link_s = max(link_s, hidden_s * link.mbps / link.fair_mbps)
-        free_bits = max(1e6 * mbps * link_s - 8 * (load.nbytes - load.matched_nbytes), 0) / load.matched_numel
-        sent_bits = 8 * load.matched_nbytes / load.matched_numel  # the coarsest may exceed the budget
-        if 0 < 2 * mbps < self._last_mbps and 2 * free_bits < min(self.bits, sent_bits) and not hidden_s:
-            self._held_steps = self._held_steps or (8 * _HOLD_STEPS if self._held_mbps else _HOLD_STEPS)
-            self._held_mbps = mbps
-        self._last_mbps = mbps
-        grown_bits = 1.1 * max(self.bits, sent_bits) if is_doubtful else max(2 * self.bits, 3.0)
-        self.bits = round(min(free_bits, grown_bits, 16.0), 2)
+        link_s = max(_MATCHED_SHARE * min(self._step_times_s), _MIN_LINK_S) * link.fair_mbps / link.mbps
+        if load.matched_numel:
+            free_s = max(link_s, hidden_s) - link.time(load.nbytes - load.matched_nbytes)
+            value_s = max(free_s, 0.0) / load.matched_numel
+        else:  # the safe codecs keep the quality of other tensors, so finer ones are worth less time
+            value_s = link_s / 2 / load.numel
+        self.value_s = float(f"{value_s:.3g}")  # it travels as text
 
-    def count_spare_nbytes(self, load: Load) -> float:
-        """Returns the bytes of images beyond a bit per value, unless they exceed the budget."""
-        is_obeyed = 8 * load.matched_nbytes < (self.bits + 1) * load.matched_numel
-        return max(load.matched_nbytes - load.matched_numel / 8, 0.0) if is_obeyed else 0.0
+    def time_needs(self, link: Direction) -> float:
+        """Returns the link's time without the bits of images beyond one, unless those exceed the budget."""
+        spare_s = max(link.time(link.load.matched_nbytes - link.load.matched_numel / 8), 0.0)
+        is_obeyed = spare_s < (self.value_s or 0.0) * link.load.matched_numel
+        return link.time(link.load.nbytes) - (spare_s if is_obeyed else 0.0)
 
 
 @dataclass
@@ -143,14 +125,12 @@ class _ComputeTimes:
 
 
 class LinkControl:
-    """The bits of one link: a budget for each direction, and the level of the packets of other tensors."""
+    """The times of one site and its link, and a budget for each direction."""
 
     def __init__(self, *, fills: bool) -> None:
-        self.level = STANDARD_LEVEL
         self.samples = Budget()
         self.feedback = Budget()
         self._fills = fills
-        self._choice = CodecChoice()
         # The estimate of a link that mostly idles is often too high, so there the slowest recent one counts.
         self._gossip_times_s: deque[float] = deque(maxlen=1 if fills else _HISTORY)
         self._times: dict[int, _ComputeTimes] = {}  # by lag
@@ -172,7 +152,7 @@ class LinkControl:
 
     def _time_needs(self, link: Direction, budget: Budget) -> float:
         """Bits that only fill the lag must not ask for a longer one."""
-        return link.time(link.load.nbytes - (budget.count_spare_nbytes(link.load) if self._fills else 0))
+        return budget.time_needs(link) if self._fills else link.time(link.load.nbytes)
 
     def predict(self, lag: int, gossip_every: int) -> Circuit:
         """Uses the compute times of the nearest lag that has been tried."""
@@ -183,23 +163,13 @@ class LinkControl:
         total_s = site_s + g_node_s + self._down_s + self._up_s + min(self._round_trips_s)
         return Circuit(max(min(total_s, self._most_total_s), stage_s), stage_s)
 
-    def choose_bits(self, lag: int, gossip_every: int, step_s: float, step: int) -> None:
+    def renew_budgets(self, lag: int, gossip_every: int, step_s: float) -> None:
         window = self._window
         measured_s = median(window.steps_s)
         idle_s = max((lag + 1) * step_s - self.predict(lag, gossip_every).total_s, 0.0)
         most_s = _FULL_SHARE * step_s - self.gossip_s / gossip_every if self._fills else 0.0
         self.samples.renew(window.down, measured_s, min(self._down_s + _SAMPLE_SHARE * idle_s, most_s))
         self.feedback.renew(window.up, measured_s, min(self._up_s + (1 - _SAMPLE_SHARE) * idle_s, most_s))
-        if not window.down.mbps:
-            return
-        fine_s = sum(
-            link.time(max(link.load.fine_nbytes, link.load.nbytes)) for link in (window.down, window.up)
-        )
-        if window.down.load.fine_nbytes < 2 * _BUCKET_NBYTES:
-            fine_s = math.inf
-        # The fine level doubles all bits, and the congested one halves those of the feedback.
-        standard_s = self._down_s / (2, 1, 1)[self.level] + self._up_s / (2, 1, 0.5)[self.level]
-        self.level = self._choice.choose([fine_s / _FINE_SHARE, standard_s / _FULL_SHARE, 0.0], step_s, step)
 
 
 class Controller:
@@ -211,7 +181,6 @@ class Controller:
         self.step_s: float | None = None
         self.links: dict[int, LinkControl] = defaultdict(lambda: LinkControl(fills=fills))
         self._gossip_share = 2 * _GOSSIP_SHARE if fills else _GOSSIP_SHARE
-        self._gossip_choice = CodecChoice()
         self._step = 0
 
     def update(self, windows: Mapping[int, Window], limits: Limits) -> None:
@@ -223,16 +192,24 @@ class Controller:
             circuits = [self._predict(links, lag, limits.queue_s) for lag in range(limits.max_lag + 1)]
             self.lag = min(choose_lag(circuits, self.lag), limits.fitting_lag)
         self.step_s = self._predict(links, self.lag, queue_s=0.0).predict_step_s(self.lag)
-        times_s = [max(link.gossip_s for link in links) / every for every in limits.gossip_intervals]
-        index = self._gossip_choice.choose(times_s, self._gossip_share * self.step_s, self._step)
-        self.gossip_every = limits.gossip_intervals[index]
+        needed_steps = max(link.gossip_s for link in links) / (self._gossip_share * self.step_s)
+        self.gossip_every = _choose_interval(limits.gossip_intervals, needed_steps, self.gossip_every)
         for link in links:
-            link.choose_bits(self.lag, self.gossip_every, self.step_s, self._step)
+            link.renew_budgets(self.lag, self.gossip_every, self.step_s)
 
     def _predict(self, links: Sequence[LinkControl], lag: int, queue_s: float) -> Circuit:
         circuits = [link.predict(lag, self.gossip_every) for link in links]
         total_s = max(circuit.total_s for circuit in circuits)
         return Circuit(total_s + queue_s, max(circuit.slowest_stage_s for circuit in circuits))
+
+
+def _choose_interval(intervals: Sequence[int], needed_steps: float, present: int) -> int:
+    """Keeps the ``present`` interval while it nearly suffices, unless a shorter one does so twice over."""
+    least, most = (
+        next((every for every in intervals if every >= steps), intervals[-1])
+        for steps in (0.8 * needed_steps, 2 * needed_steps)
+    )
+    return min(max(present, least), most)
 
 
 def _average_without_pauses(times_s: Collection[float]) -> float:

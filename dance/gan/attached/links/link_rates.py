@@ -2,17 +2,52 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import replace
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, fields
 
 from dance.bandwidth import LinkEstimate
 from dance.distributed.exchange import Meters
-from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.coding.tally import Load
 from dance.gan.attached.links.controller import Direction
-from dance.gan.attached.links.link_report import LinkReport
 
 _HUB_LOAD = 2.0  # all sites together may fill the hub's link for so many times as long as each fills its own
+
+
+@dataclass(frozen=True)
+class LinkReport:
+    """The receiver's ``estimate``. If that is a lower bound, the link may be ``speedup`` times as fast."""
+
+    estimate: LinkEstimate
+    is_lower_bound: bool
+    speedup: float
+
+    @property
+    def is_plausible(self) -> bool:
+        has_rates = min(self.estimate.rate_mbps, self.estimate.peak_mbps) > 0
+        return has_rates and math.isfinite(self.estimate.predict_s(1)) and 1 <= self.speedup < math.inf
+
+    @property
+    def assumed_mbps(self) -> float:
+        """The rate with which to reckon.
+
+        On a lower bound that is the faster link, so the sender probes upwards: its larger messages either
+        take no longer, or show the true rate. A wrong guess costs about as much as the scheduler's delays.
+        """
+        return self.estimate.rate_mbps * (self.speedup if self.is_lower_bound else 1.0)
+
+    def to_numbers(self) -> list[float]:
+        """Returns numbers of three digits, which are short in JSON."""
+        values = [*vars(self.estimate).values(), self.speedup]
+        return [*(float(f"{value:.3g}") for value in values), int(self.is_lower_bound)]
+
+    @staticmethod
+    def from_numbers(numbers: Sequence[float]) -> LinkReport:
+        """Raises ValueError or TypeError unless ``numbers`` have the form of `to_numbers`."""
+        *values, speedup, is_lower_bound = map(float, numbers)
+        names = [field.name for field in fields(LinkEstimate)]
+        estimate = LinkEstimate(**dict(zip(names, values, strict=True)))
+        return LinkReport(estimate, bool(is_lower_bound), speedup)
 
 
 def divide_hub_link(rates_mbps: Collection[float]) -> float:
@@ -31,45 +66,31 @@ def divide_hub_link(rates_mbps: Collection[float]) -> float:
 
 
 class LinkRates:
-    """Only the receiver can measure a link, so it reports to the sender."""
+    """Only the receiver can measure a link, so it reports to the sender. The reports are kept by peer."""
 
     def __init__(self, node: int) -> None:
         self.meters = Meters()
-        self.reports: dict[int, LinkReport] = {}
-        """On the outgoing links, by their receivers."""
+        self.outgoing: dict[int, LinkReport] = {}
+        self._incoming: dict[int, LinkReport] = {}
         self._node = node
         self._reported_counts: dict[int, int] = {}  # of each meter's observations, at its last report
-        self._incoming_mbps: dict[int, float] = {}
-        self._outgoing_mbps: dict[int, float] = {}
 
-    def restart(self, peers: Iterable[int]) -> None:
+    def restart(self, peers: Collection[int]) -> None:
         """Continues in a new group, in which lost sites take no share of the hub's link."""
         self._reported_counts.clear()
-        self._incoming_mbps.clear()
-        self._outgoing_mbps = {peer: self._outgoing_mbps[peer] for peer in self._outgoing_mbps.keys() & peers}
+        self._incoming.clear()
+        self.outgoing = {peer: report for peer, report in self.outgoing.items() if peer in peers}
 
     def estimate_to(self, peer: int) -> LinkEstimate | None:
-        return self.reports[peer].estimate if peer in self.reports else None
+        return self.outgoing[peer].estimate if peer in self.outgoing else None
 
-    def estimate_from(self, peer: int) -> LinkEstimate | None:
-        meter = self.meters.get((peer, self._node))
-        return None if meter is None or meter.is_provisional else meter.estimate()
-
-    def find_fair_mbps(self, peer: int, is_incoming: bool) -> float:
-        """Returns the rate of one direction that leaves the other sites their share; 0 until it is known."""
-        rates_mbps = self._incoming_mbps if is_incoming else self._outgoing_mbps
-        if peer not in rates_mbps:
-            return 0.0
-        if self._node != MAIN_RANK:
-            return rates_mbps[peer]
-        return min(rates_mbps[peer], divide_hub_link(rates_mbps.values()))
-
-    def describe(self, peer: int, load: Load, *, is_incoming: bool) -> Direction:
-        """A pipeline sends all the time, so only the sustained rate counts."""
-        estimate = self.estimate_from(peer) if is_incoming else self.estimate_to(peer)
-        return Direction(
-            estimate.rate_mbps if estimate else 0.0, self.find_fair_mbps(peer, is_incoming), load
-        )
+    def describe(self, site: int, load: Load, *, is_incoming: bool) -> Direction:
+        """Is for the hub. A pipeline sends all the time, so only the sustained rate counts."""
+        reports = self._incoming if is_incoming else self.outgoing
+        if site not in reports:
+            return Direction(0.0, 0.0, load)
+        fair_mbps = divide_hub_link([report.assumed_mbps for report in reports.values()])
+        return Direction(reports[site].estimate.rate_mbps, min(reports[site].assumed_mbps, fair_mbps), load)
 
     def make_report(self, peer: int, speedup: float) -> list[float] | None:
         """Returns a `LinkReport` on the link from ``peer`` as numbers, if its meter has news."""
@@ -80,16 +101,11 @@ class LinkRates:
         estimate = meter.estimate()
         if estimate is None:
             return None
-        report = LinkReport(estimate, meter.is_lower_bound, speedup)
-        if self._node == MAIN_RANK:
-            self._incoming_mbps[peer] = report.assume().rate_mbps
-            share = divide_hub_link(self._incoming_mbps.values()) / self._incoming_mbps[peer]
-            report = replace(report, share=min(share, 1.0))
-        return report.to_numbers()
+        self._incoming[peer] = LinkReport(estimate, meter.is_lower_bound, speedup)
+        return self._incoming[peer].to_numbers()
 
     def read_report(self, peer: int, numbers: Sequence[float]) -> None:
         """Keeps the report on the link to ``peer``, if it is plausible."""
         report = LinkReport.from_numbers(numbers)
         if report.is_plausible:
-            self.reports[peer] = report
-            self._outgoing_mbps[peer] = report.share * report.assume().rate_mbps
+            self.outgoing[peer] = report

@@ -1,21 +1,19 @@
-"""Packets of a discriminator's weights, as they travel inside of messages."""
+"""Packets of weights, as they travel inside of messages."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dance.codecs.coding import decode
 from dance.codecs.packet import Packet
-from dance.distributed.pcie import Downloads, move_packet
+from dance.distributed.pcie import Downloads
 from dance.errors import FrameError, PeerError
 
-_BLOCK_NUMEL = 1024  # over which `eden` spreads its error
+_SPARE_NUMEL = 1024  # for the header, and the padding of the last block
 _CHUNK_WORDS = 16
 _CHUNK_NBYTES = 8 * _CHUNK_WORDS
 _LENGTH_NBYTES = 8
@@ -65,34 +63,9 @@ def unpack_packet(data: object, numel: int, sender: int) -> Packet:
         if not isinstance(data, Tensor):
             raise TypeError(f"expected a tensor of bytes, got {type(data).__name__}")
         expected_format = (None, (numel,), "float32")  # any codec, but this shape and dtype
-        max_nbytes = _MAX_WEIGHT_NBYTES * (numel + _BLOCK_NUMEL)
+        max_nbytes = _MAX_WEIGHT_NBYTES * (numel + _SPARE_NUMEL)
         packet = Packet.from_bytes(unpack_bytes(data, max_nbytes), expected_format)
         packet.check_finite()
     except (FrameError, ValueError, AttributeError, TypeError) as error:
-        raise PeerError(f"node {sender} sent an invalid packet of its discriminator: {error}") from error
+        raise PeerError(f"node {sender} sent an invalid packet of its weights: {error}") from error
     return packet
-
-
-class PaddedLayout:
-    """Gives each tensor whole blocks of a vector, so that a codec's error never reaches a frozen layer."""
-
-    def __init__(self, tensors: Sequence[Tensor]) -> None:
-        self._sizes = [tensor.numel() for tensor in tensors]
-        self._padded_sizes = [_BLOCK_NUMEL * math.ceil(size / _BLOCK_NUMEL) for size in self._sizes]
-        self.numel = sum(self._padded_sizes)
-
-    def pad(self, vector: Tensor) -> Tensor:
-        padded = vector.new_zeros(self.numel)
-        for view, part in zip(self._view_tensors(padded), torch.split(vector, self._sizes), strict=True):
-            view.copy_(part)
-        return padded
-
-    def decode(self, packet: Packet, device: torch.device) -> Tensor:
-        """Returns the values of a packet of a padded vector, without the padding."""
-        padded = torch.empty(self.numel, dtype=torch.float32, device=device)
-        decode(move_packet(packet, device), out=padded)
-        return torch.cat(self._view_tensors(padded))
-
-    def _view_tensors(self, padded: Tensor) -> list[Tensor]:
-        parts = torch.split(padded, self._padded_sizes)
-        return [part[:size] for part, size in zip(parts, self._sizes, strict=True)]

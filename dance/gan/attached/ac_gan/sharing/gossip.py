@@ -22,8 +22,9 @@ from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec, Uncompressed
 from dance.distributed.pcie import are_finite
 from dance.gan.attached.ac_gan.sharing.base import Sharing
-from dance.gan.attached.ac_gan.tuning import LEVELS, Tuning, get_max_lag, make_levels
+from dance.gan.attached.ac_gan.tuning import Tuning, get_max_lag
 from dance.gan.attached.base import weights
+from dance.gan.attached.base.codecs import GOSSIP_CODEC, LIMITS
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links, Part
@@ -75,6 +76,7 @@ class SlicedGossip(Sharing):
 
     _max_slices: ClassVar[int] = DEFAULT_GOSSIP_EVERY
     _max_step_size: ClassVar[float] = 1.0
+    _coarsest_codec: ClassVar[Codec] = GOSSIP_CODEC  # of "auto"; all sites take its step size
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup, links)
@@ -82,7 +84,6 @@ class SlicedGossip(Sharing):
         self._max_rounds = None if options.is_lock_step else get_max_lag(options) + 2
         self._arrived: dict[int, deque[object]] = defaultdict(deque)  # the unmixed slices of each neighbour
         self._lone_backups: list[Tensor] = []  # of each slice, while there is no neighbour
-        self._codec = make_levels(options.codecs)[0][_KIND]
         self._slices = _divide(self._models.trained_parameters(), self._max_slices)
         self._trained: set[Tensor] = set()
         self._sites: list[int] = []
@@ -112,7 +113,10 @@ class SlicedGossip(Sharing):
 
     def _make_node(self, index: int) -> GossipNode:
         graph = ring(len(self._sites))
-        step_size = min(self._max_step_size, default_step_size(self._codec, graph))
+        step_size: float | str = "auto"  # which follows the codecs that the script's policy returns
+        if _KIND not in self._links.codecs.policies:
+            codec = self._links.codecs.fixed_codecs.get(_KIND, self._coarsest_codec)
+            step_size = min(self._max_step_size, default_step_size(codec, graph))
         options = GossipOptions(step_size=step_size, guard=False, memory="copies", key=f"slice {index}")
         theta = weights.flatten(self._view(index))
         reference = theta if self._knows_copies else torch.zeros_like(theta)
@@ -129,14 +133,15 @@ class SlicedGossip(Sharing):
         num_free = num_slices - sum(len(round_.indices) for round_ in self._rounds)
         indices = [(self._num_sent + offset) % num_slices for offset in range(min(num_due, num_free))]
         if indices and len(self._rounds) != self._max_rounds:
-            self._send_slices(indices, self._codec, due_step)
+            self._send_slices(indices, due_step, is_awaited=False)
 
-    def _send_slices(self, indices: list[int], codec: Codec, due_step: int) -> None:
+    def _send_slices(self, indices: list[int], due_step: int, *, is_awaited: bool) -> None:
+        numel = sum(len(self._nodes[index].theta) for index in indices)
+        codec = self._links.choose_codec(_KIND, numel, self.neighbours, is_awaited=is_awaited)
         packets = [self._encode(index, codec) for index in indices]
         saved_nbytes = sum(self._nodes[index].theta.nbytes for index in indices) - sum(map(len, packets))
         parts = [Part(packet) for packet in packets]
         self._links.send(dict.fromkeys(self.neighbours, parts), saved_nbytes=saved_nbytes, is_gossip=True)
-        self._links.record_codec(_KIND, codec, self.neighbours)
         self._rounds.append(_Round(indices, due_step))
         self._num_sent += len(indices)
 
@@ -259,11 +264,7 @@ class GossipBeforeFeedback(SlicedGossip):
 
     _max_slices = 1
     _max_step_size = 0.5  # with one bit per weight, larger steps bring a ring together more slowly
-
-    def __init__(self, setup: RankSetup, links: Links) -> None:
-        super().__init__(setup, links)
-        self._codecs = [(level | setup.options.codecs.fixed_codecs)[_KIND] for level in LEVELS]
-        self._codec = self._codecs[-1]  # all sites need one step size, and each may take the coarsest codec
+    _coarsest_codec = LIMITS[_KIND].safe
 
     def send(self, step: int, tuning: Tuning, due_step: int) -> None:
         if step % DEFAULT_GOSSIP_EVERY == 0:
@@ -273,7 +274,7 @@ class GossipBeforeFeedback(SlicedGossip):
         return bool(self._nodes) and step % tuning.gossip_every == 0
 
     def exchange(self, tuning: Tuning) -> None:
-        self._send_slices([0], self._codecs[tuning.level], due_step=0)
+        self._send_slices([0], due_step=0, is_awaited=True)
         self.mix(math.inf)
 
 

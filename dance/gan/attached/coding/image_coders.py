@@ -1,4 +1,4 @@
-"""How each kind of image travels under ``codec="auto"``. An object serves one image of repeated messages."""
+"""How each kind of image travels under ``codec="auto"``."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from torch import Tensor
 from dance.gan.attached.base.codecs import find_least_feedback_bits
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import CosineCodec, Rounding
-from dance.gan.attached.coding.deflate import deflate
-from dance.gan.attached.coding.extremes import ExtremesCodec
+from dance.gan.attached.coding.deflate import add_extremes, deflate
+from dance.gan.attached.coding.forms import decode_to
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import (
     Floats,
@@ -23,9 +23,8 @@ from dance.gan.attached.coding.images import (
 )
 from dance.gan.attached.coding.matching import Allowance
 from dance.gan.attached.coding.rates import GAIN, RateControl, predict_step_change
-from dance.gan.attached.coding.tensor_codec import decode_beside
 
-_CONTEST_MESSAGES = 16  # a contest decodes both results, which doubles the time of a message
+_DECODED_MESSAGES = 16  # the sender decodes one in so many, which doubles its time
 _STEP_PER_ERROR = 0.95 * math.sqrt(12)  # of rounding to the nearest, with a margin for chance
 _SEED_MASK = 0xFFFFFFFF
 _MIN_MATCHED_NBYTES = 128  # below this, headers and tables would leave no room for the feedback
@@ -33,7 +32,7 @@ _MIN_MATCHED_NBYTES = 128  # below this, headers and tables would leave no room 
 
 def measure_errors(encoding: Encoding, images: Tensor) -> Floats:
     """Returns the root mean square error of each channel."""
-    errors = decode_beside(encoding, images).float().sub_(images)
+    errors = decode_to(encoding, images.device).float().sub_(images)
     return measure_rms(errors, unit=max(measure_ranges(errors).widths))
 
 
@@ -54,16 +53,40 @@ def _propose_rounding(images: Tensor, packets: ColumnCodec) -> Rounding | None:
     )
 
 
-class Contest:
-    """For samples and feedback that are not matched: the smaller error in no more bytes than a packet has."""
+class ImageStream:
+    """The image at one place of repeated messages."""
 
     def __init__(self) -> None:
         self._rate = RateControl()
         self._num_messages = 0
         self._prefers_cosine = True
+        self._num_unmeasured = 0
+        self._measured_bits = 0.0
 
-    def encode(self, images: Tensor, packets: ColumnCodec) -> Encoding:
-        is_due = self._num_messages % _CONTEST_MESSAGES == 0
+    def note_error(self, encoding: Encoding, images: Tensor) -> None:
+        """Adds the error to the header now and then, and whenever the bits have changed by a quarter."""
+        bits = 8 * len(encoding.data) / images.numel()
+        self._num_unmeasured += 1
+        if self._num_unmeasured < _DECODED_MESSAGES and math.isclose(bits, self._measured_bits, rel_tol=0.25):
+            return
+        self._num_unmeasured = 0
+        self._measured_bits = bits
+        errors = measure_errors(encoding, images) if images.is_floating_point() else [0.0]
+        error = math.hypot(*errors) / math.sqrt(len(errors))
+        encoding.header["error"] = float(f"{error:.3g}") if math.isfinite(error) else 0.0  # NaN is exact
+
+    def encode_matched_feedback(self, grad: Tensor, packets: ColumnCodec, bits: float) -> Encoding | None:
+        """Spends the link's bits, and most of them on low frequencies."""
+        rounding = _propose_rounding(grad, packets)
+        if rounding is None:
+            return None
+        side = math.sqrt(view_as_volumes(grad).shape[2:].numel())
+        bits = max(bits, find_least_feedback_bits(side), 8 * _MIN_MATCHED_NBYTES / grad.numel())
+        return self._rate.encode(grad, rounding._replace(is_tilted=True), bits)
+
+    def encode_unmatched(self, images: Tensor, packets: ColumnCodec) -> Encoding:
+        """Returns the form with the smaller error, in no more bytes than a packet has."""
+        is_due = self._num_messages % _DECODED_MESSAGES == 0
         self._num_messages += 1
         rounding = _propose_rounding(images, packets) if is_due or self._prefers_cosine else None
         cosine = None if rounding is None else self._rate.encode(images, rounding, packets.count_bits(images))
@@ -91,37 +114,22 @@ def encode_source(images: Tensor, packets: ColumnCodec) -> Encoding:
     if packet.header["form"] != "ranged":
         return deflate(packet)
     if not has_background(images):
-        return _beat_packet(packet, images, CosineCodec) or deflate(packet)
+        return _beat_packet(packet, images, keeps_extremes=False) or deflate(packet)
     deflated = deflate(packet)
-    return _beat_packet(deflated, images, ExtremesCodec) or deflated
+    return _beat_packet(deflated, images, keeps_extremes=True) or deflated
 
 
-def _beat_packet(
-    packet: Encoding, images: Tensor, codec: type[CosineCodec | ExtremesCodec]
-) -> Encoding | None:
-    """Returns ``images`` in fewer bytes than ``packet`` and with no larger errors, if ``codec`` can do so."""
+def _beat_packet(packet: Encoding, images: Tensor, *, keeps_extremes: bool) -> Encoding | None:
+    """Returns ``images`` in the cosine codec, if that takes fewer bytes and has no larger errors."""
     errors = measure_errors(packet, images)
     ranges = measure_ranges(images)
     steps = [_STEP_PER_ERROR * error for error in unify_scales(errors)]
-    encoding = codec(Rounding(steps, ranges.centers, ranges.lows, ranges.highs)).encode(images)
+    encoding = CosineCodec(Rounding(steps, ranges.centers, ranges.lows, ranges.highs)).encode(images)
+    if encoding is not None and keeps_extremes:
+        encoding = add_extremes(encoding, images)
     if encoding is None or len(encoding.data) >= len(packet.data):
         return None
     return encoding if all(map(le, measure_errors(encoding, images), errors)) else None
-
-
-class MatchedFeedback:
-    """Spends the link's bits, and most of them on low frequencies."""
-
-    def __init__(self) -> None:
-        self._rate = RateControl()
-
-    def encode(self, grad: Tensor, packets: ColumnCodec, bits: float) -> Encoding | None:
-        rounding = _propose_rounding(grad, packets)
-        if rounding is None:
-            return None
-        side = math.sqrt(view_as_volumes(grad).shape[2:].numel())
-        bits = max(bits, find_least_feedback_bits(side), 8 * _MIN_MATCHED_NBYTES / grad.numel())
-        return self._rate.encode(grad, rounding._replace(is_tilted=True), bits)
 
 
 class MatchedSamples:
