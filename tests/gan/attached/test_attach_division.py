@@ -112,7 +112,7 @@ def test_local_sgd_names_the_method_that_trains_each_class_on_all_noise():
 
 
 def test_a_site_that_was_lost_before_a_resume_stays_unlike():
-    division = Division({0: 1.0, 1: 1.0, 2: 1.0}, 1.0, unlike_sites=[1])
+    division = Division({0: 1.0, 1: 1.0, 2: 1.0}, unlike_sites=[1])
     assert division.merge_unlike_sites([2, 3]) == [1, 3]
 
 

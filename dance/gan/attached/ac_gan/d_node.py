@@ -45,7 +45,6 @@ from dance.gan.attached.ac_gan.protocol.requests import (
 )
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
-from dance.gan.attached.ac_gan.sharing.donation import donate
 from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
 from dance.gan.attached.ac_gan.tuning import (
     make_first_tuning,
@@ -58,6 +57,7 @@ from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Notices, Role
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
+from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.diagnostics.advice import tell_seed
@@ -427,7 +427,10 @@ class DNode(Role):
         new_sites = [site for site in sites if site in roster.joined]
         donor = next((site for site in sites if site not in new_sites), sites[0])
         self._sites = sites
-        donate(self._discriminator, self._constants, roster, donor, new_sites)
+        with self._constants.allow_copies() as statistics:
+            withheld = donate_networks(self._discriminator, roster.group, donor, new_sites, statistics)
+        if roster.statuses or not self._constants.has_own_values:  # otherwise it takes its own weights back
+            self._constants.note_withheld(withheld, donor)
         self._sharing.restart(sites, are_equal=are_equal)
 
     def _skip_to(self, step: int) -> None:

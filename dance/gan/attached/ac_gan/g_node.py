@@ -347,7 +347,7 @@ class GNode(Role):
             step = self._flights.choose_step(site)
             is_direct = site in self._direct_sites
             failure = None if is_direct else self.generator.failures.pop(site)  # it comes with an answer
-            division = self._division.take_division(site, self._flights.lanes)
+            division = self._division.take_division(site)
             tuning = self._tuner.tune(site)
             deliveries[site] = Delivery(step, results.get(site), failure, overflow, tuning, division)
             has_samples = site in results or (is_direct and self._flights.lanes[site].has_orders)
@@ -393,7 +393,7 @@ class GNode(Role):
         self._flights.step = self._first_step - 1
         starts = {}
         for site in hellos:
-            division = self._division.take_division(site, hellos)
+            division = self._division.take_division(site)
             starts[site] = EpochStart(plan, self._first_step, self._tuner.tune(site), division)
         self._send_starts(starts)
 

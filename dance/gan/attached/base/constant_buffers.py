@@ -73,7 +73,7 @@ class ConstantBuffers:
         buffers = self._discriminators.list_buffers()
         return [index for index, buffer in enumerate(buffers) if buffer in self._digests]
 
-    def find_statistics(self) -> set[Tensor]:
+    def _find_statistics(self) -> set[Tensor]:
         """Leaves out what belongs to the weights: the vectors of spectral norm, and flags.
 
         A flag such as ActNorm's "initialized" stays with the statistics of its layer, if that has any.
@@ -108,11 +108,11 @@ class ConstantBuffers:
             )
 
     @contextmanager
-    def allow_copies(self) -> Iterator[None]:
-        """The constants stay constants, although a peer's values replace them within the block."""
+    def allow_copies(self) -> Iterator[set[Tensor]]:
+        """Yields the buffers that must not travel. Constants stay so, although a peer's may replace them."""
         indices = self.list_indices()
         try:
-            yield
+            yield self._find_statistics()
         finally:
             self.mark(indices)
 

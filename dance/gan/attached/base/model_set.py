@@ -102,8 +102,11 @@ class ModelSet:
         """Returns copies of the parameters and buffers, and the states of the optimizers."""
         return {
             "tensors": [tensor.detach().clone() for tensor in self.tensors()],
-            "optimizers": [self._save_optimizer(optimizer) for optimizer in self.optimizers],
+            "optimizers": self.save_optimizers(),
         }
+
+    def save_optimizers(self) -> list[StateDict]:
+        return [self._save_optimizer(optimizer) for optimizer in self.optimizers]
 
     def _save_optimizer(self, optimizer: Optimizer) -> StateDict:
         state = drop_mark(save_state(optimizer))
@@ -117,7 +120,10 @@ class ModelSet:
         if load_weights:
             for tensor, saved_tensor in zip(self.tensors(), state["tensors"], strict=True):
                 load_values(tensor, saved_tensor)
-        for optimizer, optimizer_state in zip(self.optimizers, state["optimizers"], strict=True):
+        self.load_optimizers(state["optimizers"])
+
+    def load_optimizers(self, states: Sequence[StateDict]) -> None:
+        for optimizer, optimizer_state in zip(self.optimizers, states, strict=True):
             if optimizer in self.wrappers:
                 load_wrapper(self.wrappers[optimizer], optimizer_state)
             load_state(optimizer, drop_wrapper(optimizer_state))

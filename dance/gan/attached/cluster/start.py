@@ -16,21 +16,16 @@ import torch
 from torch import Tensor
 
 from dance.distributed.members import Group
-from dance.distributed.recovery import transfer
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.errors import PeerError
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress
 from dance.gan.attached.base.sector_marks import SectorKind
+from dance.gan.attached.cluster.donation import donate_networks, donate_optimizers
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.cluster.recovery import is_overtaken
-
-# These bound the size of the networks and optimizers that a rank accepts from a peer.
-_MAX_STATE_FACTOR = 8  # the bytes of a tensor with its optimizer state, relative to the tensor alone
-_TENSOR_OVERHEAD_NBYTES = 4096
-_STATE_OVERHEAD_NBYTES = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,10 +48,6 @@ class _Age(NamedTuple):
 
 
 _UNTRAINED = _Age(checkpoint_step=0, optimizer_steps=0)
-
-
-class _DonatedState(ModelState):
-    withheld: list[int]  # the indices of the tensors that were replaced with zeros
 
 
 @dataclass(frozen=True)
@@ -199,8 +190,7 @@ def _share_networks(setup: RankSetup, group: Group, statuses: Mapping[int, Statu
     sites = [rank for rank in statuses if rank != MAIN_RANK or main_has_data]
     discriminator_ages = {site: statuses[site].discriminator_age for site in sites}
     if sites and discriminator_ages[sites[0]] == _UNTRAINED:
-        statistics = setup.constants.find_statistics()
-        with setup.constants.allow_copies():
+        with setup.constants.allow_copies() as statistics:
             withheld = _send_most_trained(
                 group, discriminator_ages, sites[:1], setup.discriminators, "discriminator", statistics
             )
@@ -246,30 +236,11 @@ def _send_most_trained(
     ``private``, the receivers keep their own, and return them.
     """
     donor = max(ages, key=lambda rank: ages[rank])
-    donors = {rank: donor for rank in receivers if rank != donor}
-    max_nbytes = _STATE_OVERHEAD_NBYTES
-    for tensor in models.tensors():
-        max_nbytes += _MAX_STATE_FACTOR * tensor.nbytes + _TENSOR_OVERHEAD_NBYTES
-    tensors = models.tensors()
-
-    def make_state() -> _DonatedState:
-        withheld = [index for index, tensor in enumerate(tensors) if tensor in private]
-        copies = models.state_dict()
-        for index in withheld:
-            copies["tensors"][index].zero_()
-        return {**copies, "withheld": withheld}
-
-    state: _DonatedState | None = transfer(group.message_group, group.nodes, donors, make_state, max_nbytes)
-    if state is None:  # this rank is no receiver
-        return []
-    for optimizer_state, optimizer in zip(state["optimizers"], models.optimizers, strict=True):
-        # The hyperparameters belong to the local schedulers.
-        optimizer_state["param_groups"] = optimizer.state_dict()["param_groups"]
-    for index in state["withheld"]:
-        state["tensors"][index] = tensors[index]
-    models.load_state_dict(state)
-    receiver = group.nodes[group.message_group.rank()]
-    LOG.warning(
-        f"dance.gan: rank {receiver} takes the {name} of rank {donor}, which resumed from a later step"
-    )
-    return [tensors[index] for index in state["withheld"]]
+    withheld = donate_networks(models, group, donor, receivers, private)
+    donate_optimizers(models, group, donor, receivers)
+    rank = group.nodes[group.message_group.rank()]
+    if rank in receivers and rank != donor:
+        LOG.warning(
+            f"dance.gan: rank {rank} takes the {name} of rank {donor}, which resumed from a later step"
+        )
+    return withheld

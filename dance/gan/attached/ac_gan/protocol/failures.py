@@ -14,7 +14,7 @@ import torch
 from dance.gan.attached.base.role import LOG
 
 _MAX_TEXT_LENGTH = 2000
-_LIBRARY_FOLDERS = (Path(torch.__file__).parent, Path(__file__).parents[1])
+_LIBRARY_FOLDERS = (Path(torch.__file__).parent, Path(__file__).parents[2])
 
 
 @dataclass(frozen=True)

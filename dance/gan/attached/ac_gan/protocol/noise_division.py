@@ -23,7 +23,6 @@ class Division:
     """What one site needs to know of the others."""
 
     weights: dict[int, float]  # lost sites stay, so that no sector moves
-    max_weight: float  # of the sites that take part
     unlike_sites: list[int] | None  # whose labels differ from this site's; None if that is unknown
 
     def merge_unlike_sites(self, earlier_sites: Collection[int]) -> list[int]:
@@ -92,7 +91,7 @@ class DivisionHub:
         self._groups = groups
         self.announce()
 
-    def take_division(self, site: int, live_sites: Collection[int]) -> Division | None:
+    def take_division(self, site: int) -> Division | None:
         """Returns the division for the next reply to ``site``, unless it knows it."""
         if site in self._informed_sites or not self.weights:
             return None
@@ -100,5 +99,4 @@ class DivisionHub:
         unlike_sites = None
         if any(site in group for group in self._groups):
             unlike_sites = [peer for group in self._groups if site not in group for peer in group]
-        max_weight = max(self.weights.get(peer, 0.0) for peer in live_sites)
-        return Division(dict(self.weights), max_weight, unlike_sites)
+        return Division(dict(self.weights), unlike_sites)
