@@ -91,12 +91,8 @@ METHODS = {
     "Packet": "dtype, payload, nbytes, indices, check_finite, header, to_bytes, from_bytes, from_parts",
     "CompressionState": f"codec, stats, rescale, close, {STATE}",
     "ElasticRun": (
-        "epochs, batches, steps, register, no_sync, skip_batch, mean, step, nodes, weight, stats, close, "
-        "state_dict, load_state_dict"
-    ),
-    "SynchronousRun": (
-        "steps, begin_step, end_step, register, step, steps_done, weight, nodes, stats, close, state_dict, "
-        "load_state_dict"
+        "epochs, batches, steps, begin_step, end_step, register, no_sync, skip_batch, mean, step, "
+        "steps_done, nodes, weight, stats, close, state_dict, load_state_dict"
     ),
     "LocalSGD": f"step, sync, stats, add_optimizer, done, in_sync, members, nodes, close, rejoin, {STATE}",
     "dance.fsdp.Compression": f"stats, detach, close, {STATE}",
