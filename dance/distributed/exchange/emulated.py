@@ -130,7 +130,7 @@ class _Detour(Store):
         assert isinstance(value, bytes)
         address = self._open_relay(_GLOO_HOST, parse_listener(value), is_inbound=True)
         self._own_record = replace_listener(value, address)
-        self._store.set(key, self._own_record)
+        self._store.set(key, self._own_record)  # type: ignore[arg-type]
 
     def get(self, key: str) -> bytes:
         record = self._store.get(key)

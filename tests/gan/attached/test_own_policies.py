@@ -144,7 +144,7 @@ def try_ideas(rank, _):
         **{(method, "rule"): train(rank, Coarsening(), method=method, every=4) for method in WHOLE_GANS},
         "thrifty": train(rank, Thrifty()),
     }
-    with pytest.raises(ValueError, match='expected as codec "lowrank"'):
+    with pytest.raises(ValueError, match="takes no mapping or policy"):
         train(rank, Coarsening(), method="synchronous")
     with pytest.raises(ValueError, match="does not bound the error of the discriminator's gossip"):
         train(rank, {"discriminator": Fixed("rice:bits=2")})

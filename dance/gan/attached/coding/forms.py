@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor
 
@@ -11,8 +13,8 @@ from dance.gan.attached.coding.deflate import decode_deflated, decode_extremes
 from dance.gan.attached.coding.headers import Arrival, Encoding, allocate
 from dance.gan.attached.coding.torch_columns import FORMS
 
-_DECODERS = {
-    **dict.fromkeys(FORMS, ColumnCodec.decode),
+_DECODERS: dict[str, Callable[[Arrival], None]] = {
+    **{str(form): ColumnCodec.decode for form in FORMS},
     "cosine": CosineCodec.decode,
     "extremes": decode_extremes,
     "deflate": decode_deflated,

@@ -12,6 +12,7 @@ from dance.gan.attached.base.role import Role
 from dance.gan.attached.base.rules import BatchNormRule, Choice, History, Method
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.methods.spec import MethodSpec
+from dance.policy.base import Policy
 
 
 class Synchronous(MethodSpec):
@@ -22,10 +23,10 @@ class Synchronous(MethodSpec):
     sync_batch_norm_remedy = 'keep BatchNorm, and pass batch_norm="exact" for the same statistics'
 
     def parse_codec(self, codec: Setting) -> tuple[Codecs, Like]:
-        if isinstance(codec, Mapping):
+        if isinstance(codec, (Mapping, Policy)):
             raise ValueError(
-                f'attach: method="synchronous" sends only gradients, got codec={codec!r}; pass one codec, '
-                'such as "auto", "lowrank:bits=1" or "none"'
+                f'attach: method="synchronous" takes no mapping or policy, got codec={codec!r}; pass one '
+                'codec, such as "auto", "lowrank:bits=1" or "none"'
             )
         return Codecs("auto"), codec
 
