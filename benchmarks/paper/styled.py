@@ -29,17 +29,15 @@ class StyledGan(Gan):
         self._fake_maps = self._features(fake)
         super().step_discriminator(real, fake)
 
-    def mark_style(self, site: int) -> Tensor:
-        """Returns for each weight of both networks whether only ``site`` trains it."""
-        marks = []
+    def list_style(self, site: int) -> list[Tensor]:
+        """Returns views of the weights that only ``site`` trains."""
+        views = []
         for name, parameter in (*self.g.named_parameters(), *self.d.named_parameters()):
-            mark = torch.zeros_like(parameter, dtype=torch.bool)
             if name == "conditional":
-                mark[:, site] = True
+                views.append(parameter.data[:, site])
             elif name == "tints" or ("norm" in name and parameter.dim() == 2):
-                mark[site - self.g.num_sites] = True
-            marks.append(mark.flatten())
-        return torch.cat(marks)
+                views.append(parameter.data[site - self.g.num_sites])
+        return views
 
     def _make_inputs(self, conditions: Tensor) -> tuple[Tensor, ...]:
         return torch.randn(len(conditions), Generator.noise_size), conditions

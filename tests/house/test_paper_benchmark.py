@@ -6,12 +6,12 @@ from dataclasses import fields, replace
 
 import pytest
 import torch
+from own_gans import adams
 from processes import run_ranks
 from torch import nn
 from torch.nn.functional import interpolate
 
 from benchmarks.findings import RESULTS, load
-from benchmarks.paper.attached import pass_on
 from benchmarks.paper.cells import report as cells_report
 from benchmarks.paper.distances import compute_frechet_distance
 from benchmarks.paper.entries import TRIAL_SEED, Entry
@@ -20,9 +20,9 @@ from benchmarks.paper.nodes import Average
 from benchmarks.paper.races import CLASSES
 from benchmarks.paper.records import Record, compute_time_share
 from benchmarks.paper.report import write_report
-from benchmarks.paper.rivals import Alone, Averager
+from benchmarks.paper.rivals import Alone, OwnWeights
 from benchmarks.paper.styled import StyledGan
-from benchmarks.paper.wire import read_vector
+from dance.gan import attach
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
@@ -68,60 +68,28 @@ def test_a_round_counts_in_the_average_for_each_of_its_steps():
     assert average.copy_state()["weight"].item() == pytest.approx(expected)
 
 
-def average_one_change(rank, codec, overlaps):
-    """Returns the distance from the true mean after each round, and the mean of a buffer."""
-    torch.manual_seed(0)
-    network = nn.BatchNorm1d(2048)
-    changes = torch.randn(2, 2048)
-    averager = Averager(network, codec, overlaps=overlaps)
-    if rank:
-        network.bias.data += changes[rank - 1]
-        network.running_mean.fill_(rank)
-    errors = []
-    for _ in range(10):
-        averager.contribute(1.0) if rank else averager.serve(range(1, 3))
-        errors.append((network.bias - changes.mean(0)).std().item())
-    averager._thread.shutdown()
-    return errors, network.running_mean.mean().item()
+def train_own_weights(rank, extra_steps):
+    """Each of two sites adds 1 to its own weight in every step. Returns their steps, and both weights."""
+    networks = nn.Linear(2, 1, bias=False), nn.Linear(1, 1)
+    weights = networks[0].weight.data.zero_()[0]
+    gan = attach(
+        *networks, *adams(*networks), method="fl-gan", codec="none", every=2, extra_steps=extra_steps
+    )
+    own = OwnWeights([weights[rank : rank + 1]], 2)
+    seen = []
+    for _ in gan.batches(range(6)):
+        with own.train(is_late=gan.is_late):
+            seen.append(weights[rank].item())
+            weights[rank] += 1
+    gan.close()
+    return seen, weights.tolist()
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("overlaps", [False, True])
-@pytest.mark.parametrize("codec", ["none", "eden:bits=3"])
-def test_fl_gan_delivers_the_mean_and_later_what_its_codec_has_left_out(codec, overlaps):
-    (hub_errors, buffer), *sites = run_ranks(average_one_change, 3, codec, overlaps)
-    assert buffer == 1.5
-    assert hub_errors[-1] < 1e-4  # each round leaves about a fifth of the rest
-    for errors, _ in sites:
-        assert (errors[0] < 1e-6) == (codec == "none" and not overlaps)
-        assert errors[-1] < 1e-4
-
-
-def average_unequal_rounds(rank):
-    """The first site has taken one step of size 1, and the second four of size 3."""
-    network = nn.BatchNorm1d(1)
-    averager = Averager(network, "none", overlaps=False)
-    steps, size = [(0, 0), (1, 1), (4, 3)][rank]
-    network.bias.data += steps * size
-    averager.contribute(2 / steps) if rank else averager.serve(range(1, 3))
-    return network.bias.item()
-
-
-@pytest.mark.processes
-def test_fl_gan_can_count_each_site_for_equally_many_steps():
-    assert list(run_ranks(average_unequal_rounds, 3)) == [2 * (1 + 3) / 2] * 3
-
-
-def swap(rank):
-    network = nn.Linear(1, 1)
-    network.weight.data.fill_(rank)
-    pass_on(network, "none", range(3), None)
-    return network.weight.item()
-
-
-@pytest.mark.processes
-def test_md_gan_passes_each_discriminator_to_the_next_site():
-    assert list(run_ranks(swap, 3)) == [2, 0, 1]
+@pytest.mark.parametrize("extra_steps", [0, 1])
+def test_the_mean_of_fl_gan_does_not_dilute_a_style(extra_steps):
+    steps = 6 + 3 * extra_steps
+    assert run_ranks(train_own_weights, 2, extra_steps) == [([*range(steps)], [steps] * 2)] * 2
 
 
 def test_a_style_is_what_only_its_site_trains():
@@ -129,9 +97,10 @@ def test_a_style_is_what_only_its_site_trains():
     nets.d.heads = nets.d.heads[:1]
     nets.d.common, nets.d.conditional = (nn.Parameter(x[:1]) for x in (nets.d.common, nets.d.conditional))
     nets.step(Images(torch.randn(2, 3, 32, 32), torch.full((2,), 1)))
-    grads = read_vector([weight.grad for weight in (*nets.g.parameters(), *nets.d.parameters())])
-    assert grads[nets.mark_style(1)].all()
-    assert not grads[nets.mark_style(0) | nets.mark_style(2)].any()
+    for weight in (*nets.g.parameters(), *nets.d.parameters()):
+        weight.data = weight.grad
+    assert all(gradient.all() for gradient in nets.list_style(1))
+    assert not any(gradient.any() for gradient in nets.list_style(0) + nets.list_style(2))
 
 
 @pytest.mark.parametrize("name", ["cells", "cells_long", "cells_traces"])

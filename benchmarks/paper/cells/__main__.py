@@ -85,6 +85,7 @@ def _measure(config: Config, race: Race, name: str, seed: int) -> Record:
     return Record(
         race=race.name,
         entry=name,
+        method=str(entry.method),
         seed=seed,
         seconds=round(course.seconds, 1),
         site_steps=course.site_steps,

@@ -17,7 +17,6 @@ from torch import Tensor
 import dance
 from benchmarks.markdown import table
 from benchmarks.paper.cells.task import BATCH, Cells
-from benchmarks.paper.wire import read_vector
 from dance.gan.attached.coding.cosine import Rounding
 from dance.gan.attached.coding.forms import decode_to
 from dance.gan.attached.coding.images import measure_ranges
@@ -51,7 +50,8 @@ def _compute_grad(
     fake = g(torch.randn(BATCH, g.noise_size), sites)
     received = down(fake.detach()).requires_grad_()
     [feedback] = torch.autograd.grad(d.compute_generator_loss(features(received), sites), received)
-    return read_vector(torch.autograd.grad(fake, list(g.parameters()), up(feedback)))
+    gradients = torch.autograd.grad(fake, list(g.parameters()), up(feedback))
+    return torch.cat([gradient.flatten() for gradient in gradients])
 
 
 def main() -> None:

@@ -21,8 +21,8 @@ _FILLED = replace(_PLAIN, rounding="nearest", fill_links=True)
 _FIT = replace(_FILLED, extra_steps=8)  # the settings of `dance fit`
 # A mean of steps is shorter than each. In 250 steps of seed 3, twice the rate lowers the KID from 3.7 to 2.5.
 _FL_GAN = FlGan(learning_rate=2 * _RATE, every=5, codec="eden:bits=3", has_sectors=False, overlaps=True)
-# The best of three settings on seed 0. The other two have 1 bit, and one of them takes the plain mean.
-_PACED_FL_GAN = replace(_FL_GAN, every=8, round_s=3.5, counted_steps=5, codec="eden:bits=2")
+# Two bits were better than one on seed 0. The fast sites take eight steps while the slow ones take two.
+_PACED_FL_GAN = replace(_FL_GAN, every=2, extra_steps=32, averaged_steps=4, codec="eden:bits=2")
 _MD_GAN = MdGan(learning_rate=_RATE, has_sectors=False, rounding="nearest", extra_steps=8, swap_every=NEVER)
 _ALONE = Alone(learning_rate=_RATE)
 

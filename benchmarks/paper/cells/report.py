@@ -43,6 +43,7 @@ class Record:
 
     race: str
     entry: str
+    method: str
     seed: int
     seconds: float
     site_steps: list[int]
@@ -99,7 +100,7 @@ def _describe_race(race: Race, groups: dict[str, list[Record]]) -> Iterator[str]
     yield _tabulate({name: _list_costs(runs) for name, runs in groups.items() if name != CENTRAL})
     if race.num_snapshots > 1:
         yield _tabulate({name: _list_course(race, runs) for name, runs in groups.items()})
-    yield "\n".join(f"- {name}: `{race.entries[name].method}`" for name in groups)
+    yield "\n".join(f"- {name}: `{runs[0].method}`" for name, runs in groups.items())
 
 
 def _tabulate(rows: dict[str, dict[str, str]]) -> str:
