@@ -113,7 +113,8 @@ def attach(
         method: "auto" is AC-GAN with ``pipeline="auto"``, or local SGD in the data parallel layout.
             "ac-gan" without a ``pipeline`` takes the paper's order of steps, in which the sites wait for each
             call of the generator and for the gossip. "synchronous" is data parallel, and each optimizer
-            steps on the mean gradient of all sites. One line in the log says what the method does.
+            steps on the mean gradient of all sites. "md-gan", "fl-gan" and "gossip-gan" are the published
+            baselines. One line in the log says what the method does.
         pipeline: By how many steps `AttachedGan.samples` requests samples ahead, so that sites, links and the
             G-Node work at the same time: a lag from 0 to 16, or "auto" for the least lag that pays on the
             measured links. A loop over `AttachedGan.batches` has no lag.
@@ -122,7 +123,7 @@ def attach(
             "data-parallel": every rank with data trains a whole GAN, and local SGD averages them.
         codec: "auto" chooses by the measured links. A codec such as "int8" is used for every kind of tensor
             that tolerates it, and the coarsest safe codec for the others. A mapping sets codecs for the kinds
-            "input", "sample", "image", "feedback", "discriminator" and "model", without that limit.
+            "input", "sample", "image", "feedback", "discriminator", "model" and "swap", without that limit.
             A `dance.policy.Policy` chooses for each message, of all kinds or of one in a mapping; "auto" is
             `Adaptive`. Neither a policy nor a codec in Python is limited.
             "synchronous" takes one codec for its gradients, which may also be "lowrank" or "lowrank:bits=1".
@@ -130,8 +131,8 @@ def attach(
             "10mbit/50mbit" (up, down), "steps:10,0.5@30s" or another text of `dance.bandwidth.parse_links`,
             a trace's file, or a `dance.bandwidth.Trace`. A trace begins when `attach` returns, and repeats.
             All messages of the method pass over it, and dance has to measure it.
-        every: The steps in which each weight is gossiped once, or between two rounds of plain averaging in
-            the data parallel layout. By default it suits the links, the networks and their noise.
+        every: The steps in which each weight is gossiped once, or between two swaps or two rounds of plain
+            averaging. By default it suits the links, the networks and their noise.
         topology: The graph of the gossip: a name of `dance.topology.named` such as "torus", or a `Topology`
             with a node for each site. By default AC-GAN has a ring, and "gossip-gan" random pairs.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.

@@ -21,10 +21,11 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 import dance
 from dance.distributed.members import Members
 from dance.gan import attach
+from dance.gan.attached.ac_gan.sharing.swap import find_partner
 from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.data_parallel.migration import convert_mean
 
-METHODS = ("fl-gan", "gossip-gan")
+METHODS = ("md-gan", "fl-gan", "gossip-gan")
 RANKS, EPOCHS, STEPS, EVERY = 4, 2, 5, 2
 RATE = 0.05
 WIDTH = 4096  # which gives local SGD three shards
@@ -52,8 +53,9 @@ class Site:
         descend(self.optimizers[1], d_loss(self.d(self.draw(step, 3)), self.d(fake.detach())))
         descend(self.optimizers[0], -self.d(fake).mean())
 
-    def read(self):
-        return parameters_to_vector([*self.g.parameters(), *self.d.parameters()]).detach().float()
+    def read(self, *, has_generator=True):
+        generator = self.g.parameters() if has_generator else ()
+        return parameters_to_vector([*generator, *self.d.parameters()]).detach().float()
 
     def write(self, vector):
         vector_to_parameters(vector.clone(), [*self.g.parameters(), *self.d.parameters()])
@@ -72,7 +74,8 @@ def train(rank, *, epochs=EPOCHS, width=8, dtype=torch.float32, has_hub=False, l
             for step in gan.batches(loader):
                 site.train(step, site.g(site.draw(step, 4)))
     gan.close()
-    return {"weights": site.read(), "history": gan.history, **gan.stats()}
+    has_generator = rank == 0 or gan.stats()["method"]["layout"] == "data-parallel"
+    return {"weights": site.read(has_generator=has_generator), "history": gan.history, **gan.stats()}
 
 
 def mix_plainly(get_matrix, ranks=range(RANKS), width=8):
@@ -92,7 +95,32 @@ def mix_plainly(get_matrix, ranks=range(RANKS), width=8):
     return [site.read() for site in sites]
 
 
+def serve_plainly(after_discriminators=lambda sites, step: None, after_step=lambda sites, step: None):
+    """One generator descends the mean of the losses at all sites' discriminators."""
+    sites = [Site(rank) for rank in range(RANKS)]
+    hub = sites[0]
+    for step in range(EPOCHS * STEPS):
+        pairs = [(site, hub.g(site.draw(step, 4))) for site in sites]
+        for site, fake in pairs:
+            descend(site.optimizers[1], d_loss(site.d(site.draw(step, 3)), site.d(fake.detach())))
+        after_discriminators(sites, step)
+        descend(hub.optimizers[0], sum(-site.d(fake).mean() for site, fake in pairs) / RANKS)
+        after_step(sites, step)
+    return [site.read(has_generator=site is hub) for site in sites]
+
+
+def mix_discriminators(sites, matrix):
+    mixed = matrix @ torch.stack([site.read(has_generator=False) for site in sites])
+    for site, vector in zip(sites, mixed, strict=True):
+        vector_to_parameters(vector.clone(), site.d.parameters())
+
+
 CASES = {
+    "md-gan": {"method": "md-gan"},
+    "md-gan, batches": {"method": "md-gan", "loop": "batches"},
+    "md-gan, extra steps": {"method": "md-gan", "has_hub": True, "extra_steps": 2},
+    "ac-gan, star": {"method": "ac-gan", "topology": dance.topology.star(RANKS), "every": 1},
+    "ac-gan, complete": {"method": "ac-gan", "topology": "complete", "every": 1},
     "fl-gan": {"method": "fl-gan"},
     "fl-gan, hub": {"method": "fl-gan", "has_hub": True, "loop": "batches"},
     "shards": {"layout": "data-parallel", "width": WIDTH},
@@ -120,6 +148,46 @@ def get_results(case, field="weights"):
 
 def assert_equal_but_for_rounding(weights, expected):
     torch.testing.assert_close(weights, expected, rtol=0, atol=ROUNDING)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("case", ["md-gan", "md-gan, batches"])
+def test_md_gan_equals_one_generator_against_discriminators_that_swap(case):
+    def swap(sites, step):
+        if (step + 1) % EVERY == 0:
+            partners = [find_partner(rank, range(RANKS), step // EVERY) for rank in range(RANKS)]
+            mix_discriminators(sites, torch.eye(RANKS)[partners])
+
+    assert_equal_but_for_rounding(get_results(case), serve_plainly(after_step=swap))
+
+
+@pytest.mark.processes
+def test_md_gan_swaps_among_an_odd_number_of_sites_that_do_not_wait():
+    assert get_results("md-gan, extra steps", "steps") == [EPOCHS * STEPS] * RANKS
+    assert sum("swap" in codecs for codecs in get_results("md-gan, extra steps", "codecs")) >= 2
+
+
+def test_swaps_are_between_disjoint_pairs_that_vary():
+    sites = [1, 2, 4, 5, 7]
+    swaps = [{site: find_partner(site, sites, swap) for site in sites} for swap in range(50)]
+    for partners in swaps:
+        assert [*partners.values()].count(None) == 1
+        assert all(partners[partner] == site != partner for site, partner in partners.items() if partner)
+    assert {partners[1] for partners in swaps} == {None, 2, 4, 5, 7}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("case", "weights"),
+    [
+        ("ac-gan, star", [[1, 1, 1, 1], [1, 3, 0, 0], [1, 0, 3, 0], [1, 0, 0, 3]]),
+        ("ac-gan, complete", [[1] * RANKS] * RANKS),
+    ],
+)
+def test_the_discriminators_of_ac_gan_gossip_half_way_on_the_chosen_graph(case, weights):
+    matrix = (torch.eye(RANKS) + torch.tensor(weights) / RANKS) / 2
+    expected = serve_plainly(after_discriminators=lambda sites, _: mix_discriminators(sites, matrix))
+    assert_equal_but_for_rounding(get_results(case), expected)
 
 
 @pytest.mark.processes
@@ -228,14 +296,14 @@ def train_as_member(method, victim, port, rank, say, hear):
             if (rank, gan.step) == (1, 2 * STEPS):
                 say(gan.stats()["nodes"])
                 wait_for(members.waiting)
-    result = gan.step, gan.stats()["nodes"], site.read().abs().max().item()
+    result = gan.step, gan.stats()["nodes"], site.read(has_generator=False).abs().max().item()
     gan.close()
     say(result)
 
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "victim"), [("fl-gan", 0), ("gossip-gan", 2)])
+@pytest.mark.parametrize(("method", "victim"), [("md-gan", 2), ("fl-gan", 0), ("gossip-gan", 2)])
 def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method, victim):
     with faults.nodes(partial(train_as_member, method, victim), 0, 1, 2) as running:
         running.tell(0, 0, 1, 2)
@@ -252,6 +320,9 @@ def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method,
 @pytest.mark.parametrize(
     ("options", "words"),
     [
+        ({"method": "md-gan", "pipeline": 2}, "leave out pipeline=2"),
+        ({"method": "md-gan", "topology": "ring"}, "does not gossip"),
+        ({"topology": "random_matching"}, "fixed neighbours"),
         ({"method": "fl-gan", "topology": "ring"}, "does not gossip"),
         ({"method": "fl-gan", "layout": "model-parallel"}, "leave out the layout"),
         ({"method": "gossip-gan", "topology": "rink"}, "unknown topology 'rink'; choose from ring"),
@@ -270,12 +341,14 @@ def test_contradicting_options_are_refused(options, words):
 
 
 def test_a_given_graph_loses_the_nodes_of_lost_sites_and_must_otherwise_fit():
-    make = partial(Graphs(dance.topology.ring(4)).make, default="ring")
-    path = make([1, 2, 4], is_fixed_group=False)
+    graphs = Graphs(dance.topology.ring(4))
+    path = graphs.make([1, 2, 4], "ring")
     assert [path.neighbors(position) for position in range(3)] == [(1, 2), (0,), (0,)]
-    with pytest.raises(ValueError, match=r"ring of 4, but the run has the sites \[0, 1, 2\]"):
-        make([0, 1, 2], is_fixed_group=True)
-    assert Graphs("one-peer-exponential").make(range(3), "ring", is_fixed_group=False).num_nodes == 3
+    with pytest.raises(ValueError, match="ring of 4, but the run has 3 ranks"):
+        graphs.check_size(3)
+    with pytest.raises(ValueError, match="ring of 4, but the run has 5 sites"):
+        graphs.make(range(5), "ring")
+    assert Graphs("one-peer-exponential").make(range(3), "ring").num_nodes == 3
 
 
 def test_the_residuals_of_released_parts_join_into_one():

@@ -71,7 +71,8 @@ class Tuner:
 
     def follow_sites(self, training_sites: Collection[int], ring_size: int) -> None:
         self._sites = training_sites or self._sites
-        self._num_neighbours = min(2, ring_size - 1)
+        graph = self._options.graphs.make(range(max(ring_size, 1)), "ring")
+        self._num_neighbours = max(len(graph.neighbors(position)) for position in range(graph.num_nodes))
 
     def follow_noise(self, sectors: Sectors) -> None:
         """Adopts the method's interval of gossip, which depends on whether the sites draw from sectors."""

@@ -43,6 +43,7 @@ class Tolerance:
 
 
 MODEL = "model"
+SWAP = "swap"  # whole discriminators, whose error no later message makes up for
 # Samples with two or more spatial dimensions are images; tables and signals are not.
 LIMITS = {
     "input": Limits("fp16", "int8"),
@@ -51,6 +52,7 @@ LIMITS = {
     "feedback": Limits("eden:bits=4", "eden:bits=2", congested="eden:bits=1"),
     "discriminator": Limits("int8", "eden:bits=3", "eden:bits=1"),
     MODEL: Limits("int8", "int4:block=256", "eden:bits=3"),  # with error feedback, more bits gain nothing
+    SWAP: Limits("fp16", "int8"),
 }
 GOSSIP_CODEC = to_codec("eden:bits=3")  # of slices; one bit would deliver their changes too late
 # The limits of images under `AttachedGan.match`, which `python -m benchmarks.images.training` tries.
@@ -85,12 +87,14 @@ class Codecs:
 
     def __str__(self) -> str:
         names = {kind: type(policy).__name__ for kind, policy in self.policies.items()} | self.fixed_codecs
+        names.pop(SWAP, None)  # it leaves no residual, so ranks and checkpoints need not agree on it
         return " ".join(f"{kind}={name}" for kind, name in sorted(names.items())) or "auto"
 
     @property
     def is_exact(self) -> bool:
         """Whether the model parallel layout compresses nothing."""
-        return all(isinstance(self.fixed_codecs.get(kind), Uncompressed) for kind in LIMITS.keys() - {MODEL})
+        kinds = LIMITS.keys() - {MODEL, SWAP}
+        return all(isinstance(self.fixed_codecs.get(kind), Uncompressed) for kind in kinds)
 
 
 def check_gossip_codec(codec: Codec) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NoReturn
 
 from dance.topology import Topology, named
 
@@ -32,19 +33,32 @@ class Graphs:
         digest = zlib.crc32(b"".join(matrix.tobytes() for matrix in self.topology.matrices))
         return f"{self.topology} ({digest:08x})"
 
-    def make(self, sites: Sequence[int], default: str, *, is_fixed_group: bool) -> Topology:
+    @property
+    def is_sequence(self) -> bool:
+        """Whether the neighbours change from round to round."""
+        if isinstance(self.topology, Topology):
+            return self.topology.period > 1
+        return (self.topology or "").replace("-", "_") in ("one_peer_exponential", "random_matching")
+
+    def check_size(self, num_ranks: int) -> None:
+        """Raises ValueError if a given graph cannot suit so many ranks, of which the first may lack data."""
+        if isinstance(self.topology, Topology) and self.topology.num_nodes not in (num_ranks - 1, num_ranks):
+            self._refuse(f"{num_ranks} ranks")
+
+    def make(self, sites: Sequence[int], default: str) -> Topology:
         """Returns a graph with a position for each of ``sites``. A given one leaves out the lost sites."""
         topology = self.topology or default
         if isinstance(topology, str):
             needs_power_of_two = topology.replace("-", "_") == "one_peer_exponential"
             size = 1 << (len(sites) - 1).bit_length() if needs_power_of_two else len(sites)
             return named(topology, size).restricted(range(len(sites)))
-        if len(sites) == topology.num_nodes:
-            return topology
-        if is_fixed_group or len(sites) > topology.num_nodes:
-            raise ValueError(
-                f"attach: the topology is {topology}, but the run has the sites {list(sites)}; give it a "
-                "node for each rank with data, or pass its name"
-            )
-        first_site = 0 if sites[0] == 0 or sites[-1] < topology.num_nodes else 1
+        if len(sites) > topology.num_nodes:
+            self._refuse(f"{len(sites)} sites")
+        first_site = 1 if sites[0] > 0 and sites[-1] >= topology.num_nodes else 0
         return topology.restricted([site - first_site for site in sites])
+
+    def _refuse(self, actual: str) -> NoReturn:
+        raise ValueError(
+            f"attach: the topology is a {self.topology}, but the run has {actual}; give it a node for each "
+            "rank with data, or pass its name"
+        )

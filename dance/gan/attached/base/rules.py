@@ -20,7 +20,7 @@ Pipeline: TypeAlias = int | Literal["auto"] | None
 # "all-sites" is the argument "all-nodes", spelled as checkpoints store it.
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
-SharingKind: TypeAlias = Literal["gossip", "none", "local-sgd", "gradients"]
+SharingKind: TypeAlias = Literal["gossip", "swap", "none", "local-sgd", "gradients"]
 Rule: TypeAlias = Literal[
     "moments", "blending", "label_groups", "drift", "scaled_rates", "untrained", "probe"
 ]

@@ -125,6 +125,7 @@ class Cluster:
     def form_fixed_group(self, settings: Mapping[str, object]) -> Group:
         """Connects all ranks of a run without members. Raises ValueError if they differ in ``settings``."""
         check_min_nodes(self._options, dist.get_world_size())
+        self._options.graphs.check_size(dist.get_world_size())
         nodes = tuple(range(dist.get_world_size()))
         message_group = new_gloo_group()
         is_emulated = NETWORK.make_backend is not None

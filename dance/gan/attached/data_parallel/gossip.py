@@ -31,7 +31,6 @@ class Gossip(Mixer):
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup, links)
         self._graphs = setup.options.graphs
-        self._is_fixed_group = setup.cluster.recovery is None
         self._node: GossipNode | None = None
         self._knows_copies = False  # whether the neighbours have begun from this site's weights
 
@@ -65,7 +64,7 @@ class Gossip(Mixer):
                 old.copy_(mixed)
 
     def _make_node(self, sites: Sequence[int]) -> GossipNode:
-        graph = self._graphs.make(sites, _DEFAULT_GRAPH, is_fixed_group=self._is_fixed_group)
+        graph = self._graphs.make(sites, _DEFAULT_GRAPH)
         reference = self.vector if self._knows_copies else torch.zeros_like(self.vector)
         options = GossipOptions(codec="none", guard=False, memory="copies", key=MODEL)
         position = sites.index(self.links.node)

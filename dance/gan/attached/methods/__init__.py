@@ -4,6 +4,7 @@ name           layout           the sites share
 "ac-gan"       model parallel   discriminators, by gossip; with ``pipeline`` late and in slices
 "auto"         data parallel    both networks, by local SGD; in the other layout `attach` takes "ac-gan"
 "synchronous"  data parallel    the gradients of every step
+"md-gan"       model parallel   discriminators, by swaps
 "fl-gan"       data parallel    both networks, by a mean at the first rank
 "gossip-gan"   data parallel    both networks, with their neighbours
 
@@ -18,18 +19,18 @@ from dance.gan.attached.base.arguments import check_one_of
 from dance.gan.attached.base.rules import Layout, Pipeline
 from dance.gan.attached.methods.ac_gan import AcGan
 from dance.gan.attached.methods.auto import Auto
-from dance.gan.attached.methods.baselines import FlGan, GossipGan
+from dance.gan.attached.methods.baselines import FlGan, GossipGan, MdGan
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.methods.synchronous import Synchronous
 
-MethodName: TypeAlias = Literal[
-    "auto", "ac-gan", "synchronous", "fl-gan", "gossip-gan"
-]  # for the type checkers of users
+# For the type checkers of users.
+MethodName: TypeAlias = Literal["auto", "ac-gan", "synchronous", "md-gan", "fl-gan", "gossip-gan"]
 
 METHODS: list[type[MethodSpec]] = [
     Auto,
     AcGan,
     Synchronous,
+    MdGan,
     FlGan,
     GossipGan,
 ]

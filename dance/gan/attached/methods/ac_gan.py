@@ -36,6 +36,7 @@ class AcGan(MethodSpec):
 
     name = "ac-gan"
     layouts = ("model-parallel",)
+    has_topology = True
 
     def adapt(self, choice: Choice) -> Choice:
         """The replicas of `nn.DataParallel` cannot blend."""
@@ -49,6 +50,11 @@ class AcGan(MethodSpec):
             raise ValueError(
                 f'attach: expected pipeline to be "auto" or a lag of 0 to {MAX_LAG} steps, got {lag!r}'
             )
+        if options.graphs.is_sequence:
+            raise ValueError(
+                f"attach: AC-GAN gossips with fixed neighbours, but those of {options.graphs.topology} "
+                'change; pass a graph such as "exponential", or method="gossip-gan"'
+            )
         if lag is None:
             self.refuse_extra_steps(options)
             if options.patience_s is not None:
@@ -58,9 +64,7 @@ class AcGan(MethodSpec):
         method = replace(resolve_unshared(choice, history), sharing="gossip")
         if choice.pipeline is None:
             every = choice.every or 1
-            summary = (
-                f"the discriminators gossip on a ring {describe_interval(every)}, before they give feedback"
-            )
+            summary = f"the discriminators gossip {describe_interval(every)}, before they give feedback"
             return replace(method, every=every, summary=summary)
         # BatchNorm hides from a discriminator which sector a batch is from. Only its own weights can then
         # hold what sets its site apart, and frequent mixing would erase that.
@@ -71,7 +75,7 @@ class AcGan(MethodSpec):
         lag = "a lag that follows the links" if choice.pipeline == "auto" else f"a lag of {choice.pipeline}"
         summary = (
             f"gan.samples requests samples ahead with {lag}, and gets them from extrapolated weights; the "
-            "discriminators gossip on a ring in slices, which arrive after their feedback"
+            "discriminators gossip in slices, which arrive after their feedback"
         )
         may_blend = choice.batch_norm == "auto" and choice.has_head_norms and "blending" not in choice.without
         return replace(

@@ -5,9 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import ClassVar
 
+from dance.gan.attached.ac_gan.sharing.base import Sharing
+from dance.gan.attached.ac_gan.sharing.swap import Swap
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import Role
 from dance.gan.attached.base.rules import (
+    DEFAULT_GOSSIP_EVERY,
     Choice,
     History,
     Method,
@@ -16,7 +19,28 @@ from dance.gan.attached.base.rules import (
     resolve_unshared,
 )
 from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.methods.ac_gan import AcGan
 from dance.gan.attached.methods.spec import MethodSpec
+
+
+class MdGan(AcGan):
+    """Hardy, Le Merrer and Sericola 2019: AC-GAN's nodes without a lag, and with swaps in place of gossip."""
+
+    name = "md-gan"
+    has_topology = False
+
+    def adapt(self, choice: Choice) -> Choice:
+        if choice.pipeline not in (None, 0):
+            self.refuse("waits for its samples", f"pipeline={choice.pipeline!r}")
+        return replace(choice, pipeline=0, has_replicas=False)
+
+    def resolve(self, choice: Choice, history: History) -> Method:
+        every = choice.every or DEFAULT_GOSSIP_EVERY
+        summary = f"random pairs of sites swap their discriminators {describe_interval(every)}"
+        return replace(resolve_unshared(choice, history), sharing="swap", every=every, summary=summary)
+
+    def choose_sharing(self, options: Options) -> type[Sharing]:
+        return Swap
 
 
 class _WholeGans(MethodSpec):

@@ -1,6 +1,6 @@
-"""CHOCO gossip of the discriminators on a ring, one slice of their weights at a time.
+"""CHOCO gossip of the discriminators on a graph, one slice of their weights at a time.
 
-A slice goes directly to both neighbours, so a G-Node without data never sees it. It is mixed some steps
+A slice goes directly to the neighbours, so a G-Node without data never sees it. It is mixed some steps
 later, when the neighbours' packets have had time to arrive, and is not sent again before that. Buffers stay
 local. In the paper's order of steps all weights are one slice, for which the sites wait.
 """
@@ -32,7 +32,7 @@ from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import default_step_size
-from dance.topology import ring
+from dance.topology import Topology
 
 _KIND = "discriminator"
 _MIN_SLICE_NUMEL = 8192  # a message for fewer weights costs more CPU time than it saves on the link
@@ -86,7 +86,9 @@ class SlicedGossip(Sharing):
         self._lone_backups: list[Tensor] = []  # of each slice, while there is no neighbour
         self._slices = _divide(self._models.trained_parameters(), self._max_slices)
         self._trained: set[Tensor] = set()
+        self._graphs = options.graphs
         self._sites: list[int] = []
+        self._peers: tuple[int, ...] = ()
         self._nodes: list[GossipNode] = []
         self._rounds: deque[_Round] = deque()
         self._num_sent = 0
@@ -100,19 +102,24 @@ class SlicedGossip(Sharing):
             hook.remove()
 
     def restart(self, sites: Sequence[int], *, are_equal: bool) -> None:
-        """Forms a new ring of ``sites``. Unless their weights ``are_equal``, the first packets are whole."""
+        """Forms a new graph of ``sites``. Unless their weights ``are_equal``, the first packets are whole."""
         self._sites = list(sites)
         self._rounds.clear()
         self._arrived.clear()
         self._lone_backups = []
         self._num_sent = 0
         self._knows_copies = are_equal
-        self._nodes = [self._make_node(index) for index in range(len(self._slices)) if len(sites) > 1]
-        self.neighbours = self._nodes[0].peers if self._nodes else ()
+        self._nodes = []
+        if len(sites) > 1:
+            graph = self._graphs.make(sites, "ring")
+            self._nodes = [self._make_node(index, graph) for index in range(len(self._slices))]
+        self._peers = self._nodes[0].peers if self._nodes else ()
+        # Rank 0 may still become a site. Only on a ring does that give no other sites a new edge.
+        others = tuple(site for site in sites if site != self._links.node)
+        self.neighbours = self._peers if self._graphs.topology is None else others
         self._back_up_if_alone()
 
-    def _make_node(self, index: int) -> GossipNode:
-        graph = ring(len(self._sites))
+    def _make_node(self, index: int, graph: Topology) -> GossipNode:
         step_size: float | str = "auto"  # which follows the codecs that the script's policy returns
         if _KIND not in self._links.codecs.policies:
             codec = self._links.codecs.fixed_codecs.get(_KIND, self._coarsest_codec)
@@ -137,11 +144,11 @@ class SlicedGossip(Sharing):
 
     def _send_slices(self, indices: list[int], due_step: int, *, is_awaited: bool) -> None:
         numel = sum(len(self._nodes[index].theta) for index in indices)
-        codec = self._links.choose_codec(_KIND, numel, self.neighbours, is_awaited=is_awaited)
+        codec = self._links.choose_codec(_KIND, numel, self._peers, is_awaited=is_awaited)
         packets = [self._encode(index, codec) for index in indices]
         saved_nbytes = sum(self._nodes[index].theta.nbytes for index in indices) - sum(map(len, packets))
         parts = [Part(packet) for packet in packets]
-        self._links.send(dict.fromkeys(self.neighbours, parts), saved_nbytes=saved_nbytes, is_gossip=True)
+        self._links.send(dict.fromkeys(self._peers, parts), saved_nbytes=saved_nbytes, is_gossip=True)
         self._rounds.append(_Round(indices, due_step))
         self._num_sent += len(indices)
 
@@ -156,7 +163,7 @@ class SlicedGossip(Sharing):
             self._return_to_public_copies()
             theta = weights.flatten(self._view(index))
         node.theta.copy_(theta)
-        return pack_packet(node.encode()[self.neighbours[0]])
+        return pack_packet(node.encode()[self._peers[0]])
 
     def _back_up_if_alone(self) -> None:
         if not self._nodes and are_finite(self._models.trained_parameters()):
@@ -179,12 +186,12 @@ class SlicedGossip(Sharing):
         """Waits for the neighbours' slices that are due by ``step``, and moves the weights towards them."""
         while self._rounds and self._rounds[0].due_step <= step:
             round_ = self._rounds[0]
-            counts = [self._collect(peer, len(round_.indices)) for peer in self.neighbours]
+            counts = [self._collect(peer, len(round_.indices)) for peer in self._peers]
             if min(counts) < len(round_.indices):
                 return
             with defer_interrupt():
                 for index in round_.indices:
-                    self._mix_slice(index, {peer: self._arrived[peer].popleft() for peer in self.neighbours})
+                    self._mix_slice(index, {peer: self._arrived[peer].popleft() for peer in self._peers})
                 self._rounds.popleft()
 
     def _collect(self, peer: int, count: int) -> int:

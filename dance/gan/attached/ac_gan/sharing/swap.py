@@ -1,0 +1,98 @@
+"""MD-GAN's sharing: random pairs of sites swap the trained weights of their discriminators."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from dance.base.interrupts import defer_interrupt
+from dance.base.records import convert
+from dance.distributed.pcie import are_finite
+from dance.errors import blame_sender
+from dance.gan.attached.ac_gan.sharing.base import Sharing
+from dance.gan.attached.ac_gan.tuning import Tuning
+from dance.gan.attached.base import weights
+from dance.gan.attached.base.codecs import SWAP
+from dance.gan.attached.cluster.start import RankSetup
+from dance.gan.attached.links.peer_links import Links, Part
+
+
+def find_partner(site: int, sites: Sequence[int], swap: int) -> int | None:
+    """Returns the partner of ``site`` in the swap of this number. Of an odd number of sites, one has none."""
+    order = random.Random(swap).sample(sites, len(sites))
+    position = order.index(site) ^ 1
+    return order[position] if position < len(order) else None
+
+
+class Swap(Sharing):
+    """Unless the sites are in lock step, a site trains on until its partner's weights have arrived."""
+
+    def __init__(self, setup: RankSetup, links: Links) -> None:
+        super().__init__(setup, links)
+        self._parameters = self._models.trained_parameters()
+        self._every = setup.options.method.every
+        self._is_lock_step = setup.options.is_lock_step
+        self._sites: list[int] = []
+        self._num_swaps = 0
+        self._partner: int | None = None  # whose weights are on their way
+        self._backup = weights.flatten(self._parameters)
+
+    def restart(self, sites: Sequence[int], *, are_equal: bool) -> None:
+        self._sites = list(sites)
+        self.neighbours = tuple(site for site in sites if site != self._links.node)
+        self._num_swaps = 0
+        self._partner = None
+        self.repair()
+
+    def send(self, step: int, tuning: Tuning, due_step: int) -> None:
+        if (step + 1) % self._every != 0 or self._partner is not None:
+            return
+        self.repair()
+        self._partner = find_partner(self._links.node, self._sites, self._num_swaps)
+        self._num_swaps += 1
+        if self._partner is None:
+            return
+        # Frozen weights stay, but scripts often freeze their discriminator between its steps.
+        stepped = {parameter for optimizer in self._models.optimizers for parameter in optimizer.state}
+        trained = {
+            index: parameter.detach().flatten()
+            for index, parameter in enumerate(self._parameters)
+            if parameter.requires_grad or parameter.grad is not None or parameter in stepped
+        }
+        self._links.send({self._partner: [Part(trained, SWAP)]}, is_gossip=True)
+
+    def must_mix_before(self, step: int) -> bool:
+        return self._partner is not None
+
+    def mix(self, step: float) -> None:
+        partner = self._partner
+        if partner is None or not (self._is_lock_step or self._links.has_gossip(partner)):
+            return
+        parts = self._links.receive(partner, is_gossip=True)
+        with defer_interrupt(), blame_sender(partner):
+            self._partner = None
+            [arrived] = convert(parts, tuple[dict[int, Tensor]])
+            shapes = {index: (parameter.numel(),) for index, parameter in enumerate(self._parameters)}
+            if any(values.shape != shapes.get(index) for index, values in arrived.items()):
+                raise ValueError("its weights are of another discriminator")
+            for index, values in arrived.items():
+                weights.assign([self._parameters[index]], values)
+
+    def repair(self) -> None:
+        """Returns to the weights before the last swap if the present ones are not finite."""
+        if are_finite(self._parameters):
+            self._backup = weights.flatten(self._parameters)
+        else:
+            weights.reset_after_nan(self._models, self._links.node)
+            weights.assign(self._parameters, self._backup)
+
+    def state_dict(self) -> Mapping[str, Any] | None:
+        return {"sites": self._sites, "num_swaps": self._num_swaps} if self._is_lock_step else None
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        self.repair()
+        if state is not None and state.get("sites") == self._sites:
+            self._num_swaps = state.get("num_swaps", 0)
