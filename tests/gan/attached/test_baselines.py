@@ -33,6 +33,11 @@ WIDTH = 4096  # which gives local SGD three shards
 ROUNDING = 1e-5
 
 
+class AlwaysInt8(dance.policy.Policy):
+    def choose(self, send):
+        return "int8"
+
+
 class Site:
     """Both networks, and the batches of one rank. Plain SGD has no state that a mean could leave behind."""
 
@@ -128,7 +133,7 @@ CASES = {
     "gossip-gan, hub": {"method": "gossip-gan", "has_hub": True, "topology": dance.topology.star(3)},
     "gossip-gan, ring": {"method": "gossip-gan", "topology": "ring", "loop": "batches"},
 }
-CODECS = {"int8": "int8", "eden": "eden:bits=3", "Python": Halves(), "auto": "auto"}
+CODECS = {"int8": "int8", "eden": "eden:bits=3", "Python": Halves(), "auto": "auto", "policy": AlwaysInt8()}
 
 
 def train_cases(rank, _):
@@ -137,6 +142,7 @@ def train_cases(rank, _):
     for method in METHODS:
         results[method, "none"] = train(rank, method=method, width=256)
         results[method, "bfloat16"] = train(rank, method=method, width=256, dtype=torch.bfloat16)
+        results[method, "links"] = train(rank, method=method, width=256, links="1mbit")
         for name, codec in CODECS.items():
             results[method, name] = train(rank, method=method, width=256, codec=codec)
     return results
@@ -245,13 +251,21 @@ def test_compressed_runs_stay_near_the_exact_one(method, codec):
     start = Site(0, 256).read()
     error = (get_results((method, codec))[0] - exact).norm() / (exact - start).norm()
     assert 0 < error < 0.35
-    if codec in ("int8", "eden", "Python"):
+    if codec in ("int8", "eden", "Python", "policy"):
         assert (
             get_results((method, codec), "bytes_sent")[1]
             < 0.65 * get_results((method, "none"), "bytes_sent")[1]
         )
     history = get_results((method, codec), "history")[1]
     assert (history[-1]["step"], history[-1]["bytes"] > 0) == (EPOCHS * STEPS, True)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("method", METHODS)
+def test_a_site_sends_its_weights_over_an_emulated_link(method):
+    """The last message may still be on its way when the last row is written."""
+    history = get_results((method, "links"), "history")[1]
+    assert history[-1]["seconds"] > 0.5 * 8 * history[-1]["bytes"] / 1e6
 
 
 def resume(rank, folder):
@@ -299,6 +313,50 @@ def train_as_member(method, victim, port, rank, say, hear):
     result = gan.step, gan.stats()["nodes"], site.read(has_generator=False).abs().max().item()
     gan.close()
     say(result)
+
+
+def die_while_announcing(method, port, rank, say, hear):
+    """Rank 0 tells only rank 1 the outcome of the second round with weights, and then dies."""
+    os.environ["WORLD_SIZE"] = "3"
+    members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=faults.SILENCE_S)
+    networks = [torch.nn.Linear(1, 1, bias=False) for _ in range(2)]
+    count = networks[0].weight.data.zero_()
+    options = {"method": method, "every": EVERY, "members": members}
+    if method == "gossip-gan":
+        # In the second round rank 1 has no peer.
+        pairs = [[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]], [[0.5, 0, 0.5], [0, 1, 0], [0.5, 0, 0.5]]
+        options["topology"] = dance.topology.from_matrix(pairs)
+    gan = attach(*networks, *adams(*networks), **options)
+    links = gan._role._mixer.links
+    send = links.send
+
+    def send_to_one(messages, **options):
+        is_last = options.get("is_gossip", False) == (method == "fl-gan")
+        if gan.step < 2 * EVERY or not is_last:
+            send(messages, **options)
+            return
+        send({1: messages[1]}, **options)
+        hear()
+
+    if rank == 0:
+        links.send = send_to_one
+    for _ in gan.batches(range(4 * EVERY)):
+        count += 1
+        if (rank, gan.step) == (1, 2 * EVERY):
+            say("is a round ahead")
+    result = gan.step, gan.stats()["nodes"], count.item()
+    gan.close()
+    say(result)
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["fl-gan", "gossip-gan"])
+def test_a_rank_that_misses_the_end_of_a_round_loses_no_step(method):
+    with faults.nodes(partial(die_while_announcing, method), 0, 1, 2) as running:
+        assert running.next(1) == ["is a round ahead"]
+        running.signal(signal.SIGKILL, 0)
+        assert running.next(1, 2) == [(4 * EVERY, (1, 2), pytest.approx(4 * EVERY))] * 2
 
 
 @pytest.mark.processes

@@ -74,7 +74,7 @@ class Gossip(Mixer):
     def _exchange(self, node: GossipNode) -> None:
         numel = len(self.vector)
         if node.peers:
-            codec = self.links.choose_codec(MODEL, numel, node.peers)
+            codec = self.choose_codec(numel, node.peers)
             is_whole = not self._knows_copies and node.round < node.topology.period
             node.codec = (
                 _WHOLE_CODEC if is_whole and not isinstance(codec, Uncompressed | Lossless) else codec

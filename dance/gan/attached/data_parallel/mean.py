@@ -122,7 +122,7 @@ class Mean(Mixer):
 
     def _encode(self, change: Change, spans: Sequence[slice], peers: Sequence[int]) -> Packet:
         values = torch.cat([change.values[span] for span in spans])
-        codec = self.links.choose_codec(MODEL, len(values), peers)
+        codec = self.choose_codec(len(values), peers)
         seed = derive_seed(0, step=change.step, sender=self.links.node, key=str(spans[0].start), phase=MODEL)
         if not codec.bounded:
             return encode(values, codec, seed=seed)

@@ -9,10 +9,14 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
+from dance.codecs import Codec, Uncompressed
 from dance.gan.attached.base import weights
+from dance.gan.attached.base.codecs import MODEL
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.messages import Outcome
 from dance.gan.attached.links.peer_links import Links
+
+_MIN_CODED_NUMEL = 256  # fewer weights travel exactly, since a codec would save next to nothing
 
 
 @dataclass(frozen=True)
@@ -47,6 +51,13 @@ class Mixer(ABC):
     def restart(self, *, are_equal: bool) -> None:
         """Continues from the present networks. ``are_equal`` says that all ranks have the same."""
         self.vector.copy_(weights.flatten(self.parameters))
+
+    def choose_codec(self, numel: int, peers: Sequence[int]) -> Codec:
+        if numel >= _MIN_CODED_NUMEL and peers:
+            return self.links.choose_codec(MODEL, numel, peers)
+        for peer in peers:
+            self.links.tallies[peer].codecs[MODEL] = Uncompressed()
+        return Uncompressed()
 
     def regroup(self) -> None:  # noqa: B027 - it is optional
         """Learns that ranks were lost or have joined, and that some may have missed a round."""

@@ -17,10 +17,11 @@ from torch import Tensor
 
 from dance.base.records import convert
 from dance.batch_norm import AllSitesNorm
-from dance.distributed.recovery import Roster, lacking, take_finite, transfer
+from dance.distributed.recovery import Roster, transfer
 from dance.errors import PeerError, blame_sender
 from dance.gan import skew
 from dance.gan.attached.base.foreign_memory import make_writable
+from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel import messages, round_threads
 from dance.gan.attached.data_parallel.messages import Outcome, Report, check_vector
@@ -30,9 +31,7 @@ from dance.gan.attached.links.peer_links import Part
 from dance.gan.noise.sectors import Sectors
 
 _FIRST_ROUND_S = 15.0  # assumed until a round has been timed
-# These bound the size of a state that a rank accepts from its donor.
-_TENSOR_OVERHEAD_NBYTES = 4096
-_STATE_OVERHEAD_NBYTES = 1 << 26
+_MAX_NOTES_NBYTES = 1 << 26  # that a rank accepts from its donor, beside the networks in float32
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -182,17 +181,12 @@ class Rounds:
 
     def copy_networks(self, donor: int, receivers: Collection[int]) -> None:
         """Gives ``receivers`` exact copies of all parameters and buffers of ``donor``, and its BatchNorm."""
-        group = self._cluster.group.message_group
+        group = self._cluster.group
+        donate_networks(self._models, group, donor, receivers)
         donors = {node: donor for node in receivers if node != donor}
-        tensors = {str(index): tensor.data for index, tensor in enumerate(self._models.tensors())}
-        own_state = {
-            "tensors": lacking(group, self.nodes, donors, tensors),
-            "norm": self._norm.shared_state(),
-        }
-        state = transfer(group, self.nodes, donors, lambda: own_state, self._bound_state())
-        if state is not None:
-            take_finite(tensors, state["tensors"])
-            self._norm.load_shared_state(state["norm"])
+        layout = transfer(group.message_group, self.nodes, donors, self._norm.shared_state, _MAX_NOTES_NBYTES)
+        if layout is not None:
+            self._norm.load_shared_state(layout)
             self._mixer.restart(are_equal=False)
             self._unstepped.restart()
 
@@ -211,11 +205,6 @@ class Rounds:
                 self.copy_networks(min(sites), [node for node in self.nodes if node not in sites])
             else:
                 self._equalize(min(sites))
-
-    def _bound_state(self) -> int:
-        tensors = self._models.tensors()
-        nbytes = sum(max(tensor.nbytes, 4 * tensor.numel()) + _TENSOR_OVERHEAD_NBYTES for tensor in tensors)
-        return nbytes + _STATE_OVERHEAD_NBYTES
 
     def status(self) -> Mapping[str, int]:
         return {"round": self.number}
@@ -239,7 +228,8 @@ class Rounds:
         self.copy_networks(donor, newcomers)
         self._mixer.regroup()
         group = roster.group.message_group
-        state = transfer(group, self.nodes, dict.fromkeys(behind, donor), self._export, self._bound_state())
+        max_nbytes = 4 * sum(tensor.numel() for tensor in self._models.tensors()) + _MAX_NOTES_NBYTES
+        state = transfer(group, self.nodes, dict.fromkeys(behind, donor), self._export, max_nbytes)
         if state is None:
             return
         with blame_sender(donor):
@@ -252,6 +242,8 @@ class Rounds:
         self._sectors.set_weights(last_round.site_weights)
         if self._links.node not in newcomers:
             self._report = None
+            if self._change is not None and not self._mixer.is_mean:  # it keeps its steps, without gossip
+                self._mixer.vector += self._change.values
         elif self._outcome.rows:  # otherwise the first epoch has not begun
             self._outcome = Outcome(rows=self._outcome.rows, lacks_site=self._outcome.lacks_site)
             self.is_open = True
