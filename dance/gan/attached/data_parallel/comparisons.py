@@ -85,5 +85,5 @@ def _depends_on_several(score: Tensor, samples: Tensor) -> bool:
     except RuntimeError:  # a compiled or a reentrant part allows no second pass
         return False
     places = (gradient.abs() > 0).nonzero()
-    has_time_first = samples.dim() == 3 and samples.shape[1] > 1 and len(places[:, 1].unique()) == 1
-    return len(places[:, 0].unique()) > 1 and not has_time_first
+    has_time_first = samples.dim() == 3 and samples.shape[1] > 1 and len(torch.unique(places[:, 1])) == 1
+    return len(torch.unique(places[:, 0])) > 1 and not has_time_first
