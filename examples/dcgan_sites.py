@@ -1,6 +1,6 @@
 """Trains a conditional DCGAN at three sites with different handwritten digits.
 
-    torchrun --standalone --nproc-per-node 3 examples/dcgan_sites.py --method ac-gan --pipeline
+    torchrun --standalone --nproc-per-node 3 examples/dcgan_sites.py
 
 With `python examples/dcgan_sites.py --site 2` one site trains alone.
 """
@@ -23,9 +23,10 @@ DIGIT_CODES = 2 * torch.eye(10)
 
 rank = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-parser.add_argument("--method", choices=["auto", "ac-gan"], default="auto")
-parser.add_argument("--pipeline", action="store_const", const="auto", help="lets ac-gan request ahead")
+parser.add_argument("--method", choices=["auto", "ac-gan"], default="auto", help="ac-gan: the paper's order")
+parser.add_argument("--pipeline", action="store_const", const="auto", help="lets ac-gan request ahead too")
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
+parser.add_argument("--links", help="emulates a link at each rank, such as steps:10,0.5@30s")
 parser.add_argument("--epochs", type=int, default=80)
 parser.add_argument("--site", type=int, default=rank, help="whose digits to use")
 parser.add_argument("--out", default="generator.pt")
@@ -68,6 +69,7 @@ gan = dance.gan.attach(
     method=options.method,
     pipeline=options.pipeline,
     layout=options.layout,  # model-parallel: rank 0 runs the only generator; else each site has its own
+    links=options.links,
     checkpoints=options.checkpoints,
 )
 # gan.epoch is 0 unless the run has resumed. gan.samples repeats short loaders, so all sites take equal steps.
