@@ -1,6 +1,6 @@
 """The D-Node: between two steps of the script it sends one report, and takes one delivery.
 
-A site is *direct* if its steps call the generator themselves. Its deliveries are then empty, so it does not
+A site is direct if its steps call the generator themselves. Its deliveries are then empty, so it does not
 wait for them, and its report travels with the first question of the next step.
 
 A site that has left its loop, or is ahead of the others in a new group, answers deliveries without training.

@@ -27,6 +27,7 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     Call,
     CallResult,
     Change,
+    Finite,
     Gradients,
     Leftover,
     Norms,
@@ -162,7 +163,7 @@ class LookAheadGenerator:
             result = self._served.forward_on_copy(site, query)
             self._served.free_graph(site, query.number)
             return result
-        return [0.0] * self.size.parameters if isinstance(query, Norms) else True
+        return [0.0] * self.size.parameters if isinstance(query, Norms) else isinstance(query, Finite)
 
     def count_batch(self, step: int) -> None:
         """Call it before the updates of ``step``, unless all sites have dropped its samples."""
