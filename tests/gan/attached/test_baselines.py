@@ -295,6 +295,29 @@ def test_simulated_gpus_compute_what_the_cpu_does():
     assert_equal_but_for_rounding(run_ranks(partial(on_gpu, train_methods), 3), run_ranks(train_methods, 3))
 
 
+def train_compiled(rank):
+    results = []
+    for method in METHODS:
+        site = Site(rank)
+        site.d = torch.compile(site.d, backend="eager")
+        gan = attach(site.g, site.d, *site.optimizers, method=method, codec="none", every=EVERY)
+        for step, fake in gan.samples(range(STEPS), inputs=partial(site.draw, width=4)):
+            site.train(step, fake)
+        gan.close()
+        plain = train(rank, method=method, epochs=1)["weights"]
+        weights = site.read(has_generator=False)
+        results.append((weights, plain[-len(weights) :]))
+    return results
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_a_compiled_discriminator_gets_the_same_weights():
+    for results in run_ranks(train_compiled, 2):
+        for compiled, plain in results:
+            assert_equal_but_for_rounding(compiled, plain)
+
+
 def train_as_member(method, victim, port, rank, say, hear):
     os.environ["WORLD_SIZE"] = "3"
     members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=faults.SILENCE_S)

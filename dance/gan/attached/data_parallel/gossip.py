@@ -58,7 +58,7 @@ class Gossip(Mixer):
         node = self._node or self._make_node(sites)
         node.theta.copy_(own)
         self._exchange(node)
-        pairs = zip(self.vector.split(self.sizes), node.theta.split(self.sizes), strict=True)
+        pairs = zip(torch.split(self.vector, self.sizes), torch.split(node.theta, self.sizes), strict=True)
         for (old, mixed), is_trained in zip(pairs, change.is_trained, strict=True):
             if is_trained:  # no codec's error may reach frozen weights
                 old.copy_(mixed)

@@ -129,7 +129,7 @@ class Mean(Mixer):
         residuals = [self._next_residual[span] for span in spans]
         residual = torch.cat(residuals)
         packet = encode_feedback(values, residual, codec, seed=seed)
-        for view, errors in zip(residuals, residual.split(list(map(len, residuals))), strict=True):
+        for view, errors in zip(residuals, torch.split(residual, list(map(len, residuals))), strict=True):
             view.copy_(errors)
         return packet
 
@@ -150,7 +150,7 @@ class Mean(Mixer):
         decode(move_packet(packet, total.device), out=values)
         values *= factor
         views = [total[span] for span in spans]
-        for view, piece in zip(views, values.split(list(map(len, views))), strict=True):
+        for view, piece in zip(views, torch.split(values, list(map(len, views))), strict=True):
             view.add_(piece)
 
     def _list_spans(self, shard: range, is_trained: Sequence[bool]) -> list[slice]:

@@ -19,7 +19,7 @@ def convert_mean(state: Mapping[str, Any], part_sizes: Sequence[int]) -> Mapping
     residual = residuals.get("weights")
     if residual is None:
         residual = torch.zeros(sum(part_sizes), dtype=torch.float32, device="cpu")
-        for index, part in enumerate(residual.split(list(part_sizes))):
+        for index, part in enumerate(torch.split(residual, list(part_sizes))):
             part.copy_(residuals.get(f"weights_{index:05}", part))
     is_moving = torch.ones(len(part_sizes), dtype=torch.float32, device="cpu")
     return {"shared": {"is_moving": is_moving, **state["shared"]}, "residual": residual}

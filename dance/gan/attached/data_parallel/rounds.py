@@ -179,7 +179,7 @@ class Rounds:
         for sketch in message.sketches:
             check_vector(sketch, skew.SIZE)
 
-    def copy_networks(self, donor: int, receivers: Collection[int]) -> None:
+    def _copy_networks(self, donor: int, receivers: Collection[int]) -> None:
         """Gives ``receivers`` exact copies of all parameters and buffers of ``donor``, and its BatchNorm."""
         group = self._cluster.group
         donate_networks(self._models, group, donor, receivers)
@@ -191,7 +191,7 @@ class Rounds:
             self._unstepped.restart()
 
     def _equalize(self, donor: int) -> None:
-        self.copy_networks(donor, self.nodes)
+        self._copy_networks(donor, self.nodes)
         self._mixer.restart(are_equal=True)
         self._unstepped.restart()
 
@@ -200,11 +200,14 @@ class Rounds:
         sites = outcome.site_weights
         if not sites or (self._mixer.is_mean and outcome.shares):
             return
-        with suppress(PeerError if self._cluster.recovery else ()):  # the next round finds the lost rank
-            if outcome.shares:
-                self.copy_networks(min(sites), [node for node in self.nodes if node not in sites])
-            else:
-                self._equalize(min(sites))
+        if not outcome.shares:
+            self._equalize(min(sites))
+            return
+        try:
+            self._copy_networks(min(sites), [node for node in self.nodes if node not in sites])
+        except PeerError:
+            if self._cluster.recovery is None:  # otherwise the next round goes on without the lost rank
+                raise
 
     def status(self) -> Mapping[str, int]:
         return {"round": self.number}
@@ -225,7 +228,7 @@ class Rounds:
         donor = max(numbers, key=lambda node: (numbers[node], node in roster.current, -node))
         newcomers = [node for node in roster.joined if node != donor]
         behind = [node for node in self.nodes if node in newcomers or numbers[node] < numbers[donor]]
-        self.copy_networks(donor, newcomers)
+        self._copy_networks(donor, newcomers)
         self._mixer.regroup()
         group = roster.group.message_group
         max_nbytes = 4 * sum(tensor.numel() for tensor in self._models.tensors()) + _MAX_NOTES_NBYTES

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 from typing import cast
 
 import torch
@@ -283,7 +282,7 @@ class SynchronousSite(Role):
         leading = values.bfloat16().double()
         parts = torch.cat([leading, values - leading])
         with _add_remedy("Put calls that only some sites make, as for samples, under torch.no_grad()"):
-            sums = self._lockstep.add_up("the statistics of a BatchNorm", partial(_return, parts))
+            sums = self._lockstep.add_up("the statistics of a BatchNorm", lambda _: parts)
         return values if sums is None else sums.double().view(2, -1).sum(0).to(values.device)
 
     def state_dict(self) -> DNodeState:
@@ -331,10 +330,6 @@ def _add_remedy(remedy: str) -> Iterator[None]:
         yield
     except ValueError as error:
         raise ValueError(f"{error}. {remedy}").with_traceback(error.__traceback__) from None
-
-
-def _return(values: Tensor, _round: Round) -> Tensor:
-    return values
 
 
 def _join_networks(generators: ModelSet, discriminators: ModelSet) -> nn.Module:

@@ -74,13 +74,13 @@ class Unstepped:
         shapes = {index: self._shared[index].shape for index in moves.movers}
         sizes = [shape.numel() for shape in shapes.values()]
         check_vector(moves.values, sum(sizes))
-        pieces = zip(shapes.items(), moves.values.split(sizes), strict=True)
+        pieces = zip(shapes.items(), torch.split(moves.values, sizes), strict=True)
         return {index: piece.view(shape) for (index, shape), piece in pieces}
 
     def average(self, moved: Mapping[int, Mapping[int, Tensor]], shares: Mapping[int, float]) -> Moves | None:
         """Takes what has ``moved`` at each site. Where a tensor has not moved, its old value counts."""
         movers = Counter(index for values in moved.values() for index in values)
-        means = []
+        means: list[Tensor] = []
         for index, count in movers.items():
             values = {site: moved[site][index] for site in moved if index in moved[site]}
             if count == 1:

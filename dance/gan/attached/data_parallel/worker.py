@@ -243,7 +243,7 @@ class Worker(Role):
         """``requires_grad`` alone does not tell, since scripts switch it between the phases of a step."""
         if all(parameter.requires_grad for parameter in self._mixer.parameters):
             return [True] * len(self._mixer.parameters)
-        has_changed = torch.stack([part.any() for part in change.split(self._mixer.sizes)]).tolist()
+        has_changed = torch.stack([part.any() for part in torch.split(change, self._mixer.sizes)]).tolist()
         pairs = zip(self._mixer.parameters, has_changed, strict=True)
         return [parameter.requires_grad or changes for parameter, changes in pairs]
 
