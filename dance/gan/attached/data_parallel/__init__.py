@@ -1,6 +1,6 @@
 """The data parallel layout, in which every site trains a whole GAN.
 
-Under local SGD, FL-GAN and Gossip GAN the sites step alone, and meet in a *round* every few steps:
+Under local SGD, FL-GAN and Gossip GAN the sites step alone, and meet in a round every few steps:
 
     worker                       the epochs of a rank, and when it enters a round
     rounds, round_threads        one round, its thread, and its repair after a lost rank

@@ -1,4 +1,4 @@
-"""The messages of a round. Each rank sends a `Report` to the first, the *leader*, and gets the `Outcome`."""
+"""The messages of a round. Each rank sends a `Report` to the first rank, and gets the `Outcome`."""
 
 from __future__ import annotations
 

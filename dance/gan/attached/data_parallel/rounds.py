@@ -1,7 +1,7 @@
 """The rounds of a rank, and their repair when ranks are lost or return.
 
 No round ends anywhere before every rank has reported, so after a failure a rank is at most one round behind.
-It then takes that round's result from the *donor*, the most advanced rank. A rank that was away copies the
+It then takes that round's result from the donor, the most advanced rank. A rank that was away copies the
 donor's networks, and takes part without a row in the round that the others repeat.
 """
 
