@@ -84,6 +84,21 @@ def plan(
     With ``two_hops`` an all_reduce is two-shot for sparse and small packets, too, as in `dance.ddp` and
     `dance.local_sgd`; other collectives and two ranks are not affected. A neighbor_exchange is planned with
     world - 1 neighbours. Raises ValueError for an unknown collective.
+
+    The algorithm is "direct" if torch's own collective sends float32. In "one-shot", every rank sends its
+    packet to all others; that is used for two ranks, sparse codecs, and packets of up to 8,192 bytes. In
+    "two-shot", each rank sums one shard of all ranks, and sends the encoded sum to all. With P(n) for the
+    bytes of a packet of n elements (`Codec.packet_nbytes`), the busiest of N ranks sends:
+
+        collective                        direct               one-shot        two-shot
+        all_reduce of n                   8 n (N-1)/N          (N-1) P(n)      2 (N-1) P(n/N)
+        reduce_scatter of n               4 n (N-1)/N          (N-1) P(n/N)
+        all_gather of n each              4 n (N-1)            (N-1) P(n)
+        all_to_all of n                   4 n (N-1)/N          (N-1) P(n/N)
+        broadcast of n, at the source     4 n ceil(log2 N)     (N-1) P(n)
+        neighbor_exchange, d neighbours   4 n d                d P(n)
+
+    A direct reduce_scatter over gloo sends twice as much.
     """
     if collective not in COLLECTIVES:
         raise ValueError(f"plan: unknown collective {collective!r}; there is {', '.join(COLLECTIVES)}")

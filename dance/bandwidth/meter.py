@@ -126,6 +126,14 @@ class LinkMeter:
     Between machines, the meters of `dance.distributed.links` also know the kernel's measurements. Their
     `estimate` is a `TcpEstimate`, and between distant ranks their latency is at least the round trip.
 
+    The fit uses weighted medians (Theil-Sen). It allows for a token bucket, and takes the lowest plausible
+    rate if noise hides the slope. Drift is followed by exponential smoothing, if that predicts the recent
+    deliveries better. Changes are found as Oboe finds those of video streams (Akhtar et al. 2018).
+
+    Messages of a few milliseconds can make a shaped link seem a third faster than it is. Between distant
+    ranks, a message of gossip or `dance train` above 4 MiB can wait for one round trip, which lowers the
+    estimate.
+
     Args:
         window: Number of recent deliveries to fit; at least 2.
         backlog: If positive, deliveries are processed only when an estimate is needed, and only this many of

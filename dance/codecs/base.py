@@ -60,7 +60,15 @@ class Codec:
     fields of a ``@dataclass(frozen=True)``, with defaults; they travel with each packet.
 
     Error feedback and gossip need the codec's `contraction`, which dance measures on flat arrays unless the
-    class sets it.
+    class sets it. If `encode` draws random numbers, set it yourself, as in ``contraction = 0.5``.
+
+    `encode` gets a finite float32 NumPy array of any shape. Collectives and gossip pass flat parts of a
+    tensor. A GAN passes samples and feedback in their shape, with each channel scaled into [-1, 1]. `decode`
+    may depend only on its arguments and the options. Its data come from a peer, so never unpickle them. An
+    exception, a wrong shape or a NaN there becomes a `FrameError`.
+
+    The codec runs on the CPU, also for tensors on a GPU, and ends a graph of torch.compile. Its packets need
+    gloo: beside NCCL, call ``init_process_group("cpu:gloo,cuda:nccl")``.
 
     Example:
         >>> class Halves(dance.Codec):

@@ -31,6 +31,23 @@ class Rice(RoundingOption, Codec):
 
     Large values take many bits and small ones few, so heavy tails make a packet smaller, and not worse.
 
+    ``error=E`` holds for every chunk of 4,096 finite values, and normal ones reach 0.97 E. `packet_nbytes`
+    is then an upper bound. The bound is for results in float32: storing them in 16 bits rounds once more,
+    which at most doubles the error. Stochastic rounding takes half a bit more for the same error, and no seed
+    exceeds 2.5 E. Where a chunk's root mean square is subnormal, E counts as at least 0.002, and a seed can
+    reach 5 E.
+
+    With ``bits=B`` the payload has B bits per element, counted in blocks of 64, and up to 19 bytes more. All
+    chunks have the same step relative to their root mean square, and usually fill 98 % of the payload or
+    more. No step is finer than 1/512 of that root mean square, so mostly zero arrays may fill less. The step
+    depends on the noise of stochastic rounding, which leaves a bias of a few parts in the number of elements.
+    Below 3 bits, nearest rounding can send nothing of an array whose values have one magnitude and both
+    signs, so round stochastically there.
+
+    NCCL without gloo and ``torch.ops.dance`` need ``bits``. Gossip needs an ``error`` below 1 or at least 4
+    ``bits``, and so does error feedback, unless ``bits`` is rounded to the nearest. An array has fewer than
+    2^32 elements.
+
     Args:
         error: The bound on ``||decoded - x|| / ||x||``, from 0.001 to 4; with stochastic rounding, on its
             root mean square over seeds. The size of a packet then varies. It is 0.01 unless ``bits`` is set.

@@ -180,7 +180,10 @@ class RandK(_Selected):
 
 @dataclass(frozen=True, kw_only=True)
 class Threshold(Sparse):
-    """``threshold``: every element of at least ``value`` in magnitude (Strom 2015)."""
+    """``threshold``: every element of at least ``value`` in magnitude (Strom 2015).
+
+    On a GPU it temporarily takes 14 bytes of memory per element.
+    """
 
     name: ClassVar[str] = "threshold"
     id: ClassVar[int] = 14

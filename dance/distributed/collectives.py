@@ -37,6 +37,19 @@ def all_reduce(
 ) -> Work | None:
     """Reduces ``tensor`` over all ranks in place; all ranks end with identical bits.
 
+    The codec ``lossless`` sends exact values, and adds them in float32 in order of rank. With other codecs,
+    sums in float32 and bfloat16 stop at about 3.4e38. A mean that fits its dtype does not overflow on the
+    way, but under HSDP the sum must fit float32.
+
+    Over gloo, a compressed call needs a bounded working memory besides its tensors and residuals. That memory
+    grows with the tensor for sparse codecs, for tensors that are encoded on the host, for error feedback with
+    sites, and for pairwise calls whose input and output overlap. Over NCCL it does so for error feedback and
+    for pairwise calls.
+
+    Over NCCL the host waits for the GPU to check each input for NaN. With ``nonfinite="zero"`` it waits only
+    when `CallStats.nonfinite` is read. It also waits for the size of a ``lossless`` packet. On mps and xpu,
+    encoding does not overlap with computing.
+
     Args:
         tensor: A float32, float16 or bfloat16 tensor with any strides, on the CPU or a GPU.
         op: SUM or AVG; the sum of a mean does not overflow. Other ops and dtypes need the codec "none" or a

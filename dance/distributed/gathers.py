@@ -85,6 +85,10 @@ def all_gather(
 ) -> Work | None:
     """Gathers a tensor from each rank. Other options, the result and errors are those of `all_reduce`.
 
+    With "auto" the ranks try ``lossless`` and the uncompressed tensor in their first calls, and keep the
+    faster. Between machines over gloo, that is the default. On one machine, over NCCL and with split sizes,
+    the default is the uncompressed tensor. The codec ``fp16`` clips larger values without an error.
+
     Args:
         tensor_list: One output per rank, each the size of ``tensor``.
         tensor: This rank's tensor.

@@ -33,7 +33,10 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
     For hierarchical calls only the bytes that this rank exchanged with other sites are counted.
 
     The kernel's measurements of this rank's link are ``link_mbps``, ``link_is_lower_bound``, ``round_trip_s``
-    and ``packet_loss``. They are None if all ranks are on one machine.
+    and ``packet_loss``. They are None if all ranks are on one machine, and under `dance join` they describe
+    the connections to the hub or its proxy. The rate is that to all other ranks together. It is a lower bound
+    unless traffic has filled the link for four round trips and 0.2 s, and also just after a drop. The round
+    trip is that to the farthest rank, without queues, and the loss is that of about the last 30 MB.
     """
     torch_group, state = get_group_and_state(process_group(group))
     state.side_stream.collect()  # adds the calls that a GPU has done meanwhile

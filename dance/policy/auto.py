@@ -72,6 +72,21 @@ class Auto(ConsensusPolicy):
     all ranks choose the same codec (`Policy`). For packets to peers it uses the link meters, and sends the
     smallest packet until they have a measurement.
 
+    The error bound counts the second rounding of an all-reduce among more than two ranks, and that to a
+    result of 16 bits. With error feedback the inputs include their residuals, and a mean divides both sides
+    of the bound. ``rice`` reaches 0.001 per rounding, and ``int16`` serves down to 2e-4. The default also
+    admits ``int8:block=32``, whose error is at most 0.012 on our real tensors, but 0.022 per rounding on
+    contrived ones; ``max_error=0.02`` excludes it. Real errors of named ``candidates`` can exceed those on
+    normal values, and with feedback their default bound is 0.2.
+
+    Over NCCL ``rice`` has a fixed size. Keeping the bound then costs about three more bits, and the default
+    with feedback takes the size that has its error on normal values. Tensors that a GPU would have to encode
+    are never sent ``lossless``. With ``members``, the string "auto" means "lowrank" instead.
+
+    A switch requires a predicted gain of 4 %, and each 0.1 of error counts as 2 % of time. Single calls try
+    other codecs, less and less often. No codec saves a round trip, so between distant ranks one with an error
+    above 0.02 must save at least half as much time as the call's round trips take.
+
     Args:
         candidates: Codecs from least to most lossy: one list, or one per kind of send. None: the steps of
             ``rice``, and faster codecs such as none, bf16 and int8.

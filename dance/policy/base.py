@@ -297,6 +297,11 @@ class Policy:
 
     Pass an instance in place of a codec, to collectives, DDP, FSDP2, local SGD or `dance.gan.attach`.
 
+    The ranks of a collective agree on the link after the first calls, after a change of the codec, and then
+    every 8 to 32 calls. Under the codec "none" a collective shows no deliveries, so after compressed calls
+    the estimate then follows only a threefold change of the calls' time. A GAN with ``method="synchronous"``
+    takes no policy.
+
     Attributes:
         log: The first decision for each kind and target, and each later change of its codec.
         round: The number of the last collective. It is saved, so that a resumed run continues the count.

@@ -1,4 +1,4 @@
-"""`dance codecs`: errors that follow from the data, files of every kind, and the table of docs/codecs.md."""
+"""`dance codecs`: errors that follow from the data, files of every kind, and the table of the manual."""
 
 from __future__ import annotations
 
@@ -114,17 +114,17 @@ def test_files_without_floats_are_refused(tmp_path: Path, capsys: pytest.Capture
 
 def test_the_page_has_the_figures_that_depend_on_no_machine() -> None:
     """All but the speeds: bits, errors, and whether feedback is needed."""
-    page = (Path(__file__).parents[2] / "docs" / "codecs.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "collectives.md").read_text()
 
     def cells(line: str) -> list[str]:
         return re.sub(r"\s*\|\s*", "|", line)[1:-1].split("|")
 
     table = codecs.table(codecs.compare(CodecsConfig(speed=False), codecs.make_data([]))).splitlines()
-    shown = [cells(line) for line in page.partition("| codec ")[2].splitlines()]
+    shown = [cells(line) for line in page.partition("\n| codec ")[2].splitlines()]
     documented = {line[0]: line[1:5] for line in shown if len(line) == 5}
     for line in table[2:]:
         codec, *figures = cells(line)
-        assert documented[codec] == figures, f"docs/codecs.md: run `dance codecs` again: {codec}"
+        assert documented[codec] == figures, f"docs/collectives.md: run `dance codecs` again: {codec}"
 
 
 @pytest.mark.parametrize("flag", ["--speed", "--no-speed"])

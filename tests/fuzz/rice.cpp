@@ -30,7 +30,7 @@ Received receive(const Encoded& packet) {
   return received;
 }
 
-// The bounds of docs/codecs.md, for each chunk of finite values.
+// The bounds of dance.codecs.Rice, for each chunk of finite values.
 void check_error(const CodecSpec& codec, const Array& x, const Array& decoded) {
   const double argument = bits_float(codec.argument);
   for (uint64_t begin = 0; begin < x.numel; begin += rice::kChunk) {

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 import torch
 from processes import HANGS_S, run_ranks
+from released import fitted, manual
 
 from dance import cli
 
@@ -27,6 +28,11 @@ PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "d
 PAGES += ["benchmarks/race.md"]
 # The tutorials run in test_tutorial_on_machines.py, sites/test_tutorial.py and gan/one_shot/test_by_hand.py.
 FIRST_STEPS = ["README.md", "docs/index.md", "docs/install.md", "docs/quickstart.md"]
+WORD_LIMITS = {
+    "docs/collectives.md": 1700,
+    "docs/bandwidth.md": 1600,
+}
+"""The pages whose blocks of Python are all whole programs, and the most words that each may have."""
 
 
 def blocks(page, *languages):
@@ -61,10 +67,15 @@ def _script(rank, folder, codes):
     return printed.getvalue(), model and torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
+def count_ranks(code):
+    """Returns the number of ranks that a comment in a block names, or else 1."""
+    ranks = re.search(r"--nproc-per-node (\d+)", code)
+    return int(ranks[1]) if ranks else 1
+
+
 def run(folder, first, *more):
-    """Runs blocks on as many ranks as a comment in the first one says."""
-    ranks = re.search(r"--nproc-per-node (\d+)", first)
-    return run_ranks(_script, int(ranks[1]) if ranks else 1, str(folder), [first, *more])
+    """Runs blocks on the ranks of the first one."""
+    return run_ranks(_script, count_ranks(first), str(folder), [first, *more])
 
 
 def bytes_of(printed):
@@ -78,6 +89,36 @@ def test_the_scripts_of_the_front_pages_run(page, tmp_path):
     for code in blocks(page, "python"):
         first, *others = (weights for _, weights in run(tmp_path, code))
         assert all(each == first for each in others)
+
+
+@pytest.fixture(scope="module")
+def networks(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("networks")
+    fitted.write_networks(folder)
+    return folder
+
+
+def uses_networks(code):
+    return "dance.gan.fit(" in code or "dance.gan.styled" in code
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "code",
+    [
+        pytest.param(code, id=f"{page}-{number}", marks=[pytest.mark.slow] if uses_networks(code) else [])
+        for page in WORD_LIMITS
+        for number, code in enumerate(blocks(page, "python"), 1)
+    ],
+)
+def test_a_block_of_python_runs_by_itself(code, tmp_path, request):
+    """It starts in an empty folder, with only the variables of its launcher."""
+    setup = ""
+    if uses_networks(code):
+        variables = {"DANCE_PRETRAINED": str(request.getfixturevalue("networks")), "HF_HUB_OFFLINE": "1"}
+        setup = f"__import__('os').environ.update({variables})\n"
+    (tmp_path / "script.py").write_text(setup + code)
+    manual.run(manual.Program(["script.py"], count_ranks(code)), tmp_path, tmp_path)
 
 
 @pytest.mark.processes
@@ -95,7 +136,10 @@ def test_each_rank_prints_the_link_from_the_other(tmp_path):
 
 @pytest.mark.processes
 def test_the_rule_and_the_codec_of_the_manual_run(tmp_path):
-    codes = block("docs/bandwidth.md", "class Rule"), block("docs/codecs.md", "class Uniform")
+    codes = (
+        block("docs/bandwidth.md", "class Rule"),
+        block("docs/collectives.md", "class Uniform"),
+    )
     (printed, _), _ = run(tmp_path, *codes, block("docs/kernels.md", "dance.bench.run"))
     assert "Rule, from its call 1: bf16 for all_reduce of 'w'" in printed
     assert re.search(r"Rule, from its call 3: (int8|sign)", printed)
@@ -220,6 +264,11 @@ def test_the_commands_of_the_first_steps_run(tmp_path, monkeypatch, capsys):
             else:
                 assert code == 0, (words, printed.err)
                 assert printed.out
+
+
+@pytest.mark.parametrize("page", WORD_LIMITS)
+def test_a_page_keeps_its_limit_of_words(page):
+    assert len((ROOT / page).read_text().split()) <= WORD_LIMITS[page], "move details into docstrings"
 
 
 def test_the_pages_before_the_reference_are_short():

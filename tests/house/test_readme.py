@@ -88,7 +88,7 @@ def test_the_script_of_attach_prints_what_the_text_says(tmp_path: Path) -> None:
 
 
 def test_encode_by_hand(tmp_path: Path) -> None:
-    size, lost = run(block("docs/codecs.md", "encode_feedback"), tmp_path).stdout.splitlines()
+    size, lost = run(block("docs/collectives.md", "encode_feedback"), tmp_path).stdout.splitlines()
     assert size == f"{64 + (1 << 20) + 4 * 4096} bytes for {4 << 20}"
     assert float(lost) <= 1e-6  # one rounding of float32 at values below 8
 

@@ -104,7 +104,7 @@ PAGES = {
     "probe": ("docs/bandwidth.md", "dd.probe()", 2),
     "policy": ("docs/bandwidth.md", "auto.believe", 1),
     "meter": ("docs/bandwidth.md", "meter.observe", 1),
-    "encode": ("docs/codecs.md", "encode_feedback", 1),
+    "encode": ("docs/collectives.md", "encode_feedback", 1),
     "publish": ("docs/patches.md", "import Follower, Publisher", 1),
     "diff": ("docs/patches.md", "import apply, diff", 1),
     "run": ("docs/train/algorithms.md", "result.bytes_sent", 1),

@@ -5,6 +5,10 @@ loss is random. Where it is refused, or buffers are the limit, the monitor asks 
 if the limit remains.
 
 Connections are kept by their *cookie*, the kernel's unique id of a socket.
+
+Further connections are 4 at first, and then 16. They carry only dance's own messages of 16 KiB or more, and
+use ports that the system chooses, or the hub's one port under `dance join`. They are given up if the link
+starts to queue. Whether BBR is still needed is checked every ten minutes.
 """
 
 from __future__ import annotations

@@ -21,6 +21,9 @@ together. `dance.distributed.connections` finds a group's sockets. `dance.base.t
 trip and loss, and selects BBR where loss is random. If the kernel refuses BBR, the spreader takes over, also
 for exchanges.
 
+A group is distant from a round trip of 5 ms on. Up to eight buckets of DDP are then sent at once, and only
+uncompressed tensors of over 32 MiB still take gloo's ring.
+
 Terms:
 
 - The *wire* is this rank's end of the group. A *channel* is a further wire over the same connections, with
