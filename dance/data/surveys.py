@@ -97,6 +97,33 @@ def index_folder(
 ) -> FolderIndex:
     """Checks each picture, DICOM or NIfTI file below a folder, keeps no pixels, and leaves out damaged files.
 
+    Classes are sorted as text, as by ImageFolder, but consecutive numbers by value, so that the labels 0 to
+    11 keep their meaning. A label is a position in ``class_names``. In a run, spellings such as "Basal cell"
+    and "basal_cell" at two sites become one class, and similar ones get a warning.
+
+    Files named ``test_*`` beside ``train_*`` are a test split too. Subfolders count as patients if there are
+    more than ten, or at least three numbered ones with at most 500 images on average. Files named like
+    t1/P001 and t2/P001, or P001_t1 and P001_t2, are one patient; for volumes any number suffices.
+
+    A NIfTI file counts as CT if it shows air, or if dataset.json says so. Localizers, reports, doses,
+    mosaics, icons, unnamed masks, CT whose values are no Hounsfield units, and the phase maps beside MR
+    images are left out. If the scans share their folder with ten or more pictures, or with a picture for each
+    DICOM file, only the pictures are read, unless the layout has a ``modality``.
+
+    A file is a mask if its path has a word such as mask, label, seg or gt, and its pixels agree. Neither
+    masks nor overlays count as images. Small values, the numbers of organs up to 126 and the indices of a
+    palette are the classes. Other grey levels and colours are numbered in ascending order, and JPEG and
+    blurred edges are cut at half of the object's level. If each site of a run has only one class, the values
+    1 and 255 count as the same. Other differences are then refused, until a table names the classes or
+    ``binary_masks`` joins them.
+
+    A DICOM image needs a picture or a DICOM file as its mask. A NIfTI image needs a NIfTI mask whose voxels
+    are its own in space, but which may be cropped, padded or stored with other axes. A mask without a
+    position is taken voxel by voxel.
+
+    In a table, names that a spreadsheet would turn into numbers or dates begin with an apostrophe, which
+    dance removes. The site is named like the table's file.
+
     Args:
         path: The folder. A subfolder `test` or `val` is the test split. Or a table, as `dance fit
             --dry-run` writes it.

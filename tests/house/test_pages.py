@@ -31,6 +31,9 @@ FIRST_STEPS = ["README.md", "docs/index.md", "docs/install.md", "docs/quickstart
 WORD_LIMITS = {
     "docs/collectives.md": 1700,
     "docs/bandwidth.md": 1600,
+    "docs/fit.md": 2400,
+    "docs/folders.md": 1500,
+    "docs/publish.md": 800,
 }
 """The pages whose blocks of Python are all whole programs, and the most words that each may have."""
 

@@ -38,6 +38,10 @@ class FolderDataset:
     It keeps up to 32 MiB of converted pictures, and decodes the others each time. A DICOM or NIfTI file is
     decoded once, and its converted slices are kept in a temporary file.
 
+    Volumes are cut axially, or across their thick slices, and one volume at a time is in memory. The
+    percentiles of a DICOM series are those of seven slices. A radiograph is turned so that the head is up,
+    and MONOCHROME1 is inverted.
+
     Args:
         images: A split of a `FolderIndex`, or a part of one.
         fit: The size and the channels to convert to, and the index's ``value_range``.

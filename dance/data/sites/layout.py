@@ -33,6 +33,28 @@ _TEXT_FIELDS = (
 class Layout:
     """How `index_folder` reads a folder. The fields are also flags of `dance fit`.
 
+    ``structures`` chooses among the masks with names, which have these formats:
+
+    - A DICOM SEG belongs to the images that its frames name, or else to the nearest slices of its series. A
+      fraction counts from one half. Whole slides are refused.
+    - An RTSTRUCT is placed alike. A pixel counts if its centre is inside a closed contour, or on one that
+      leads through centres, as those of rt-utils do. A contour within another of its region is a hole.
+      Regions of points are no structures.
+    - A file for each organ belongs to the image that is named alike, or that is in the folder above. Such
+      files need ``structures``, with '*' for all.
+    - COCO's polygons and run lengths belong to the pictures that the file lists, whose folders may differ if
+      their names are unique. Boxes are not masks, except for specks. The sizes of sideways pictures tell
+      whether a file follows EXIF's turns; if none tells, dance assumes so, and warns.
+
+    The other slices of an outlined series are background, unless the file lists its images without them, or
+    the series has several images at one position, as phases and films do. A picture that COCO lists without
+    objects is background too. A segment of a SEG and a category of COCO are present even if they are empty,
+    and with ``binary_masks`` any one structure suffices. A structure with an unplaced outline counts as
+    lacking in the slices that do not show it.
+
+    Files of LabelMe, GeoJSON and NRRD are unplaced until a mask of the same name replaces them. `dance learn`
+    refuses unplaced annotations as a run does, and `dance check` such a table; a resume only warns.
+
     Example:
         >>> layout = dance.data.Layout(label_column="finding", patient_column="record")
     """

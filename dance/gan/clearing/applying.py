@@ -37,6 +37,9 @@ def clear(drawn: str | Path, verdicts: Sequence[str | Path], *, aside: str | Pat
 
     No sample is deleted, and a call that fails or is stopped changes nothing.
 
+    It also corrects nnU-Net's dataset.json. It refuses the verdict of a site that had neither the card nor
+    its run.
+
     Args:
         drawn: The folder that the sites have checked.
         verdicts: Their files from `check`. Further ones may follow in a later call.

@@ -37,6 +37,17 @@ from dance.gan.scores.copies import MIN_RELIABLE_IMAGES
 def check(drawn: str | Path, folder: str | Path, **settings: Any) -> Verdict:
     """Tests a drawn set for copies of a site's images and for membership, as `dance check` does.
 
+    Two images are compared by their grey details at 64 pixels, at their best shift and turn. A sample is a
+    copy if its details correlate with a real image's by more than 0.92, or if it is nearer to that image than
+    0.6 of its distance from the next nine. Repeats of a real image, also resized or in a burst, count once.
+    Where the site's own patients are often so alike, the check demands closer copies. The control plants up
+    to 200 changed copies.
+
+    Membership is an AUC, which is measured by pixels and by the features of ResNet-18, on up to 1,000
+    training images and 500 held-out ones. The test fails if either interval lies above 0.5, and a pass rules
+    out only what lies beyond the intervals. These count each patient once, or each volume or file if the
+    patients are unknown. A run without scores holds out no images.
+
     Args:
         drawn: A folder that `dance sample` has written.
         folder: The site's real images.

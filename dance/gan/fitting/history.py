@@ -54,6 +54,18 @@ class History:
 def read_scores(run: str | Path) -> dict[int, dict[str, SiteScores]]:
     """Returns the scores of a run of `fit`, by step and by the name of the site.
 
+    A run warns if its scores show one of these failures:
+
+    - It copies training images: the share of copies of a site, or of one class there, exceeds 0.05 by two
+      standard errors. The test sees all images of a rare class.
+    - Its samples cover only a part of the images: a site's last coverage is below 0.25.
+    - It is getting worse: the last KID is 1.5 times that of best/, or the coverage is lower by 0.15, and the
+      gap exceeds two standard errors.
+
+    It has collapsed if the samples of a site, or of one class there, differ in less than 0.65 of their edges.
+    That test needs no scores. It can be a false alarm if the real images are nearly alike themselves, so a
+    coverage of 0.6 or more overrules it, unless one class varies much less than the others.
+
     Args:
         run: The folder of the run, or a site's copy of it.
 

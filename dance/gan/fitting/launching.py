@@ -20,6 +20,33 @@ from dance.gan.fitting.sources import open_sources
 def fit(folders: object = (), **settings: Any) -> Path:
     """Trains one generator on the images of several sites, as `dance fit` does. The same call resumes.
 
+    A Dataset gives an image, a tuple of an image with a label or a mask or both, or a dict with ``image``,
+    ``label``, ``mask`` and ``patient``. Masks hold the numbers of their classes, and 255 where they are to be
+    ignored. A label is a name, a number, a one-hot row, or empty. A Dataset's attribute ``classes`` names its
+    numbers, also through a ``target_transform`` that keeps the classes apart, and the run keeps that order.
+    The parts of a ConcatDataset are joined by these names; if none has names, equal numbers are one class.
+
+    A step is an update at the hub. On one machine each step waits for all sites, and distant sites follow the
+    rules of `attach` with ``extra_steps=8``. On a CPU the threads stay within a container's quota, unless
+    OMP_NUM_THREADS is set. Each site trains on all of its classes equally often, but less often on one with
+    under ten images. If any site has colours, all samples have three channels. With ``share_scores=False`` a
+    site also orders all classes equally often for its scores, so that the hub cannot count its held-out
+    images.
+
+    With masks, a site's segmenter pushes the samples towards the real area and contrast of each class, and
+    sees at most 128 pixels. If a class still covers less area in the masks of samples than in real ones, it
+    grows into the pixels where the segmenter is least sure of the background, unless ``share_scores`` is
+    false. The report gives the areas before that. If a site is lost while it annotates, the run ends with the
+    masks so far, and the same call asks again.
+
+    The file samples.png and the generator are renewed every 100 steps. The masks of samples are in
+    pairs.safetensors. generator.pt2 is written if `load_generator` needs no options for the run; for a GPU,
+    apply torch's ``move_to_device_pass`` to it.
+
+    A resume is refused if most images have been replaced, or a setting that has read them is missing, unless
+    ``new_images`` is set. It names other changes, keeps the run's range of values, and holds out no patient
+    on whom the run has trained.
+
     Args:
         folders: The images of each site, in a list or in a dict by the sites' names; with an ``invitation``,
             those of this site. Each is a folder, a table, a Dataset, an array, or a tuple of arrays. Beside

@@ -1,4 +1,12 @@
-"""The training loop of `dance fit`. It uses only public names of `gan.attach` and of `dance.gan.styled`."""
+"""The training loop of `dance fit`. It uses only public names of `gan.attach` and of `dance.gan.styled`.
+
+On a GPU, uploads never wait, but in each step the host must read some results. A site waits for the check of
+its feedback and for its packet, since NaN must not reach the hub, and for the rounded real images, which pass
+through the samples' codec. With neighbours it also waits for the check of a slice of its weights, for that
+packet, and for the error of its encoding, which sets the step size of the gossip. The hub waits for each
+site's packet of samples, and for the checks of samples, feedback and gradients, each of which decides whether
+a site or a step is left out.
+"""
 
 from __future__ import annotations
 

@@ -21,6 +21,18 @@ class MixedBatches:
     have the run's size up to 64 pixels, or 128 with masks. Add the offsets to the logits: they restrict the
     softmax of a real image to the site's own classes.
 
+    The recipe has these parts:
+
+    - Half of each batch is samples of all classes in all styles, and half is the site's real images. The
+      site's own style comes three times as often as another, and a class more often if few sites have it.
+    - Three quarters of the samples exaggerate their class, by moving it 1.4 or 1.8 times as far from the mean
+      of the classes in the generator. A class is otherwise faint in a style that has never shown it.
+    - The softmax of a real image covers only the site's own classes, or the network would learn that real
+      images never show the others.
+    - The colours of each site and style get the same mean and covariance. Hounsfield units are kept; for
+      other images whose brightness is a measurement, pass ``standardize=False``.
+    - Each image is zoomed, with ``turn`` also turned by any angle, and three in ten are made grey.
+
     Args:
         run, folder: As for `learn`.
         settings: The fields of `LearnConfig` that concern the images, such as ``site`` and ``turn``.
@@ -35,8 +47,12 @@ class MixedBatches:
 
     Example::
 
-        for images, targets, offsets in islice(dance.gan.MixedBatches("run", "lab-a"), 1000):
-            loss = F.cross_entropy(network(images) + offsets, targets)
+        batches = dance.gan.MixedBatches("run", "lab-a")
+        for images, targets, offsets in itertools.islice(batches, 1000):
+            optimizer.zero_grad()
+            torch.nn.functional.cross_entropy(network(images) + offsets, targets).backward()
+            optimizer.step()
+        model = torch.nn.Sequential(batches.colours, network)  # takes the site's images as they are
     """
 
     @plain_torch()

@@ -74,6 +74,18 @@ class Learned:
 def learn(run: str | Path, folder: str | Path, **settings: Any) -> Learned:
     """Trains a site's own classifier or segmenter on samples and on its images, as `dance learn` does.
 
+    The network resizes its input to the size of its training, so crop or pad oblong images to a square first,
+    as the run did. It returns logits in the order of the run's classes, and a segmenter does so for each
+    pixel. The file's about.json, which ``extra_files`` of ``torch.export.load`` reads, has their names.
+
+    Without a test folder, the scores are of the images that the run has held out. A site with under 50
+    images, or a run without scores, has none. A site without masks of its own also gets a segmenter.
+
+    With ``predict``, a table gets each image's class and all probabilities. A mask covers the whole image;
+    unless the run pads, the network sees an oblong one in overlapping squares. A picture's mask has the
+    picture's size. That of a slice of DICOM or NIfTI has the run's size on its short edge, or is padded like
+    the slice.
+
     Args:
         run: The folder of a run of `dance fit` with labels or masks, or a site's copy of it.
         folder: The site's real images.

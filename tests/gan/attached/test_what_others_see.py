@@ -65,7 +65,7 @@ ROWS = {
         "main_has_data) "
         "Position(epoch step batch is_interrupted has_data) RunStatus(round epoch until_step)"
     ),
-    "With [`gan.evaluate`](judge.md): the held-out": (
+    "With [`gan.evaluate`](fit.md#judge-the-result): the held-out": (
         "SampleOrder(calls sample_shape) SiteScores(kid kid_error coverage coverage_error colour copies "
         "copies_error)"
     ),

@@ -395,42 +395,14 @@ def test_sites_report_a_hub_that_is_lost_before_the_last_scores(discs, tmp_path)
     assert Path("at-0/generator.pt2").exists()
 
 
-RECIPE = """
-import torch, dance
-from dance.gan.styled import Critic, Discriminator, DistanceFloor, Generator, Muon
-
-G, D = Generator(3, 64, num_sites=2, fixed_noise=True), Discriminator(3, 64, num_sites=2)
-g_optimizer, d_optimizer = Muon(G.parameters()), torch.optim.Adam(D.parameters(), 2e-3, (0.0, 0.99))
-critic = Critic(D, d_optimizer)
-floor = DistanceFloor()
-gan = dance.gan.attach(G, D, g_optimizer, d_optimizer, method="ac-gan", pipeline="auto",
-                       main_has_data=True, extra_steps=8, fill_links=True, independent_samples=True)
-torch.manual_seed(gan.rank)
-loader = torch.rand(40, 3, 64, 64).split(4)
-sites = torch.full((4,), gan.rank)
-for real, fake in gan.samples(loader, inputs=lambda real: (torch.randn(len(real), G.noise_size), sites)):
-    loss = critic.step(gan.match(real, rounding="nearest"), fake, sites)
-    loss = loss + floor.compute_generator_loss(real, fake)
-    g_optimizer.zero_grad()
-    loss.backward()
-    g_optimizer.step()
-gan.close()
-"""
-
-
 def _run_script(rank, code):
     exec(code, names := {})
     return names["gan"].step, bool(rank or names["G"].tints.all())
 
 
-def test_the_calls_in_the_manual_are_those_of_the_recipe():
-    page = (simulated_gpu.ROOT / "docs" / "recipe.md").read_text()
-    calls = [code for code in re.findall(r"`(.*?)`", page) if "(" in code or "=" in code]
-    assert calls
-    assert [call for call in calls if call not in RECIPE] == []
-
-
 @pytest.mark.slow
 def test_the_recipe_of_the_manual_trains_both_styles(networks):
+    page = (simulated_gpu.ROOT / "docs" / "fit.md").read_text()
+    [recipe] = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     setup = f"import os; os.environ['DANCE_PRETRAINED'] = {str(networks)!r}\n"
-    assert run_ranks(_run_script, 2, setup + RECIPE) == [(10, True)] * 2
+    assert run_ranks(_run_script, 2, setup + recipe) == [(10, True)] * 2

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import textwrap
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -383,8 +384,7 @@ def test_the_range_of_new_images_can_be_given(root, capsys):
 
 
 def test_the_recipe_of_the_manual_trains_ones_own_network(root):
-    page = (simulated_gpu.ROOT / "docs" / "learn.md").read_text()
-    [code] = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    code = "import itertools, torch, dance" + textwrap.dedent(MixedBatches.__doc__.partition("Example::")[2])
     Path("run").symlink_to(root / "run")
     Path("a").symlink_to(root / "a")
     torch.manual_seed(0)

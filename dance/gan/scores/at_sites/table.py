@@ -22,6 +22,13 @@ _MAX_KID_IMAGES = 5000  # its memory is quadratic
 class SiteScores:
     """How well the generator matches one site. Each ``_error`` is a standard error.
 
+    By default the features are those of DINOv2 at up to 112 pixels. They are normalized, and every evaluation
+    uses the same noise. With your own ``features``, KID is that of torchmetrics with one subset of all
+    images.
+
+    Below 200 training images the test for copies demands closer copies. Among more than 5,000, a few near
+    repeats of an image can hide its copies; `dance check` finds those.
+
     Attributes:
         kid: The kernel distance between the features of samples and of held-out images. It is about 0 at
             best, and infinite for samples with NaN.
@@ -54,6 +61,14 @@ class SiteScores:
 @dataclass(frozen=True)
 class Scores:
     """The result of `AttachedGan.evaluate`; ``print`` shows it as a table.
+
+    Compare means only over the same sites. A site that is absent or exceeds ``patience_s`` has no row. Rank 0
+    draws the samples of all sites in turn, and a rank stops waiting 30 minutes after its call.
+
+    Rank 0 sends a site the samples' features, their colours, and up to 500 grey thumbnails. For 1,000 samples
+    that is 1.3 MB at any image size, and the noise adds 2 kB for each of its dimensions. In the data parallel
+    layout a site sends only its scores. Generators of source images, such as pix2pix, are refused; compare
+    their outputs with the targets instead.
 
     Attributes:
         step: The step of the run.
