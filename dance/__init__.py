@@ -12,7 +12,7 @@ A C++ and CUDA core compresses what `torch.distributed` sends, and a bandwidth e
 `import dance` needs only NumPy. Submodules such as `dance.gossip`, which may need torch, are imported when
 they are first used.
 
-docs/glossary.md defines the terms that users meet, and each package lists its own in its ``__init__.py``.
+docs/reference.md defines the terms that users meet, and each package lists its own in its ``__init__.py``.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ jobs:
       fail-fast: false
       matrix:
         kind: [cuda, cpu, arm, sdist]
-    # Debian 12: with its GCC and glibc, cmake/manylinux.cmake links for the glibc that docs/install.md names.
+    # Debian 12: with its GCC and glibc, cmake/manylinux.cmake links for the glibc that docs/index.md names.
     container:
       image: python:3.11-bookworm
       options: --init

@@ -27,13 +27,16 @@ ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
 PAGES += ["benchmarks/race.md"]
 # The tutorials run in test_tutorial_on_machines.py, sites/test_tutorial.py and gan/one_shot/test_by_hand.py.
-FIRST_STEPS = ["README.md", "docs/index.md", "docs/install.md", "docs/quickstart.md"]
+FIRST_STEPS = ["README.md", "docs/index.md"]
 WORD_LIMITS = {
+    "docs/index.md": 1300,
     "docs/collectives.md": 1700,
     "docs/bandwidth.md": 1600,
-    "docs/fit.md": 2400,
-    "docs/folders.md": 1500,
+    "docs/fit.md": 2300,
+    "docs/folders.md": 1400,
     "docs/publish.md": 800,
+    "docs/sites.md": 900,
+    "docs/reference.md": 1650,
 }
 """The pages whose blocks of Python are all whole programs, and the most words that each may have."""
 
@@ -206,7 +209,7 @@ def launch(words, page):
     command = [sys.executable, "-m", LAUNCHERS[words[0]], *words[1:]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANGS_S, check=False)
     assert done.returncode == 0, done.stderr
-    if page == "docs/quickstart.md":
+    if page == "docs/index.md":
         assert "UserWarning" not in done.stderr
     sent, raw = bytes_of(done.stdout)
     assert 0 < sent < raw
@@ -278,7 +281,7 @@ def test_the_pages_before_the_reference_are_short():
     first_pages, *others = blocks("docs/index.md", "{toctree}")
     assert all("Reference" in tree or "Develop" in tree for tree in others)
     names = ["index", *(line for line in first_pages.splitlines() if not line.startswith(":"))]
-    assert "tutorial" in names
+    assert "ac_gan" in names
     assert sum(len((ROOT / "docs" / f"{name}.md").read_text().split()) for name in names) <= 12_000
 
 
@@ -328,7 +331,7 @@ def resolve(name):
 def test_the_messages_that_troubleshooting_quotes_are_in_the_source():
     source = "\n".join(path.read_text() for path in (ROOT / "dance").rglob("*.py"))
     joined = re.sub(r'"\n +f?"', "", source)  # a message may span several literals
-    quotes = re.findall(r'^\| "(.*?)" \|', (ROOT / "docs" / "troubleshooting.md").read_text(), re.MULTILINE)
+    quotes = re.findall(r'^\| "(.*?)" \|', (ROOT / "docs" / "reference.md").read_text(), re.MULTILINE)
     assert quotes
     assert [quote for quote in quotes if quote not in joined] == []
 
@@ -339,8 +342,9 @@ def test_the_page_of_environment_variables_lists_those_of_the_source():
     own = {*re.findall(r'"(DANCE_[A-Z_]+)"', source)}
     reads = r'(?:environ(?:\.get|\.setdefault|\.pop)?[\[(]|getenv\(|from_environment\()"([A-Z_]+)"'
     read = {*re.findall(reads, source), *re.findall(r'"([A-Z_]+)" (?:not )?in os\.environ', source)}
-    page = (ROOT / "docs" / "environment.md").read_text()
-    without_meanings = re.sub(r" \| .*", "", page)
+    page = (ROOT / "docs" / "reference.md").read_text()
+    section = page.partition("\n## Environment variables")[2].partition("\n## ")[0]
+    without_meanings = re.sub(r" \| .*", "", section)
     listed = {*re.findall(r"`([A-Z_]+)`", without_meanings)}
     through_libraries = {"GLOO_SOCKET_IFNAME", "HTTPS_PROXY", "NO_PROXY", "HF_HUB_OFFLINE", "TMPDIR"}
-    assert listed == own | read | through_libraries, "docs/environment.md must name each variable"
+    assert listed == own | read | through_libraries, "docs/reference.md must name each variable"

@@ -1,4 +1,4 @@
-"""A term is defined once: in docs/glossary.md, in the `__init__.py` of its package, or in its one file.
+"""A term is defined once: in docs/reference.md, in the `__init__.py` of its package, or in its one file.
 
 The glossary defines a term in bold, and a module docstring in italics or by a sentence "A term is a ...".
 """
@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-GLOSSARY = "docs/glossary.md"
+GLOSSARY = "docs/reference.md"
 BOLD = re.compile(r"\*\*([^*]+)\*\*")
 ITALIC = re.compile(r"(?<![\w*])\*([A-Za-z][\w -]*\w)\*(?![\w*])")
 SENTENCE = re.compile(r"(?:\bAn?|, and an?) ((?:[\w-]+ )?[\w-]+) (?:is|are) (?:an?|the|one) ")
@@ -47,7 +47,9 @@ def find_repeated_terms(glossary: str, headers: dict[str, str]) -> list[list[str
 
 
 def test_no_term_is_defined_twice() -> None:
-    repeated = find_repeated_terms((ROOT / GLOSSARY).read_text(encoding="utf-8"), read_headers())
+    glossary = (ROOT / GLOSSARY).read_text(encoding="utf-8").partition("\n## Glossary")[2]
+    assert glossary
+    repeated = find_repeated_terms(glossary, read_headers())
     assert not repeated, f"keep one definition, or give another meaning another word: {repeated}"
 
 

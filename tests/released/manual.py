@@ -97,7 +97,7 @@ PAGES = {
     "attach": ("docs/attach.md", "dance.attach", 2),
     "package_ddp": ("PACKAGE.md", "dance.attach", 2),
     "package_gan": ("PACKAGE.md", "dance.gan.attach", 3),
-    "quickstart": ("docs/quickstart.md", "init_process_group", 2),
+    "quickstart": ("docs/index.md", "init_process_group", 2),
     "ac_gan": ("docs/ac_gan.md", "--nproc-per-node", 3),
     "saving": ("docs/saving.md", "init_process_group", 2),
     "gossip": ("docs/training.md", "dance.ChocoGossip(", 4),
@@ -162,7 +162,7 @@ def _match_names(text: str) -> Iterator[str]:
 
 def find_names(root: Path) -> list[str]:
     """Returns what the pages and examples show in full, and the earlier names whose last word they show."""
-    paths = [path for pattern in _SHOWN for path in root.glob(pattern) if path.name != "upgrading.md"]
+    paths = [path for pattern in _SHOWN for path in root.glob(pattern)]
     text = "\n".join(path.read_text() for path in paths).replace("\\\n", " ")
     words = set(re.findall(r"\w+", text))
     earlier_names = {name for name in read_names() if name.rpartition(".")[2] in words}

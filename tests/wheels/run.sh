@@ -67,7 +67,7 @@ publish() {
   auditwheel repair --wheel-dir "$work/new" "$work"/new/*.whl >>"$work/$1.log" 2>&1 || { tail -n 20 "$work/$1.log"; exit 1; }
   made=$(ls "$work"/new/*manylinux*.whl)
   if [ "$(getconf GNU_LIBC_VERSION)" = "glibc 2.36" ] && ! [[ $made =~ manylinux_2_(17|2[0-4])_ ]]; then
-    echo "${made##*/} needs a glibc newer than the 2.24 of docs/install.md; list the new symbols in cmake/manylinux.cmake" >&2
+    echo "${made##*/} needs a glibc newer than the 2.24 of docs/index.md; list the new symbols in cmake/manylinux.cmake" >&2
     exit 1
   fi
   mkdir -p "$2" && mv "$made" "$2/"

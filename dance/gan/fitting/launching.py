@@ -47,6 +47,12 @@ def fit(folders: object = (), **settings: Any) -> Path:
     ``new_images`` is set. It names other changes, keeps the run's range of values, and holds out no patient
     on whom the run has trained.
 
+    An invited site checks its folder and its pretrained networks, which are pinned to one revision, before it
+    connects. It chooses its own ``device``, ``image_range`` and ``out``, and may turn off ``share_scores``
+    and ``evaluate``. Without ``share_generator`` it still gets its own style and those that others share, in
+    place of any earlier copy in ``out``; the hub's setting also stands for a folder of the hub's own. With
+    ``start_from`` the image size must be the same, and a new site begins with the mean of the others' styles.
+
     Args:
         folders: The images of each site, in a list or in a dict by the sites' names; with an ``invitation``,
             those of this site. Each is a folder, a table, a Dataset, an array, or a tuple of arrays. Beside
