@@ -15,7 +15,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, cast
+from typing import cast
 
 import torch
 from torch.distributed import ProcessGroup
@@ -54,14 +54,6 @@ class Part:
     kind: str = ""
 
 
-class _Round(NamedTuple):
-    """The last step in which weights have travelled."""
-
-    step: int
-    start_s: float
-    budget_s: float
-
-
 class Links:
     """The links of ``node`` to its peers, with their meters and counts, which outlast a process group.
 
@@ -94,7 +86,7 @@ class Links:
         self._encoders: dict[int, Encoder] = {}
         self._sent_allowances: dict[Shape, Allowance] = {}
         self._channels: Channels | None = None
-        self._round = _Round(step=-1, start_s=time.monotonic(), budget_s=0.0)
+        self._round_starts_s: dict[int, float] = {}  # of the last two steps in which weights were awaited
         self._wires: dict[int, wire.Wire] = defaultdict(wire.Wire)
         # Decoded messages that wait for `receive`, by peer.
         self._inbox: dict[int, deque[list[object]]] = defaultdict(deque)
@@ -129,16 +121,22 @@ class Links:
 
         If the steps wait for them, their budget is a share of the time since the last round.
         """
-        step, start_s, _ = self._round
-        if is_awaited and step != self._progress.step:
-            now_s = time.monotonic()
-            self._round = _Round(self._progress.step, now_s, _WEIGHTS_SHARE * (now_s - start_s))
-        codec = self._ask_policy(kind, numel, peers, self._round.budget_s if is_awaited else None)
+        codec = self._ask_policy(
+            kind, numel, peers, self._find_weights_budget_s(peers) if is_awaited else None
+        )
         if kind == "discriminator":
             check_gossip_codec(codec)
         for peer in peers:
             self.tallies[peer].codecs[kind] = codec
         return codec
+
+    def _find_weights_budget_s(self, peers: Sequence[int]) -> float:
+        self._round_starts_s.setdefault(self._progress.step, time.monotonic())
+        self._round_starts_s = dict(list(self._round_starts_s.items())[-2:])
+        round_s = max(self._round_starts_s.values()) - min(self._round_starts_s.values())
+        reports = [report for peer, report in self.rates.outgoing.items() if peer in peers]
+        speedup = min((report.assumed_mbps / report.estimate.rate_mbps for report in reports), default=1.0)
+        return speedup * _WEIGHTS_SHARE * round_s
 
     def _ask_policy(self, kind: str, numel: int, peers: Sequence[int], budget_s: float | None) -> Codec:
         if kind in self.codecs.fixed_codecs:
