@@ -4,64 +4,42 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from typing import TypedDict
+from dataclasses import dataclass, field
+from typing import Any
 
 
-class Record(TypedDict):
-    """The state of an `Attendance`, which travels as JSON."""
-
-    first_step: int
-    nodes: list[int]
-    group_step: int
-    earlier_steps: list[tuple[int, int]]  # each node with its count
-
-
+@dataclass
 class Attendance:
-    """The steps of each rank since ``first_step``, at which the ranks of the run were last all started."""
+    """The steps of each rank since ``first_step``, at which all were last started. It travels as JSON."""
 
-    def __init__(self) -> None:
-        self.first_step: int | None = None
-        self.main_has_data = False
-        """Whether rank 0 is known to be a site. It becomes one with its first loader, and then stays one."""
-        self._nodes: Collection[int] = ()
-        self._group_step = 0  # at which those nodes have formed their group
-        self._earlier_steps = Counter[int]()
+    first_step: int | None = None
+    nodes: Collection[int] = ()
+    group_step: int = 0  # at which those nodes have formed their group
+    earlier_steps: list[tuple[int, int]] = field(default_factory=list)  # each node with its count
+    main_has_data: bool = False  # as far as known; rank 0 becomes a site with its first loader, and stays one
 
     def begin(self, step: int) -> None:
         """Counts from ``step`` on. Only the first call has an effect."""
         if self.first_step is None:
             self.first_step = step
-            self._group_step = step
-            self._earlier_steps.clear()
+            self.group_step = step
+            self.earlier_steps = []
 
     def record_group(self, step: int, nodes: Collection[int]) -> None:
         """Notes that ``nodes`` continue from ``step``."""
-        self._earlier_steps = self._count_steps(step)
-        self._group_step = max(step, self._group_step)
-        self._nodes = nodes
+        self.earlier_steps = list(self._count_steps(step).items())
+        self.group_step = max(step, self.group_step)
+        self.nodes = nodes
 
-    def make_record(self) -> Record | None:
-        """Returns the counts for a new group; None before `begin`."""
-        if self.first_step is None:
-            return None
-        return Record(
-            first_step=self.first_step,
-            nodes=list(self._nodes),
-            group_step=self._group_step,
-            earlier_steps=list(self._earlier_steps.items()),
-        )
-
-    def adopt_longest(self, records: Iterable[Record | None]) -> None:
+    def adopt_longest(self, records: Iterable[dict[str, Any]]) -> None:
         """Continues from the record that begins earliest, since this rank may have been away."""
-        record = min(filter(None, records), key=lambda record: record["first_step"], default=None)
-        if record is not None:
-            self.first_step = record["first_step"]
-            self._nodes = record["nodes"]
-            self._group_step = record["group_step"]
-            self._earlier_steps = Counter(dict(record["earlier_steps"]))
+        if begun := [record for record in records if record["first_step"] is not None]:
+            longest = min(begun, key=lambda record: record["first_step"])
+            vars(self).update(longest, main_has_data=self.main_has_data)
 
     def _count_steps(self, step: int) -> Counter[int]:
-        return self._earlier_steps + Counter(dict.fromkeys(self._nodes, max(0, step - self._group_step)))
+        group_steps = dict.fromkeys(self.nodes, max(0, step - self.group_step))
+        return Counter(dict(self.earlier_steps)) + Counter(group_steps)
 
     def compute_shares(
         self, step: int, sites: Collection[int], missed_steps: Counter[int]

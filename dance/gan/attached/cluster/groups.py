@@ -77,8 +77,7 @@ class Cluster:
         self.start_step = 0
         """The step at which the ranks have agreed to resume."""
         self.recovery: GanRecovery | None = None
-        self.attendance = Attendance()
-        self.attendance.main_has_data = options.main_has_data
+        self.attendance = Attendance(main_has_data=options.main_has_data)
         self._options = options
         self._progress = progress
         self._fixed_group: Group | None = None

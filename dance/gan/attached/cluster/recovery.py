@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TypeVar
 
 import torch
@@ -75,7 +75,8 @@ class GanRecovery(Recovery):
         return roster
 
     def _learn_of_main(self, roster: Roster) -> None:
-        self._attendance.main_has_data |= any(status["main_has_data"] for status in roster.statuses.values())
+        for status in roster.statuses.values():
+            self._attendance.main_has_data |= status["attendance"]["main_has_data"]
 
     def announce_hub(self, *, has_quit: bool) -> None:
         """Lets rank 0 leave a note, by which the sites tell whether it can and will return."""
@@ -135,14 +136,8 @@ class GanRecovery(Recovery):
         status = self.replica.status()
         weights = self.sectors.weights
         has_data = self.members.node in weights if weights else not self.needs_site
-        attendance = self._attendance.make_record()
-        return {
-            **status,
-            "gan_step": self._get_step(),
-            "has_data": has_data,
-            "main_has_data": self._attendance.main_has_data,
-            "attendance": attendance,
-        }
+        attendance = asdict(self._attendance)
+        return {**status, "gan_step": self._get_step(), "has_data": has_data, "attendance": attendance}
 
     def _check_roster(self, roster: Roster) -> Roster:
         """Raises AbortError unless this rank may continue in a new group; returns the roster for it."""
