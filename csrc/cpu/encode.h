@@ -343,13 +343,18 @@ inline uint32_t count_finite(const float* values, uint32_t n) {
   return all_finite(values, n) ? n : static_cast<uint32_t>(find_nonfinite<Operation::encode>(values, nullptr, n));
 }
 
-// Makes the coders and scales of `num_blocks` blocks of n elements each.
+// Whether a coder is made without a division, and so faster than it is stored and loaded.
+template <class Codec>
+constexpr bool has_cheap_coders = std::is_same_v<typename Codec::Scale, uint8_t>;
+
+// Makes the scales of `num_blocks` blocks of n elements each, and their coders unless those are cheap.
 template <class Codec>
 DANCE_OUTLINE void make_coders(const float* __restrict statistics, uint32_t num_blocks, uint32_t n, uint32_t levels,
                                typename Codec::Coder* __restrict coders, typename Codec::Scale* __restrict scales) {
   for (uint32_t i = 0; i < num_blocks; ++i) {
-    coders[i] = Codec::coder(statistics[i], n, levels);
-    scales[i] = coders[i].scale;
+    const typename Codec::Coder coder = Codec::coder(statistics[i], n, levels);
+    if constexpr (!has_cheap_coders<Codec>) coders[i] = coder;
+    scales[i] = coder.scale;
   }
 }
 
@@ -376,7 +381,8 @@ inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, 
     // A test within this loop would make it up to 1.2 times as slow for blocks of 32.
     for (const uint32_t end = i + count_finite(statistic + i, num_blocks - i); i < end; ++i) {
       prefetch_inputs<op>(x, state, kGroupNumel * 3 / 2 + i * kFixedSize / 2, kFixedSize / 2);
-      encode_block<Codec, op, kFixedSize>(job, scratch, coder[i], x + i * n, state + i * n, noise + i * n,
+      const auto block_coder = has_cheap_coders<Codec> ? Codec::coder(statistic[i], n, job.levels) : coder[i];
+      encode_block<Codec, op, kFixedSize>(job, scratch, block_coder, x + i * n, state + i * n, noise + i * n,
                                           codes + i * codes_nbytes, n);
     }
     if (__builtin_expect(i == num_blocks, 1)) break;

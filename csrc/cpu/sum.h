@@ -105,6 +105,31 @@ DANCE_INLINE Floats load_nibbles(const uint8_t* codes, uint32_t k) {
   return bits_float(k % 2 == 0 ? pairs << 16 : pairs & 0xffff0000u);
 }
 
+// scale_value of each byte. Loading it takes none of the shifts, which bound the sum of mxfp4.
+struct Powers {
+  float of[256] = {};
+
+  constexpr Powers() {
+    of[1] = kSmallestNormal;
+    for (uint32_t exponent = 2; exponent < 255; ++exponent) of[exponent] = 2 * of[exponent - 1];
+  }
+};
+constexpr Powers kPowers;
+
+// A product that needs no rounding, so that fusing it with an addition changes no bit.
+struct ExactProduct {
+  Floats values, scale;
+};
+DANCE_INLINE Floats evaluate(Floats values) { return values; }
+DANCE_INLINE Floats evaluate(ExactProduct product) { return product.values * product.scale; }
+template <class Term>
+DANCE_INLINE Floats add_term(Floats sum, Term term) {
+#if defined(__FMA__)
+  if constexpr (std::is_same_v<Term, ExactProduct>) return _mm256_fmadd_ps(term.values, term.scale, sum);
+#endif
+  return sum + evaluate(term);
+}
+
 // Takes entry `index & 3` of a table that stands in both halves of a vector.
 DANCE_INLINE Floats look_up_floats(Floats table, FloatsBits index) {
   return (Floats)_mm256_permutevar_ps((__m256)table, (__m256i)index);
@@ -118,7 +143,7 @@ DANCE_INLINE const uint8_t* hide(const uint8_t* address) {
   return address;
 }
 
-// Calls take(k, values) with each weighted vector of a packet's tile.
+// Calls take(k, term) with each weighted vector of a packet's tile, as Floats or as an ExactProduct.
 template <class Codec, bool is_weighted, class Take>
 DANCE_INLINE void read_tile(const Addend& addend, const Tile& tile, float weight, const Take& take) {
   const auto weigh = [&](Floats values)
@@ -137,9 +162,12 @@ DANCE_INLINE void read_tile(const Addend& addend, const Tile& tile, float weight
     if constexpr (!has_scales<Codec>) {
       take(k, weigh(load_unscaled<Codec>(codes + k * tile.stride * (Codec::bits / 8))));
     } else if constexpr (Codec::id == MxFp4::id) {
-      const auto* exponents = static_cast<const uint8_t*>(addend.scales) + tile.block;
-      const auto repeated = (FloatsBits)_mm256_set1_epi8(static_cast<char>(exponents[k / 4]));  // NOLINT
-      take(k, weigh(load_nibbles(codes, k) * bits_float(repeated << 24 >> 1)));
+      const Floats scale = kPowers.of[static_cast<const uint8_t*>(addend.scales)[tile.block + k / 4]] - Floats{};
+      if constexpr (is_weighted) {
+        take(k, weigh(load_nibbles(codes, k) * scale));
+      } else {
+        take(k, ExactProduct{load_nibbles(codes, k), scale});
+      }
     } else if constexpr (has_minifloats<Codec>) {
       constexpr float kMissingFactor = 1 << (Binary16::kBias - Codec::Minifloat::kBias);
       take(k, weigh(load_minifloats<Codec>(codes, k) * (scale_of(k & 4) * kMissingFactor)));
@@ -174,8 +202,8 @@ DANCE_OUTLINE bool sum_tiles(const SumJob job, uint64_t begin, uint64_t n, float
   for (uint64_t number = begin; number < begin + n; number += kSumTile) {
     const Tile tile = locate_tile<Codec>(number, block_bits);
     Floats sums[kTileVectors];
-    const auto set = [&](uint32_t k, Floats values) __attribute__((always_inline)) { sums[k] = values; };
-    const auto add = [&](uint32_t k, Floats values) __attribute__((always_inline)) { sums[k] += values; };
+    const auto set = [&](uint32_t k, auto term) __attribute__((always_inline)) { sums[k] = evaluate(term); };
+    const auto add = [&](uint32_t k, auto term) __attribute__((always_inline)) { sums[k] = add_term(sums[k], term); };
     read_any_tile<Codec, is_weighted>(job.addends[0], tile, job.weight, set);
     for (const Addend* addend = job.addends + 1; addend != job.addends + job.num_addends; ++addend) {
       read_any_tile<Codec, is_weighted>(*addend, tile, job.weight, add);

@@ -71,7 +71,7 @@ void for_each_slice(std::vector<Addend> rests, uint64_t numel, float weight, con
 }  // namespace
 
 void decode_sum(const std::vector<Addend>& addends, uint64_t numel, float weight, void* out, Dtype dtype, bool add) {
-  for_each_slice(addends, numel, weight, out, dtype, [&](uint64_t begin, ReduceRequest& sum, float*) {
+  for_each_slice(addends, numel, weight, out, dtype, [&](uint64_t begin, ReduceRequest sum, float*) {
     sum.out = cpu::element_address(out, dtype, begin);
     sum.out_dtype = dtype;
     if (!add) cpu::reduce(sum);
@@ -88,7 +88,7 @@ void decode_sum(const std::vector<Addend>& addends, uint64_t numel, float weight
 
 Encoded encode_values(const EncodeRequest& request, const std::vector<Addend>& addends, float weight) {
   Encoded result;
-  const auto encode_slice = [&](uint64_t begin, ReduceRequest& sum, float* values) {
+  const auto encode_slice = [&](uint64_t begin, ReduceRequest sum, float* values) {
     EncodeRequest uncompressed = request;
     uncompressed.x = cpu::element_address(request.x, request.dtype, begin);
     uncompressed.state = cpu::element_address(request.state, request.state_dtype, begin);
