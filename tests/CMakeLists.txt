@@ -26,6 +26,11 @@ foreach(target IN LISTS DANCE_CPU_TARGETS)
   target_compile_options(dance_patches_${target} PRIVATE $<$<CONFIG:Debug>:-O0>)
 endforeach()
 
+# Tracing comparisons finds magic numbers, of which rice has none, and would take most of its time.
+if(CMAKE_CXX_FLAGS MATCHES fuzzer-no-link)
+  set_source_files_properties(${root}/csrc/cpu/rice/kernels.cpp fuzz/rice.cpp PROPERTIES COMPILE_OPTIONS -fno-sanitize-coverage=trace-cmp)
+endif()
+
 # dispatch.cpp, or its double that switches between targets at run time.
 function(add_program name dispatch)
   add_executable(${name} ${ARGN} ${dispatch})
