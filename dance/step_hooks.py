@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Protocol, cast
 from weakref import WeakKeyDictionary, WeakMethod, WeakSet
@@ -90,6 +90,21 @@ def register_inner_post_hook(optimizer: Optimizer, hook: Callable[..., None]) ->
     hooks = cast("OrderedDict[int, object]", handle.hooks_dict_ref())
     hooks.move_to_end(handle.id, last=False)
     return handle
+
+
+def hook_parameters(
+    params: Iterable[torch.Tensor],
+    register: Callable[..., RemovableHandle],
+    hook: WeakHook,
+    patches: PatchSet,
+) -> None:
+    """Calls ``register(param, hook)`` until ``patches`` are undone, also for frozen parameters."""
+    for param in params:
+        if param.is_floating_point() or param.is_complex():  # unlike those of a quantized model
+            requires_grad = param.requires_grad
+            param.requires_grad_(True)
+            patches.on_undo(register(param, hook).remove)
+            param.requires_grad_(requires_grad)
 
 
 def _prepare_step(optimizer: Optimizer, args: object, kwargs: object) -> None:

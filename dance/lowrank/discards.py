@@ -17,7 +17,13 @@ from torch.optim import Optimizer
 
 from dance.base.patching import PatchSet
 from dance.lowrank.moves import get_local_weights
-from dance.step_hooks import WeakHook, observe_optimizers, register_inner_post_hook, stop_observing
+from dance.step_hooks import (
+    WeakHook,
+    hook_parameters,
+    observe_optimizers,
+    register_inner_post_hook,
+    stop_observing,
+)
 
 HABIT_PASSES = 32
 
@@ -81,13 +87,7 @@ class DiscardWatch:
 
     def hook_parameters(self) -> None:
         """Makes autograd call `check_gradients`."""
-        hook = ArrivalHook(self)
-        for param in self._params.values():
-            if param.is_floating_point() or param.is_complex():  # unlike those of a quantized model
-                requires_grad = param.requires_grad  # the script may unfreeze it later
-                param.requires_grad_(True)
-                self._patches.on_undo(param.register_hook(hook).remove)  # type: ignore[no-untyped-call]
-                param.requires_grad_(requires_grad)
+        hook_parameters(self._params.values(), Tensor.register_hook, ArrivalHook(self), self._patches)
 
     def close(self) -> None:
         """Removes its hooks."""

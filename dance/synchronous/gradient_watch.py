@@ -18,7 +18,7 @@ from torch.utils import _foreach_utils
 from torch.utils._pytree import tree_leaves
 
 from dance.base.patching import PatchSet, SharedPatch
-from dance.step_hooks import WeakHook
+from dance.step_hooks import WeakHook, hook_parameters
 
 _ON_READ = "_dance_on_read"
 # What `zero_grad` calls, and other questions that need no values.
@@ -98,14 +98,10 @@ class GradientWatch:
         self._read_hook = WeakHook(self._report_read)
         accumulation_hook = WeakHook(self._after_accumulation)
         _FOREACH_TYPE.acquire(self)
-        self._handles = []
-        for param in self._params:
-            if not (param.is_floating_point() or param.is_complex()):  # as in a quantized model
-                continue
-            requires_grad = param.requires_grad  # GANs switch it between their phases
-            param.requires_grad_(True)
-            self._handles.append(param.register_post_accumulate_grad_hook(accumulation_hook))  # type: ignore[no-untyped-call]
-            param.requires_grad_(requires_grad)
+        self._patches = PatchSet()
+        hook_parameters(
+            self._params, Tensor.register_post_accumulate_grad_hook, accumulation_hook, self._patches
+        )
 
     def arm(self, expected_params: Collection[Tensor]) -> None:
         """Begins to watch. ``expected_params`` may have a gradient at other ranks.
@@ -176,8 +172,7 @@ class GradientWatch:
     def close(self) -> None:
         self.disarm()
         self._versions = {}
-        for handle in self._handles:
-            handle.remove()
+        self._patches.undo()
         _FOREACH_TYPE.release(self)
 
     def _after_accumulation(self, param: Tensor) -> None:

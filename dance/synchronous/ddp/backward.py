@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 from dance.base.patching import PatchSet
-from dance.step_hooks import WeakHook
+from dance.step_hooks import WeakHook, hook_parameters
 
 
 class BackwardWatch:
@@ -49,13 +49,9 @@ class BackwardWatch:
         for name, model in models.items():
             self._hook_model(name, model)
         accumulation_hook = WeakHook(self._after_accumulation)
-        for param in self._group_of:
-            if param.is_floating_point() or param.is_complex():  # unlike those of a quantized model
-                requires_grad = param.requires_grad  # the script may unfreeze it later
-                param.requires_grad_(True)
-                handle = param.register_post_accumulate_grad_hook(accumulation_hook)  # type: ignore[no-untyped-call]
-                self._patches.on_undo(handle.remove)
-                param.requires_grad_(requires_grad)
+        hook_parameters(
+            self._group_of, Tensor.register_post_accumulate_grad_hook, accumulation_hook, self._patches
+        )
 
     def _hook_model(self, name: str, model: nn.Module) -> None:
         if isinstance(model, torch.jit.ScriptModule):  # it takes no hooks
