@@ -272,6 +272,24 @@ def test_bytes_are_those_of_its_messages() -> None:
     assert nodes.metrics() == {"generators_bytes": 4 * sum(sent)}  # float32
 
 
+def test_auto_sends_a_generator_as_the_codec_that_it_chooses_would() -> None:
+    """Without a measured link that is the smallest one."""
+    images = noise_images([20, 30, 25])
+    auto, fixed = (trained(replace(CONFIG, codecs={"model": name}), images) for name in ("auto", "int4"))
+    for nodes in (auto, fixed):
+        nodes.post.exchange.links.clear()
+        nodes.collect(6)
+    torch.testing.assert_close(auto.generator.tensors, fixed.generator.tensors, rtol=0, atol=0)
+
+
+def test_a_generator_far_from_the_others_does_not_join_the_mixture() -> None:
+    nodes = trained(replace(CONFIG, outlier=100.0), noise_images([20, 30, 25]))
+    nodes.experts[2].g.ema.average += 1e3
+    with pytest.raises(PeerError, match="node 2 is refused"):
+        nodes.collect(6)
+    assert not nodes.hub.thetas
+
+
 class Line(torch.nn.Module):
     """Images that are linear in their noise; `beside` uses it without the layer's weights."""
 

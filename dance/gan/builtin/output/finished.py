@@ -37,6 +37,7 @@ from dance.gan.builtin.models.smoothed import Smoothed
 from dance.gan.builtin.models.state import FITS, G_STATE, SKETCHES, strip_prefix, unflatten_fits
 from dance.gan.common.torch_defaults import rng, seeded
 
+_CPU = torch.device("cpu")
 _BATCH_SIZE = 1000  # images that are sampled together
 _SMALL_BATCH_SIZE = 100  # likewise for painters and Gaussians, whose batches should stay in the CPU's cache
 
@@ -54,17 +55,17 @@ class FinishedGenerator:
         """Whether the raw version is another generator."""
         return "student" in self.tensors or ("w" in self.tensors and self.config.ema > 0)
 
-    def module(self, *, raw: bool = False) -> nn.Module:
-        """Returns a new module on the CPU that maps noise to images, as `TrainedGenerator` describes."""
+    def module(self, *, raw: bool = False, device: torch.device = _CPU) -> nn.Module:
+        """Returns a new module that maps noise to images, as `TrainedGenerator` describes."""
         build = _BUILDERS.get(self.config.algorithm, _build_network)
-        return build(self, raw)
+        return build(self, raw, device).to(device)
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
         """Returns images on the CPU, from the same noise in each call; labels cycle through 0, 1, ...."""
         config = self.config
         has_networks = not config.spec.one_round
-        device = node_device(config) if has_networks else torch.device("cpu")
-        module = self.module(raw=raw).to(device)
+        device = node_device(config) if has_networks else _CPU
+        module = self.module(raw=raw, device=device)
         noise_size = int(module.noise_size)  # type: ignore[arg-type]
         noise_rng = rng(config.seed, 0, HUB, "noise", "sample")
         noise = torch.randn(num_images, config.latent if has_networks else noise_size, generator=noise_rng)
@@ -80,8 +81,8 @@ class FinishedGenerator:
             return torch.cat([module(*batch) for batch in zip(*splits, strict=True)]).cpu()
 
 
-def _load_network(generator: FinishedGenerator, weights: Tensor) -> nn.Module:
-    net = build_generator_net(generator.config, generator.shape)
+def _load_network(generator: FinishedGenerator, weights: Tensor, device: torch.device) -> nn.Module:
+    net = build_generator_net(generator.config, generator.shape, device)
     net.load(weights, strip_prefix(G_STATE, generator.tensors))
     return net.module
 
@@ -91,10 +92,10 @@ def _for_inference(module: nn.Module, config: RunConfig, shares: Sequence[float]
     return for_inference(module, config.latent, shares) if generator_of(config) is CUSTOM else module
 
 
-def _build_network(generator: FinishedGenerator, raw: bool) -> nn.Module:
+def _build_network(generator: FinishedGenerator, raw: bool, device: torch.device) -> nn.Module:
     config = generator.config
     tensors = generator.tensors
-    module = _load_network(generator, tensors["w" if raw or not config.ema else "ema.average"])
+    module = _load_network(generator, tensors["w" if raw or not config.ema else "ema.average"], device)
     if config.grow_rounds:
         grow(module, config.grow_rounds, int(tensors["ema.rounds"]))
     if model_of(config).sketches:  # BatchNorm gets the statistics of batches like those of its training
@@ -111,7 +112,7 @@ def read_experts(tensors: Mapping[str, Tensor]) -> dict[int, Tensor]:
     return dict(zip(nodes.tolist(), weights, strict=True))
 
 
-def _build_experts(generator: FinishedGenerator, raw: bool) -> nn.Module:
+def _build_experts(generator: FinishedGenerator, raw: bool, device: torch.device) -> nn.Module:
     config = generator.config
     tensors = generator.tensors
     weights = read_experts(tensors)
@@ -122,10 +123,10 @@ def _build_experts(generator: FinishedGenerator, raw: bool) -> nn.Module:
         )
     shares = [float(tensors["shares"][node - 1]) for node in weights]
     if "student" in tensors and not raw:
-        student = build_student(config, generator.shape, len(weights))
+        student = build_student(config, generator.shape, len(weights), device)
         student.load(tensors["student"], strip_prefix(f"student.{G_STATE}", tensors))
         return FromNoise(_for_inference(student.module, config, shares), config.latent, shares)
-    experts = [_for_inference(_load_network(generator, theta), config) for theta in weights.values()]
+    experts = [_for_inference(_load_network(generator, theta, device), config) for theta in weights.values()]
     if not model_of(config).sketches:
         return Mixture(experts, shares, config.latent)
     sketches = unflatten_fits(SKETCHES, tensors)
@@ -134,7 +135,7 @@ def _build_experts(generator: FinishedGenerator, raw: bool) -> nn.Module:
     return FromNoise(painters, config.latent, config.drawn_shares)
 
 
-def _build_gaussians(generator: FinishedGenerator, raw: bool) -> nn.Module:
+def _build_gaussians(generator: FinishedGenerator, raw: bool, device: torch.device) -> nn.Module:
     fits = list(unflatten_fits(FITS, generator.tensors).values())
     if not fits:
         raise DanceError("gaussians: no node has sent its clusters; resume the run when one is back")
@@ -143,14 +144,14 @@ def _build_gaussians(generator: FinishedGenerator, raw: bool) -> nn.Module:
     return Smoothed(layout, fits, len(generator.config.drawn_shares))
 
 
-def _build_normals(generator: FinishedGenerator, raw: bool) -> nn.Module:
+def _build_normals(generator: FinishedGenerator, raw: bool, device: torch.device) -> nn.Module:
     fitted = Fitted(*(generator.tensors[name] for name in Fitted._fields))
     net = MixtureOfNormals(fitted, generator.shape)
     return FromNoise(net, net.latent, generator.config.drawn_shares)
 
 
 # By algorithm; all others train one network.
-_BUILDERS: Mapping[str, Callable[[FinishedGenerator, bool], nn.Module]] = {
+_BUILDERS: Mapping[str, Callable[[FinishedGenerator, bool, torch.device], nn.Module]] = {
     "experts": _build_experts,
     "gaussians": _build_gaussians,
     "moments": _build_normals,

@@ -91,8 +91,9 @@ class Hub:
         thetas = dict(self.thetas)
         fits = dict(self._fits)
         for node, message in generators.items():
-            fits[node] = decode(message)
-            thetas[node] = self.initial_theta + fits[node].pop(EXPERT)
+            tensors = decode(message)
+            thetas[node] = self.initial_theta + tensors.pop(EXPERT)
+            fits[node] = tensors
         self.thetas = dict(sorted(thetas.items()))
         self._fits = fits
         self._student = {}
@@ -104,7 +105,7 @@ class Hub:
             return False
         say(f"distilling the experts into one generator, in {config.experts.distil:,} rounds")
         device = node_device(config)
-        mixture = self.generator.module().to(device)
+        mixture = self.generator.module(device=device)
         assert isinstance(mixture, Mixture)
         with seeded(config.seed, device):
             student = distill(mixture, config, self.shape)
