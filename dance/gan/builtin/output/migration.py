@@ -24,7 +24,7 @@ def migrate_meta(saved: dict[str, Any], round_folder: Path) -> dict[str, Any]:
         with suppress(OSError, ValueError):
             meta["config"] = json.loads((round_folder.parent.parent / "config.json").read_bytes())
     settings = meta["config"] or {}
-    if settings.get("algorithm") == "experts" and "algorithm" in meta:  # the hub of version 0.2 has neither
+    if "collected" in meta.get("algorithm", ()):  # of experts, whose hub in version 0.2 has saved neither
         meta["algorithm"] = {"plans": [], "rounds": [], **meta["algorithm"]}
     image_range = settings.get("image_range")
     is_deep = image_range is not None and image_range[1] > 255
