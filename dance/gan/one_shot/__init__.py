@@ -9,9 +9,4 @@ run. Over a network, or in a simulation, the nodes have agreed on that descripti
     method, post, runs           the steps over a network: their order, their delivery, and the whole run
 
 Settings, networks, data and the run's folder are those of `dance.gan.builtin`.
-
-Terms:
-
-- A *message* is a few packets, each of another kind, such as "centre" and "count".
-- Its *form* says which codec and shape the receiver expects of each.
 """

@@ -1,4 +1,8 @@
-"""Messages and their forms, which files and networks share."""
+"""The messages that files and networks share.
+
+Each is a few packets of different kinds, such as "centre" and "count". Its `Form` says which codec and shape
+the receiver expects of each packet.
+"""
 
 from __future__ import annotations
 
