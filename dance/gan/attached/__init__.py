@@ -194,7 +194,7 @@ def attach(
     """
     generators = arguments.make_model_set("generator", generator, g_optimizer)
     discriminators = arguments.make_model_set("discriminator", discriminator, d_optimizer)
-    method, pipeline = resolve_default(method, layout, pipeline)
+    method, pipeline, is_default = resolve_default(method, layout, pipeline)
     spec = make_spec(method)
     layout = spec.choose_layout(layout)
     arguments.check_no_sync_batch_norm("generator", generators, spec.sync_batch_norm_remedy)
@@ -217,6 +217,7 @@ def attach(
         resolve=spec.resolve,
         pipeline=pipeline,
         every=every,
+        may_average=is_default and (every, topology, extra_steps, patience_s) == (None, None, 0, None),
         batch_norm="all-sites" if batch_norm == "all-nodes" else batch_norm,
         without=arguments.parse_rules(without),
     )

@@ -68,6 +68,7 @@ METHODS = [
     ({"every": 2}, {"sectors": "directions", "sharing": "gossip", "every": 2}),
     ({"without": "moments", "pipeline": 2}, {"name": "ac-gan", "every": 20}),
     ({"norm": nn.BatchNorm1d}, {"blending": True, "batch_norm": "local", "every": 160}),
+    ({"norm": nn.BatchNorm1d, "sectors": False}, {"sharing": "mean", "every": 1, "sample_norms": True}),
     ({"norm": nn.BatchNorm1d, "without": ["blending"]}, {"blending": False, "batch_norm": "local"}),
     ({"norm": nn.BatchNorm1d, "batch_norm": "all-sites"}, {"blending": False, "batch_norm": "local"}),
     ({"norm": nn.BatchNorm1d, "batch_norm": "local"}, {"blending": False, "batch_norm": "local"}),

@@ -19,7 +19,7 @@ WAYS = {
     "data-parallel": {"layout": "data-parallel"},
     "synchronous": {"method": "synchronous"},
 }
-SELF_STEPPING = ["default", "gossip", "ac-gan", "pipeline", "data-parallel"]
+SELF_STEPPING = ["gossip", "ac-gan", "pipeline", "data-parallel"]
 CENTRES = torch.tensor([[-1.5, 0.0], [1.5, 0.0]])
 
 
@@ -47,7 +47,7 @@ def test_a_gan_with_plain_noise_learns_the_clusters_of_both_sites():
         assert min(shares) > 1 / 6
 
 
-def score_alone(rank, way, epochs=2, state=None, *, habit="plain", **options):
+def score_alone(rank, way, epochs=2, state=None, *, habit="plain", loop="samples", **options):
     """Returns whether a sample's score depends on its batch, the discriminator's weights, and the state."""
     torch.manual_seed(0)
     dtype = torch.bfloat16 if habit == "bfloat16" else torch.float32
@@ -62,7 +62,11 @@ def score_alone(rank, way, epochs=2, state=None, *, habit="plain", **options):
     for epoch in range(gan.epoch, epochs):
         torch.manual_seed(10 * epoch + rank)
         loader = rank + torch.randn(5, 8, 1, 4, 4, dtype=dtype)
-        for real, fake in gan.samples(loader, inputs=lambda _: randn(8, 4, 1, 1, dtype=dtype)):
+        draw = lambda _: randn(8, 4, 1, 1, dtype=dtype)  # noqa: E731
+        pairs = (
+            gan.samples(loader, draw) if loop == "samples" else ((x, g(draw(x))) for x in gan.batches(loader))
+        )
+        for real, fake in pairs:
             with torch.autocast("cpu", enabled=habit == "autocast"):
                 loss = d_loss(judge(real), judge(fake.detach()))
             descend(d_adam, loss)
@@ -86,6 +90,19 @@ def check_rule(rank, way):
 @pytest.mark.parametrize("way", slow_except(SELF_STEPPING, "pipeline"))
 def test_with_plain_noise_each_sample_is_scored_alone_and_the_run_resumes_exactly(way):
     run_ranks(check_rule, 2, way)
+
+
+def train_dcgan(rank):
+    sees_batch, weights, state = score_alone(rank, "default", loop="batches")
+    assert sees_batch
+    assert (state["method"]["sharing"], state["method"]["batch_norm"]) == ("mean", "all-sites")
+    first_state = score_alone(rank, "default", 1, loop="batches")[2]
+    assert torch.equal(score_alone(rank, "default", 2, first_state, loop="batches")[1], weights)
+    assert score_alone(rank, "default", method="ac-gan", pipeline="auto")[2]["method"]["sharing"] == "gossip"
+
+
+def test_by_default_the_discriminators_of_a_dcgan_see_all_sites_and_resume_exactly():
+    run_ranks(train_dcgan, 2)
 
 
 def check_habits(rank, way):

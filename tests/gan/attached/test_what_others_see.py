@@ -43,7 +43,7 @@ ROWS = {
         "Step(param_groups parameters_with_grad) Change(operations) Norms(order) Gradients(zero_grad "
         "parameters_with_grad) Leftover(zeroed_parameters)"
     ),
-    "Changes of the discriminator's": "",  # as packets
+    "Changes of the discriminator's": "ReportHead(summary) Summary(weights statistics)",
     "The counts of labels": "ReportHead(labels) LabelCounts(calls rows counts)",
     "The loader's length, and": (
         "Hello(loader_length) ReportHead(end_step) Meeting(is_idle) "

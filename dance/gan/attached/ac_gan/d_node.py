@@ -34,6 +34,7 @@ from dance.gan.attached.ac_gan.protocol.messages import (
     Overtaken,
     Reply,
     StepReport,
+    Summary,
     expect,
 )
 from dance.gan.attached.ac_gan.protocol.requests import (
@@ -45,6 +46,7 @@ from dance.gan.attached.ac_gan.protocol.requests import (
 )
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
+from dance.gan.attached.ac_gan.sharing.mean import Mean
 from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
 from dance.gan.attached.ac_gan.tuning import (
     make_first_tuning,
@@ -72,6 +74,7 @@ class DNodeState(ModelState):
     generator: GeneratorState
     slices: Mapping[str, Any] | None  # of the `Sharing`
     site_overflow: float
+    average: Mapping[str, Any]  # of the `Mean`
     retired: object  # what a method of an earlier release has stored; it is dropped when training goes on
 
 
@@ -113,12 +116,14 @@ class DNode(Role):
         self._writer = OrderWriter(self, self._generator)
         self._sharing = sharing(setup, links)
         self._blended_norms = BlendedNorms(setup.discriminators, options.choice, self.sectors)
+        self._mean = Mean(setup.discriminators, options, links)
+        self.norm = self._mean.norm
         self._hooks = [each.register_step_post_hook(self._meet_in_step) for each in self.models.optimizers]
         self._tuning = make_first_tuning(options)
         self._nodes: tuple[int, ...] = ()
         self._sites: Sequence[int] = ()
         self._main_has_data = False  # whether rank 0 is in this site's ring
-        self._waiting_slices: Mapping[str, Any] | None = None  # of a ring with rank 0, until that is formed
+        self._waiting_state: DNodeState | None = None  # of a ring with rank 0, until that is formed
         self._retired_state: object = None
         self._notices = Notices()
         self._sampler: Sampler | None = None  # of the next epoch, if that orders its samples
@@ -160,6 +165,7 @@ class DNode(Role):
             self._updates.start_batch(self.steps_after_loop)
             self._generator.start_batch()
             self._blended_norms.start_batch(self.progress.step)
+            self._mean.start_batch(is_active=self._averages(self.progress.step) and not self.sectors.is_used)
         return is_over
 
     def _advance_to(self, step: float) -> bool:
@@ -203,6 +209,7 @@ class DNode(Role):
                 pass
         next_order_step = max(self._next_order_step, step + 2 + self._tuning.lag)
         calls = self._orders.make_calls(range(self._next_order_step, next_order_step), self._tuning.lag)
+        summary = self._mean.summarize(step) if is_in_epoch and self._averages(step) else None
         has_lost_feedback = self._generator.gradients.num_lost > self._num_lost_feedback
         self._num_lost_feedback = self._generator.gradients.num_lost
         if has_lost_feedback:
@@ -222,16 +229,23 @@ class DNode(Role):
                 calls=calls,
                 has_step=self._updates.has_step,
                 has_lost_feedback=has_lost_feedback,
+                summary=summary,
             )
             self._uplink.hold(report)
             self._updates.has_step = False
             if not self._may_begin_early():
                 self._uplink.send()
-            if is_in_epoch:
+            if is_in_epoch and not self._tuning.averages:
                 self._sharing.send(step - self._skipped_steps, self._tuning, due_step=next_order_step)
             self._next_order_step = next_order_step
             self._last_busy_s = busy_s
             self._owes_report = False
+
+    def _averages(self, step: int) -> bool:
+        """The first step has yet to show whether the noise has sectors."""
+        if self._tuning.averages and not self._options.choice.may_average:
+            raise ValueError("attach: ranks differ in method and pipeline; pass the same at all ranks")
+        return self._tuning.averages and step > 0 and len(self._sites) > 1
 
     def _list_live_calls(self) -> list[int]:
         return self._generator.get_trainable_calls() + self._orders.list_call_numbers()
@@ -249,6 +263,9 @@ class DNode(Role):
         return updates
 
     def _take(self, reply: Reply) -> None:
+        if isinstance(reply, Summary):
+            self._mean.receive(reply)
+            return
         if isinstance(reply, Excuse):
             self._start = None
             self._orders.drop_all()
@@ -310,7 +327,7 @@ class DNode(Role):
         answers = self._ask_in_turn(queries)
         if queries:
             self._asked_step = self.progress.step
-        if self._delivered_step < self.progress.step and self._uplink.replies:  # the step has begun early
+        while self._delivered_step < self.progress.step and self._uplink.replies:  # the step has begun early
             self._take(self._uplink.receive())
         return answers
 
@@ -383,7 +400,8 @@ class DNode(Role):
                 replace(self._hello, step=self.progress.step, has_main_in_ring=self._main_has_data)
             )
         self._awaits_start = True
-        reply = self._uplink.receive()
+        while isinstance(reply := self._uplink.receive(), Summary):  # of the last epoch
+            pass
         self._awaits_start = False
         if isinstance(reply, Farewell):
             LOG.warning("dance.gan: the script of rank 0 has ended, so this loop yields nothing more")
@@ -408,6 +426,8 @@ class DNode(Role):
         if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
             self.run_epoch, self.progress.step = plan.resume_at
             self._sharing.restart(self._sites, are_equal=False)
+            self._mean.forget_shared()
+        self._mean.begin_epoch()
         self._skip_to(self._start.first_step)
 
     def _admit_main(self, new_sites: Sequence[int]) -> None:
@@ -415,9 +435,8 @@ class DNode(Role):
         self._cluster.admit_main()
         roster = self._cluster.make_first_roster(new_sites)
         self._form_ring(roster, are_equal=not roster.current)
-        if self._waiting_slices is not None:
-            self._sharing.load_state_dict(self._waiting_slices)
-            self._waiting_slices = None
+        if self._waiting_state is not None:
+            self._load_sharing(self._waiting_state)
 
     def _form_ring(self, roster: Roster, *, are_equal: bool) -> None:
         """The sites that have joined copy the discriminator of the first one that has not."""
@@ -432,6 +451,7 @@ class DNode(Role):
         if roster.statuses or not self._constants.has_own_values:  # otherwise it takes its own weights back
             self._constants.note_withheld(withheld, donor)
         self._sharing.restart(sites, are_equal=are_equal)
+        self._mean.forget_shared()
 
     def _skip_to(self, step: int) -> None:
         if step > self.progress.step:
@@ -455,6 +475,7 @@ class DNode(Role):
         self._orders.leave()
         self._updates.is_in_loop = False
         self._generator.end_loop()
+        self._mean.pause()
         self._blended_norms.remove()
 
     def _end_epoch(self) -> None:
@@ -508,8 +529,9 @@ class DNode(Role):
         return {
             **super().state_dict(),
             "generator": self._generator.state_dict(),
-            "slices": self._waiting_slices or self._sharing.state_dict(),
+            "slices": self._waiting_state["slices"] if self._waiting_state else self._sharing.state_dict(),
             "site_overflow": self._updates.overflow,
+            "average": self._waiting_state["average"] if self._waiting_state else self._mean.state_dict(),
             "retired": self._retired_state,
         }
 
@@ -519,13 +541,18 @@ class DNode(Role):
         self._generator.load_state_dict(site_state["generator"])
         self._updates.overflow = site_state["site_overflow"]
         self._retired_state = site_state["retired"]
-        has_equal_rounds = not self.has_joined and self._options.is_lock_step
-        slices = site_state["slices"] if has_equal_rounds else None
         self._constants.has_own_values |= bool(self.sectors.weights)
-        if self.is_main_a_site and not self._main_has_data:
-            self._waiting_slices = slices
+        if self.has_joined or not self._options.is_lock_step:  # the sites are in different rounds
+            self._sharing.load_state_dict(None)
+        elif self.is_main_a_site and not self._main_has_data:
+            self._waiting_state = site_state
         else:
-            self._sharing.load_state_dict(slices)
+            self._load_sharing(site_state)
+
+    def _load_sharing(self, state: DNodeState) -> None:
+        self._waiting_state = None
+        self._sharing.load_state_dict(state["slices"])
+        self._mean.load_state_dict(state["average"])
 
     def stats(self) -> RankStats:
         stats = self._links.stats(self._nodes)
@@ -533,6 +560,7 @@ class DNode(Role):
 
     def _release_discriminator(self) -> None:
         self._sharing.close()
+        self.norm.remove()
         self._blended_norms.remove()
         for hook in self._hooks:
             hook.remove()

@@ -44,6 +44,7 @@ from dance.gan.attached.ac_gan.protocol.requests import (
 )
 from dance.gan.attached.ac_gan.questions import Questions
 from dance.gan.attached.ac_gan.quorum import Standing, decide
+from dance.gan.attached.ac_gan.sharing.mean import average
 from dance.gan.attached.ac_gan.tuner import Tuner
 from dance.gan.attached.ac_gan.watches import StallWatch, TurnWatch
 from dance.gan.attached.base.model_set import ModelState
@@ -71,6 +72,7 @@ class GNode(Role):
         super().__init__(setup.generators, setup.progress)
         self._cluster = setup.cluster
         self._links = links
+        self._discriminators = setup.discriminators
         self._has_main_site = False
         self._options = setup.options
         self._stalls = StallWatch()
@@ -361,6 +363,9 @@ class GNode(Role):
             if report.labels is not None:
                 self._division.add_labels(site, report.labels)
         self._division.regroup()
+        if summaries := {site: report.summary for site, report in reports.items() if report.summary}:
+            numel = sum(parameter.numel() for parameter in self._discriminators.trained_parameters())
+            self.mailboxes.broadcast(average(summaries, self._division.weights, numel, self.progress.step))
         self._tuner.follow_noise(self.sectors)
 
     def _answer_hellos(self, messages: Mapping[int, SiteMessage]) -> None:

@@ -201,6 +201,11 @@ class Mailboxes:
         for site in sites:
             self.queues[site].popleft()
 
+    def broadcast(self, reply: Reply) -> None:
+        """Gives all sites ``reply`` together with their next one."""
+        for site in self.queues:
+            (self.main_replies if site == MAIN_RANK else self._held[site]).append(reply)
+
     def send(self, replies: Mapping[int, Reply]) -> None:
         """A site that waits for another answer gets earlier answers and empty deliveries together with it."""
         messages = {}

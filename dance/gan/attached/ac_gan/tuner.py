@@ -37,6 +37,7 @@ class Tuner:
         self._num_neighbours = 0
         self._first = tuning.make_first_tuning(setup.options)
         self._least_every = self._first.gossip_every
+        self._averages = False
         self._fitting_lag = tuning.get_max_lag(setup.options)
         self._controllers: dict[int, Controller] = {}
         self._steps: dict[int, list[_Step]] = defaultdict(list)  # the first only marks a window's beginning
@@ -75,8 +76,10 @@ class Tuner:
         self._num_neighbours = max(len(graph.neighbors(position)) for position in range(graph.num_nodes))
 
     def follow_noise(self, sectors: Sectors) -> None:
-        """Adopts the method's interval of gossip, which depends on whether the sites draw from sectors."""
-        self._least_every = resolve_method(self._options.choice, sectors).every
+        """Adopts the method's way of sharing, which depends on whether the sites draw from sectors."""
+        method = resolve_method(self._options.choice, sectors)
+        self._least_every = method.every
+        self._averages = method.sharing == "mean"
 
     def follow_loops(self, *, is_direct: bool) -> None:
         """Sites that order no samples take no lag, and only their codecs follow the links."""
@@ -101,7 +104,7 @@ class Tuner:
         link = controller.links[site]
         self._links.budgets_s[site] = link.samples.value_s
         every = max(controller.gossip_every, self._least_every)
-        return tuning.Tuning(controller.lag, every, link.feedback.value_s)
+        return tuning.Tuning(controller.lag, every, link.feedback.value_s, self._averages)
 
     def record_round(self, reports: Mapping[int, StepReport], g_node_s: float) -> None:
         groups: dict[Controller, list[int]] = defaultdict(list)

@@ -20,6 +20,7 @@ class Tuning:
     lag: int
     gossip_every: int  # the steps in which each weight of a discriminator is gossiped once
     value_s: float | None = None  # for which each value of its messages may occupy its link
+    averages: bool = False  # whether the discriminators take their mean instead of gossip
 
     def __post_init__(self) -> None:
         if not (0 <= self.lag <= MAX_LAG and self.gossip_every >= 1 and 0 <= (self.value_s or 0) < math.inf):

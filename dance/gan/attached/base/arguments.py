@@ -23,6 +23,7 @@ from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import (
+    DEFAULT_GOSSIP_EVERY,
     MAX_LAG,
     Choice,
     Layout,
@@ -113,7 +114,7 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
         "batch_norm": choice.batch_norm,
         "without": " ".join(sorted(choice.without)),
         "codec": options.codec_text,
-        "every": options.steps_per_round,
+        "every": options.steps_per_round if choice.pipeline is None else choice.every or DEFAULT_GOSSIP_EVERY,
         "extra_steps": options.extra_steps,
         "number of tensors": len(models.tensors()),
     }

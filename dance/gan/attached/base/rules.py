@@ -20,7 +20,7 @@ Pipeline: TypeAlias = int | Literal["auto"] | None
 # "all-sites" is the argument "all-nodes", spelled as checkpoints store it.
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
-SharingKind: TypeAlias = Literal["gossip", "swap", "none", "local-sgd", "gradients"]
+SharingKind: TypeAlias = Literal["gossip", "mean", "swap", "none", "local-sgd", "gradients"]
 Rule: TypeAlias = Literal[
     "moments", "blending", "label_groups", "drift", "scaled_rates", "untrained", "probe"
 ]
@@ -44,6 +44,7 @@ class Choice:
     resolve: Callable[[Choice, History], Method]  # `MethodSpec.resolve`
     pipeline: Pipeline = None
     every: int | None = None
+    may_average: bool = False  # whether no argument promises gossip, or lets the G-Node leave sites behind
     batch_norm: BatchNormSetting = "auto"
     without: frozenset[Rule] = frozenset()
     has_batch_norm: bool = False  # in a network that runs at the sites

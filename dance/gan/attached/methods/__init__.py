@@ -38,11 +38,11 @@ METHODS: list[type[MethodSpec]] = [
 
 def resolve_default(
     name: MethodName, layout: Layout | None, pipeline: Pipeline
-) -> tuple[MethodName, Pipeline]:
-    """Returns the method and its pipeline. No default changes the layout, and so what leaves a site."""
+) -> tuple[MethodName, Pipeline, bool]:
+    """Returns the method, its pipeline, and whether the script has left both to AC-GAN's default."""
     if name != "auto" or layout == "data-parallel":
-        return name, pipeline
-    return "ac-gan", "auto" if pipeline is None else pipeline
+        return name, pipeline, False
+    return "ac-gan", "auto" if pipeline is None else pipeline, pipeline is None
 
 
 def make_spec(name: str) -> MethodSpec:

@@ -73,10 +73,13 @@ class AcGan(MethodSpec):
         if history.sectors == "halves":  # such discriminators have never been shared, and lie far apart
             every = choice.every or _NEVER
         lag = "a lag that follows the links" if choice.pipeline == "auto" else f"a lag of {choice.pipeline}"
-        summary = (
-            f"gan.samples requests samples ahead with {lag}, and gets them from extrapolated weights; the "
-            "discriminators gossip in slices, which arrive after their feedback"
-        )
+        summary = f"gan.samples requests samples ahead with {lag}, and gets them from extrapolated weights; "
+        if choice.may_average and method.sample_norms and choice.batch_norm == "auto":
+            summary += "the discriminators are averaged through rank 0, as often as the lag allows"
+            if not choice.has_head_norms:  # offsets come too late before a head
+                method = replace(method, batch_norm="all-sites", sample_norms=False)
+            return replace(method, sharing="mean", every=1, summary=summary)
+        summary += "the discriminators gossip in slices, which arrive after their feedback"
         may_blend = choice.batch_norm == "auto" and choice.has_head_norms and "blending" not in choice.without
         return replace(
             method, every=every, summary=summary, blending=may_blend and history.sectors == "directions"

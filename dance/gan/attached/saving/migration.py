@@ -99,12 +99,11 @@ def _convert_role(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _convert_site(role: dict[str, Any]) -> None:
-    """Up to 0.13 a site without a pipeline gossiped all weights as one slice, or took their mean.
-
-    What its codec had left out of the mean is in its weights, and is gossiped from now on.
-    """
+    """Up to 0.13 a site without a pipeline gossiped all weights as one slice, or took their mean."""
     gossip = role.pop("gossip")
-    role["retired"] = {"mean": role.pop("mean", None), "norms": role.pop("norms", None)}
+    mean = role.pop("mean", None)
+    role["average"] = {"shared": mean and mean["shared"], "norms": role.pop("norms", None)}
+    role["retired"] = {"norms": role["average"]["norms"]}
     role.setdefault("site_overflow", 0.0)
     role.setdefault("slices", None)
     if gossip is not None:

@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias, TypeVar, get_args
 
+from torch import Tensor
+
 from dance.base.records import Count, NonNegative, convert
 from dance.errors import PeerError, blame_sender
 from dance.gan.attached.ac_gan.protocol.failures import Failure
@@ -61,8 +63,16 @@ class Hello:
 
 
 @dataclass(frozen=True)
+class Summary:
+    """A site's part in a round of the discriminators' mean, or as a reply that mean."""
+
+    weights: Tensor  # the bytes of a packet of their change
+    statistics: Tensor  # of BatchNorm
+
+
+@dataclass(frozen=True)
 class ReportHead:
-    """The first part of a `StepReport`, which has no tensors."""
+    """The first part of a `StepReport`, which travels exactly."""
 
     end_step: int | None  # from which the site needs no more batches, once it knows
     live_calls: list[int]  # whose graphs the G-Node must keep
@@ -74,6 +84,7 @@ class ReportHead:
     has_step: bool  # whether its script has stepped the generator since its last report
     has_lost_feedback: bool = False  # to NaN or infinity
     is_accumulating: bool = False  # whether some feedback waits for a later step
+    summary: Summary | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,7 +184,7 @@ class Farewell:
 
 
 SiteMessage: TypeAlias = Hello | StepReport | Question | Close
-Reply: TypeAlias = EpochStart | Delivery | Answer | EpochEnd | Excuse | Overtaken | Farewell
+Reply: TypeAlias = EpochStart | Delivery | Answer | Summary | EpochEnd | Excuse | Overtaken | Farewell
 _Head: TypeAlias = Hello | ReportHead | QuestionHead | Close
 _REPLY_TYPES: dict[str, type[Reply]] = {cls.__name__: cls for cls in get_args(Reply)}
 _PART_TYPES: dict[str, type[_Head | Request]] = {
