@@ -13,7 +13,7 @@ NVCC = $(if $(CUDACXX),,$(if $(shell nvcc --version 2>/dev/null | grep -E 'relea
 # The machine code of 9.0 shows the registers of each kernel.
 INTERPRETED_GPUS := 75-virtual;90
 GPUS = $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),native,$(INTERPRETED_GPUS))
-NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
+NATIVE := $(shell find csrc cuda cmake -type f ! -name '*.md' 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
 # rt-utils installs its own tests as the package `tests`, which would hide ours from `python -m`.
 DROP_FOREIGN_TESTS := rm -rf .venv/lib/python*/site-packages/tests
 define BUILD_TOOLS
@@ -152,7 +152,7 @@ lint: .venv/installed  ## check formats, types, layers and native code
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 	$(BIN)/mypy && $(BIN)/mypy tests/typed_use.py
 	$(BIN)/lint-imports
-	$(BIN)/clang-format --dry-run --Werror $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
+	$(BIN)/clang-format --dry-run --Werror $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp' ':!*.md')
 	echo $(TIDY) | xargs -r -P 2 -n 1 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
 	  --extra-arg=-isystem$$($(BIN)/python -c 'import pybind11; print(pybind11.get_include())') \
 	  --extra-arg=-isystem$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("include"))') \
@@ -160,7 +160,7 @@ lint: .venv/installed  ## check formats, types, layers and native code
 
 format:  ## rewrite sources in the project's format
 	$(BIN)/ruff check --fix . ; $(BIN)/ruff format .
-	$(BIN)/clang-format -i $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
+	$(BIN)/clang-format -i $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp' ':!*.md')
 
 docs: .venv/installed  ## build the manual into build/docs; fails on warnings
 	$(BIN)/python -m sphinx -q -E -W -c docs -d build/doctrees . build/docs

@@ -14,7 +14,7 @@ namespace dance {
 // codec of its values.
 struct CodecSpec {
   uint8_t id = 0;
-  uint8_t mode = 0;       // the variant of the codec, such as its rounding (docs/format.md)
+  uint8_t mode = 0;       // the variant of the codec, such as its rounding (spec/format.md)
   uint8_t values = 0;     // sparse: id of the dense codec of the values
   uint16_t block = 0;     // elements per scale; 0 for codecs without scales
   uint16_t levels = 0;    // qsgd: an odd number of values, 3 to 255

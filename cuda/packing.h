@@ -1,4 +1,4 @@
-// Packs and unpacks codes of less than a byte (docs/format.md). A code is cut into fields of 4, 2 and 1 bits. If a
+// Packs and unpacks codes of less than a byte (spec/format.md). A code is cut into fields of 4, 2 and 1 bits. If a
 // block needs W words for one field, word w holds that field of elements w, w + W, w + 2 W, ... in consecutive slots.
 // A slot is as wide as the field, and slot 0 has the lowest bits. The words of wider fields come first, and hold the
 // higher bits of the code.

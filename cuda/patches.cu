@@ -1,4 +1,4 @@
-// The kernels of patches (patches.h, docs/format.md). A thread block is one warp, and codes one chunk.
+// The kernels of patches (patches.h, spec/format.md). A thread block is one warp, and codes one chunk.
 //
 // Lane l takes elements l, l + 32, ... of the chunk. A step is the difference between the new and the old bits of an
 // element, and elements are grouped into classes by their old exponent. Lane 0 alone reads and writes the sequential

@@ -1,4 +1,4 @@
-// What the encoder and the decoder of plain chunks share (docs/format.md).
+// What the encoder and the decoder of plain chunks share (spec/format.md).
 //
 // A chunk is split into planes, one for each byte of its elements. A coded level of a plane gives each byte a 2-bit
 // code: one of three common bytes, or an escape. It is stored as rows of one bit per byte: the low bits of the codes,

@@ -28,6 +28,7 @@ include_patterns = [
     "CONTRIBUTING.md",
     "tests/README.md",
     "docs/**",
+    "csrc/spec/*.md",
     "benchmarks/*.md",
     "benchmarks/lowrank/*.md",
     "benchmarks/results/*.md",

@@ -14,7 +14,7 @@ constexpr uint8_t kNumDtypes = 3;
 
 DANCE_HD uint64_t dtype_nbytes(Dtype dtype) { return dtype == Dtype::float32 ? 4 : 2; }
 
-// The storage type of an element, with its conversions to float32, which is exact, and back (docs/format.md,
+// The storage type of an element, with its conversions to float32, which is exact, and back (spec/format.md,
 // "Operations").
 template <Dtype dtype>
 struct Element;

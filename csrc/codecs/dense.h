@@ -1,4 +1,4 @@
-// What a dense codec is, and where its codes and scales lie in a payload (docs/format.md).
+// What a dense codec is, and where its codes and scales lie in a payload (spec/format.md).
 //
 // A dense codec sends one code of `bits` bits for every element. It is a struct that derives from DenseCodec, which has
 // the usual answers, and says what is special:

@@ -1,4 +1,4 @@
-// The rules of the codec `rice` that CPU and GPU share (docs/format.md): the step of a chunk, the code of a value, and
+// The rules of the codec `rice` that CPU and GPU share (spec/format.md): the step of a chunk, the code of a value, and
 // where the parts of a payload lie. Sizes count words of 32 bits.
 //
 // A value becomes the nearest multiple of its chunk's step, or one of the two nearest at random. The *code* of that

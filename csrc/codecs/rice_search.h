@@ -1,4 +1,4 @@
-// Finds the one relative step at which all chunks of a payload fill a given size (docs/format.md).
+// Finds the one relative step at which all chunks of a payload fill a given size (spec/format.md).
 //
 // Steps are numbered by *levels*, 256 to an octave. A *trial* measures the chunks at one level. The first trials take
 // a sample of the chunks, and so one or two trials of all are usually enough.

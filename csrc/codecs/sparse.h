@@ -1,4 +1,4 @@
-// What a sparse codec is, and where its indices and values lie in a payload (docs/format.md).
+// What a sparse codec is, and where its indices and values lie in a payload (spec/format.md).
 //
 // A sparse codec sends some elements: their indices, coded compactly or not at all, and then their values as the
 // payload of a dense codec. It is a struct with

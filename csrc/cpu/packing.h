@@ -1,4 +1,4 @@
-// Codes of less than a byte in 32-bit words: word w of a block holds elements w, w + W, w + 2W, ... (docs/format.md).
+// Codes of less than a byte in 32-bit words: word w of a block holds elements w, w + W, w + 2W, ... (spec/format.md).
 // Included by kernels.cpp alone, once for each CPU target.
 //
 // Oracle: tests/reference/packing.py. Test: tests/codecs/test_bits.py.

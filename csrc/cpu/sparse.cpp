@@ -18,7 +18,7 @@
 namespace dance::cpu {
 namespace {
 
-// The largest size of dgc's sample (docs/format.md).
+// The largest size of dgc's sample (spec/format.md).
 constexpr uint64_t kDgcSample = 32768;
 // The fewest bytes of output that are worth a thread.
 constexpr uint64_t kFillGrain = 1 << 18;

@@ -1,4 +1,4 @@
-// The 64-byte header in front of every packet that leaves a process (docs/format.md).
+// The 64-byte header in front of every packet that leaves a process (spec/format.md).
 #pragma once
 
 #include <cstddef>

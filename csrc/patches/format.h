@@ -1,4 +1,4 @@
-// The constants and formulas of lossless payloads, for CPU and GPU (docs/format.md).
+// The constants and formulas of lossless payloads, for CPU and GPU (spec/format.md).
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,4 @@
-"""The 64-byte header of a packet (docs/format.md): parse it, check it, compare it with an expectation."""
+"""The 64-byte header of a packet (csrc/spec/format.md): its parser, its checks, and its comparison."""
 
 from __future__ import annotations
 

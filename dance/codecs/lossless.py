@@ -1,4 +1,4 @@
-"""The codec ``lossless``: the chunks of a patch without a base (docs/format.md), in a packet.
+"""The codec ``lossless``: the chunks of a patch without a base (csrc/spec/format.md), in a packet.
 
 The core has one coder for patches and for this codec.
 """

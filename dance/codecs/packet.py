@@ -1,4 +1,4 @@
-"""Packets: one encoded array each, with a header and a payload on the wire (docs/format.md).
+"""Packets: one encoded array each, with a header and a payload on the wire (csrc/spec/format.md).
 
 `Layout` is the tuple (spec, largest payload in bytes, whether that size is fixed).
 

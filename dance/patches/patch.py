@@ -1,4 +1,4 @@
-"""`Patch` and its file format (docs/format.md).
+"""`Patch` and its file format (csrc/spec/format.md).
 
 A file has, in this order:
 

@@ -473,7 +473,7 @@ def test_randk_takes_each_element_equally_often() -> None:
     assert np.abs(counts - 200).max() <= 5 * math.sqrt(2000 * 0.1 * 0.9)
 
 
-# ---- the table of docs/numerics.md
+# ---- the table of csrc/spec/numerics.md
 
 
 def documented_table() -> str:
@@ -495,5 +495,5 @@ def documented_table() -> str:
 
 
 def test_the_documented_table_is_that_of_the_codecs() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "numerics.md").read_text()
-    assert documented_table() in page, f"docs/numerics.md must hold this table:\n{documented_table()}"
+    page = (Path(__file__).parents[2] / "csrc" / "spec" / "numerics.md").read_text()
+    assert documented_table() in page, f"csrc/spec/numerics.md must hold this table:\n{documented_table()}"

@@ -1,4 +1,4 @@
-"""Golden packets, golden bad packets, the worked example of docs/format.md: bytes that never change."""
+"""Golden packets, golden bad packets, the worked example of csrc/spec/format.md: bytes that never change."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import dance
 
 RAW = {"float32": "<f4", "float16": "<f2", "bfloat16": "<u2"}
 GOLDEN = Path(__file__).parents[1] / "golden"
-FORMAT = Path(__file__).parents[2] / "docs" / "format.md"
+FORMAT = Path(__file__).parents[2] / "csrc" / "spec" / "format.md"
 PACKETS: list[dict[str, Any]] = json.loads((GOLDEN / "packets.json").read_text())
 BAD: list[dict[str, Any]] = json.loads((GOLDEN / "bad_packets.json").read_text())
 

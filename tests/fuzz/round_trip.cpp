@@ -26,7 +26,7 @@ float combined(Operation operation, float x, float state) {
                                               : x;
 }
 
-// docs/format.md, "Operations", one element after the other.
+// csrc/spec/format.md, "Operations", one element after the other.
 void check_state(Operation operation, const Encoded& packet, const Array& x, const Array& before, const Array& after,
                  const Array& decoded) {
   const uint64_t numel = x.numel;

@@ -1,6 +1,6 @@
 """Writes packets.json and bad_packets.json from the oracle (tests/reference), never from the library.
 
-Run `python tests/golden/make.py` when a codec is added: packets of a version of docs/format.md never change.
+Run `python tests/golden/make.py` when a codec is added: the packets of a format's version never change.
 """
 
 from __future__ import annotations

@@ -46,7 +46,12 @@ ROOMS = {
         "networks",
     },
 }
-SOURCES = [path for top in ("csrc", "cuda") for path in sorted((ROOT / top).rglob("*")) if path.is_file()]
+SOURCES = [
+    path
+    for top in ("csrc", "cuda")
+    for path in sorted((ROOT / top).rglob("*"))
+    if path.is_file() and path.suffix != ".md"
+]
 
 
 def room_of(path: Path) -> str:
@@ -133,8 +138,8 @@ def test_objects_of_cpu_targets_have_no_weak_symbols() -> None:
 
 
 def test_every_codec_is_complete() -> None:
-    """A codec of csrc/codecs/list.h needs its Python value, its oracle and its section in docs/format.md."""
-    document = (ROOT / "docs" / "format.md").read_text()
+    """A codec of csrc/codecs/list.h needs its Python value, its oracle and its section in the format."""
+    document = (ROOT / "csrc" / "spec" / "format.md").read_text()
     native = {entry["name"]: entry["id"] for entry in _native.codecs()}
     values = {kind.name: kind.id for kind in codecs.CODECS}
     for name in values.keys() | reference.IDS.keys():
@@ -143,9 +148,9 @@ def test_every_codec_is_complete() -> None:
     for name, number in native.items():
         assert values.get(name) == number, f"{name} has no value of number {number}: dance/codecs"
         assert reference.IDS.get(name) == number, f"{name} has no oracle of number {number}: tests/reference"
-        assert f"`{name}`" in headings, f"{name} has no section: docs/format.md"
+        assert f"`{name}`" in headings, f"{name} has no section: csrc/spec/format.md"
         row = f"| {number} | `{name}` |"
-        assert row in document, f"{name} has no row {row!r} among the payloads: docs/format.md"
+        assert row in document, f"{name} has no row {row!r} among the payloads: csrc/spec/format.md"
 
 
 def test_every_codec_is_compared_with_the_oracle() -> None:
@@ -157,6 +162,7 @@ def test_every_codec_is_compared_with_the_oracle() -> None:
 
 
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "benchmarks").rglob("*.md")])
+DOCUMENTS += sorted(ROOT.glob("csrc/spec/*.md"))
 
 
 def code_of(text: str) -> Iterator[str]:

@@ -10,7 +10,12 @@ POINTER = re.compile(r"^// Oracle: (?:.* )?(\S+)\. Test: (\S+)\.$", re.MULTILINE
 
 
 def read_pointers() -> dict[Path, tuple[str, ...]]:
-    sources = [path for top in ("csrc", "cuda") for path in (ROOT / top).rglob("*") if path.is_file()]
+    sources = [
+        path
+        for top in ("csrc", "cuda")
+        for path in (ROOT / top).rglob("*")
+        if path.is_file() and path.suffix != ".md"
+    ]
     matches = {path: POINTER.search(path.read_text().partition("\n#")[0]) for path in sources}
     return {path: match.groups() for path, match in matches.items() if match}
 

@@ -25,7 +25,7 @@ from dance import cli
 
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
-PAGES += ["benchmarks/race.md"]
+PAGES += ["benchmarks/race.md", "csrc/spec/format.md", "csrc/spec/numerics.md"]
 # The tutorials run in test_tutorial_on_machines.py, sites/test_tutorial.py and gan/one_shot/test_by_hand.py.
 FIRST_STEPS = ["README.md", "docs/index.md"]
 WORD_LIMITS = {

@@ -1,4 +1,4 @@
-"""The oracle: every codec and operation in plain NumPy, from docs/format.md; it imports nothing of dance.
+"""The oracle: all codecs and operations in NumPy, from csrc/spec/format.md; it imports nothing of dance.
 
 For readers first: a file a noun, whole blocks at a time. Tests demand equality of bits with it. A codec
 joins by an entry in `CODECS`: a class that has what `dense.Dense` or `sparse.Sparse` ask for.

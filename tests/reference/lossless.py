@@ -1,4 +1,4 @@
-"""Lossless payloads and digests, from docs/format.md: plain Python and NumPy, one rule at a time."""
+"""Lossless payloads and digests, from csrc/spec/format.md: plain Python and NumPy, one rule at a time."""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ PAGES = {
 """Today's whole programs in the manual: the page, words that only its block contains, and the ranks."""
 _SHORTER = ("rounds=2000", "rounds=4")  # the only edit of those blocks
 _SCRIPT_VARIABLES: dict[str, object] = {}
-_SHOWN = ("README.md", "PACKAGE.md", "docs/**/*.md", "docs/*.ipynb", "examples/*.py")
+_SHOWN = ("README.md", "PACKAGE.md", "docs/**/*.md", "csrc/spec/*.md", "docs/*.ipynb", "examples/*.py")
 
 
 def read_page_scripts(root: Path) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 import math
 
-# The bounds of the block size of an int8 or sign packet (docs/format.md).
+# The bounds of the block size of an int8 or sign packet (csrc/spec/format.md).
 MIN_BLOCK = 32
 MAX_BLOCK = 4096
 

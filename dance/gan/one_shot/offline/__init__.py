@@ -1,4 +1,4 @@
-"""The steps of `dance.gan.by_hand`, and their files (docs/format.md).
+"""The steps of `dance.gan.by_hand`, and their files (csrc/spec/format.md).
 
 node, planning, hub            the steps of a node, and the hub's first and last
 gaussians, private             a node's only step, without and with differential privacy

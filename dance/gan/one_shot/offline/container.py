@@ -1,4 +1,4 @@
-"""Messages as files: a short header, JSON metadata, packets and a checksum (docs/format.md).
+"""Messages as files: a short header, JSON metadata, packets and a checksum (csrc/spec/format.md).
 
 A file comes from another site: its sizes are checked before anything is allocated, and nothing is unpickled.
 """
