@@ -13,16 +13,18 @@ from matplotlib.figure import Figure, SubFigure
 from matplotlib.transforms import Bbox
 from torch.nn.functional import interpolate, pad
 
+from dance.bandwidth import Trace
+
 RUNS = {"site-0": "site 0 alone", "site-1": "site 1 alone", "site-2": "site 2 alone", "together": "together"}
 SAMPLES_PER_DIGIT = 80
 DIGITS = torch.arange(10).repeat(SAMPLES_PER_DIGIT)
 PASS_MARK = 0.8
 NOISE_SCALE = 0.6  # the truncation trick: cleaner samples, less variety
 ROWS = 5
-LAST_STEPS = 20  # on each link; the bits rise gradually before them
+BITS = {"samples": ("image_bits", "orange"), "feedback": ("feedback_bits", "green")}  # columns and colours
 
 
-def show(out: Path, script: dict[str, Any]) -> None:
+def show(out: Path, script: dict[str, Any], trace: Trace) -> None:
     """``script`` has the variables of dcgan_sites.py, and ``out`` the files of all ranks."""
     images = script["images"]
     labels = script["labels"]
@@ -45,19 +47,15 @@ def show(out: Path, script: dict[str, Any]) -> None:
     print("A sample passes if the nearest real image is close and shows the digit that was asked for.")
     print(f"A digit counts if {PASS_MARK:.0%} of its samples pass. The noise is scaled by {NOISE_SCALE}.")
 
-    # A history has `gan.stats()` of each step, and as "true_mbps" the rate of the emulated link. Its "links"
-    # hold, by peer, the estimated rate and the bits of each kind of message.
-    site_history = json.loads((out / "rank-1.json").read_text())
-    draw_link(top, site_history)
+    history = json.loads((out / "rank-1.json").read_text())  # the `gan.history` of a site
+    draw_link(top, history, trace)
     figure.savefig(out / "demo.png", dpi=90)
     figure.set_layout_engine("none")
     for name, parts in (("link", [top]), ("samples", [middle, bottom])):
         pixels = Bbox.union([part.bbox for part in parts])
         inches = pixels.transformed(figure.dpi_scale_trans.inverted())
         figure.savefig(out / f"demo_{name}.png", dpi=90, bbox_inches=inches)
-    method = site_history[-1]["method"]
-    print(f'The method was "{method["name"]}", which has shared the discriminators by {method["sharing"]}.')
-    print_traffic(site_history)
+    print_bits(history, trace)
     print(f"No real image has left its site. The picture is {out / 'demo.png'}")
 
 
@@ -105,52 +103,27 @@ def draw_panel(axes: Axes, name: str, samples: torch.Tensor, is_drawn: torch.Ten
             axes.axvspan(digit - 0.5, digit + 0.5, color="firebrick", alpha=0.15, linewidth=0)
 
 
-def print_traffic(site_history: list[dict[str, Any]]) -> None:
-    for rate in dict.fromkeys(stats["true_mbps"] for stats in site_history):
-        phase = [stats for stats in site_history if stats["true_mbps"] == rate][-LAST_STEPS:]
-        first, *_, last = phase
-        nbytes = sum(last[name] - first[name] for name in ("bytes_sent", "bytes_received"))
-        nbytes /= last["steps"] - first["steps"]
-        samples = median(list_bits(phase, "image").values())
-        feedback = median(list_bits(phase, "feedback").values())
-        print(
-            f"At {rate:g} Mbit/s a site's traffic ended at {nbytes / 1e3:.0f} kB per step, "
-            f"with samples at {samples:.1f} bits per value and feedback at {feedback:.1f}."
-        )
+def print_bits(history: list[dict[str, float]], trace: Trace) -> None:
+    for rate in dict.fromkeys(trace.mbps):
+        rows = [row for row in history if trace.rate_mbps(row["seconds"]) == rate and "feedback_bits" in row]
+        if rows:
+            samples, feedback = (median(row[column] for row in rows) for column, _ in BITS.values())
+            print(f"At {rate:g} Mbit/s samples took {samples:.1f} bits a value, and feedback {feedback:.1f}.")
 
 
-def list_bits(site_history: list[dict[str, Any]], kind: str) -> dict[int, float]:
-    """Returns by step the bits per value that one ``kind`` of tensor took between a site and rank 0."""
-    codings = {stats["steps"]: stats["links"]["0"]["coding"] for stats in site_history}
-    return {step: coding[kind]["bits_per_value"] for step, coding in codings.items() if kind in coding}
-
-
-def draw_link(figure: SubFigure, site_history: list[dict[str, Any]]) -> None:
+def draw_link(figure: SubFigure, history: list[dict[str, float]], trace: Trace) -> None:
     rates, lags, bits = figure.subplots(3, 1, sharex=True)
-    steps = [stats["steps"] for stats in site_history]
-    rates.plot(steps, [stats["true_mbps"] for stats in site_history], color="gray", label="true rate")
-    rates.plot(
-        steps, [stats["links"]["0"]["mbps"] for stats in site_history], label="estimate, site 1 to hub"
-    )
-    true_rates = sorted({stats["true_mbps"] for stats in site_history})
+    seconds = [row["seconds"] for row in history]
+    rates.step(seconds, [trace.rate_mbps(time_s) for time_s in seconds], color="gray", label="true rate")
+    rates.plot(seconds, [row["mbps"] for row in history], label="estimate, site 1 to hub")
     rates.set_yscale("log")
-    rates.set(ylabel="Mbit/s", yticks=true_rates, yticklabels=[f"{rate:g}" for rate in true_rates])
-    lags.step(
-        steps,
-        [stats["lag"] for stats in site_history],
-        where="post",
-        color="black",
-        label="samples requested ahead",
-    )
-    round_trips_ms = [stats["true_round_trip_ms"] for stats in site_history]
-    distant_steps = [step for step, round_trip_ms in zip(steps, round_trips_ms, strict=True) if round_trip_ms]
-    lags.axvspan(0, max(distant_steps), color="0.9", label=f"round trip of {max(round_trips_ms)} ms")
+    rates.set(ylabel="Mbit/s", yticks=trace.mbps, yticklabels=[f"{rate:g}" for rate in trace.mbps])
+    lags.step(seconds, [row["lag"] for row in history], color="black", label="samples requested ahead")
     lags.set(ylabel="steps", yticks=range(0, 7, 2))
-    for label, kind, color in (("samples", "image", "orange"), ("feedback", "feedback", "green")):
-        bits_by_step = list_bits(site_history, kind)
-        bits.plot(list(bits_by_step), list(bits_by_step.values()), color=color, label=label)
+    for label, (column, color) in BITS.items():
+        bits.plot(seconds, [row.get(column) for row in history], color=color, label=label)
     ticks = [1, 2, 4, 8]
     bits.set_yscale("log", base=2)
-    bits.set(xlabel="step", ylabel="bits per value", yticks=ticks, yticklabels=ticks)
+    bits.set(xlabel="seconds", ylabel="bits per value", yticks=ticks, yticklabels=ticks)
     for axes in (rates, lags, bits):
         axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)

@@ -285,11 +285,10 @@ def test_the_demo_follows_the_link_and_draws_its_picture(tmp_path: Path) -> None
     assert len(re.findall(r" of 10 ", done.stdout)) == 5
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
     history = json.loads((tmp_path / "rank-1.json").read_text())
-    last = history[-1]
-    assert last["method"]["name"] == "ac-gan"
-    assert "lag" in last
-    slow_rates = [stats["links"]["0"]["mbps"] for stats in history if stats["true_round_trip_ms"]]
-    assert slow_rates[-1] < 10 * history[0]["true_mbps"]  # a busy machine only lowers the estimate
+    assert history[-1]["step"] == 12 * 11
+    assert {"lag", "image_bits", "feedback_bits"} <= history[-1].keys()
+    slow_rates = [row["mbps"] for row in history if row["seconds"] < 5]
+    assert not any(mbps > 10 * 2 for mbps in slow_rates[-1:])  # a busy machine only lowers the estimate
 
 
 def test_there_are_examples_of_each_kind() -> None:

@@ -41,7 +41,7 @@ _READ_NBYTES = 1 << 16
 _MAX_QUEUED_READS = 4096  # of one connection, beyond which its sender has to wait
 # Bytes are passed on in pieces of this duration and least size, as in the packets of a real link.
 _PIECE_S = 0.001
-_MIN_PIECE_NBYTES = 256
+_MIN_PIECE_NBYTES = 128
 _MIN_SLEEP_S = 1e-4  # waking a thread takes longer than this
 
 
