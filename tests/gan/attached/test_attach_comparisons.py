@@ -1,4 +1,4 @@
-"""A discriminator that compares samples is found by its behaviour, and refused."""
+"""A discriminator that compares samples is found by its behaviour, and refused if the sites' data differ."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from processes import run_once
 from torch import nn
 
 from dance.gan import attach
+
+STEPS = 25  # the sites compare their moments every ten
 
 
 def append_spread(rows, size=4):
@@ -90,7 +92,7 @@ SEPARATE = {
 }
 
 
-def train(rank, make_critic, without=(), wrap=lambda d: d):
+def train(rank, make_critic, without=(), wrap=lambda d: d, shift=3):
     """Returns the error, or else the weights."""
     torch.manual_seed(0)
     g, d = mlp(4, 8, 2), make_critic()
@@ -103,7 +105,7 @@ def train(rank, make_critic, without=(), wrap=lambda d: d):
         return network(rows.reshape(16, 2, 1) if make_critic is TimeFirst else rows)
 
     try:
-        for batch in gan.batches(torch.randn(5, 16, 2) + 3 * rank):
+        for batch in gan.batches(torch.randn(STEPS, 16, 2) + shift * rank):
             fake = g(torch.randn(16, 4))
             descend(d_adam, d_loss(score(batch), score(fake.detach())))
             descend(g_adam, -score(fake).mean())
@@ -117,7 +119,9 @@ def train(rank, make_critic, without=(), wrap=lambda d: d):
 
 def train_all(rank, _world):
     critics = COMPARING | SEPARATE
-    return {name: (train(rank, make), train(rank, make, without="probe")) for name, make in critics.items()}
+    results = {name: (train(rank, make), train(rank, make, "probe")) for name, make in critics.items()}
+    results["alike data"] = [train(rank, make_with_layer, without, shift=0) for without in ((), "probe")]
+    return results
 
 
 @pytest.mark.processes
@@ -131,8 +135,8 @@ def test_all_sites_stop_and_say_what_would_happen_and_what_helps(name):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", SEPARATE)
-def test_separate_scores_pass_and_the_check_changes_no_bit(name):
+@pytest.mark.parametrize("name", [*SEPARATE, "alike data"])
+def test_separate_scores_and_alike_data_pass_and_the_check_changes_no_bit(name):
     for results in run_once(train_all, 2):
         checked, unchecked = results[name]
         assert isinstance(checked, list)

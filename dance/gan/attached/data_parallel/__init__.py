@@ -11,6 +11,6 @@ Under local SGD, FL-GAN and Gossip GAN the sites step alone, and meet in a round
     conditions, skew_meter       whether the sites have labels, and how much their data differ
     migration                    the states of earlier releases
 
-Under `synchronous` they average their gradients instead. It checks the script with `comparisons` and
-`unseen_steps`, and `copied_objects` gives the schedulers to a site that joins.
+Under `synchronous` they average their gradients instead. It checks the script with `comparisons`,
+`sample_moments` and `unseen_steps`, and `copied_objects` gives the schedulers to a site that joins.
 """

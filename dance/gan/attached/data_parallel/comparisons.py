@@ -1,24 +1,28 @@
-"""Refuses a discriminator that scores a sample by the others in its batch.
+"""Refuses a discriminator that scores a sample by the others in its batch, if the sites' data differ.
 
 A site's real batch has only its own data, but its generated batch has those of all sites. A discriminator
 with minibatch deviation or packing tells the two apart by their variety, and the generator collapses.
 
-The gradient of one score shows which samples it depends on, so the check calls no network itself.
+The gradient of one score shows which samples it depends on, so the check calls no network itself. Only if
+there are several do moments of the discriminator's inputs ride along with the gradients, for 200 steps.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import NoReturn
 
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from dance.batch_norm.finding import is_batch_norm
+from dance.gan.attached.data_parallel.sample_moments import SampleMoments, do_sites_differ
 from dance.gan.common.trees import find_leaves
 from dance.step_hooks import WeakHook
 
 _CHECKED_STEPS = range(2, 20)  # before these, weights that start at zero may hide a comparison
+_MEASURED_STEPS = 180  # after those
 
 
 class _EagerHook(WeakHook):
@@ -30,39 +34,84 @@ class _EagerHook(WeakHook):
 
 
 class ComparisonCheck:
-    """Checks one early call of each discriminator, the first whose samples need a gradient."""
+    """Checks one early call of each discriminator, the first whose samples need a gradient.
+
+    It is a `Rider`, whose summary begins with 1 while this site measures the inputs of one that compares.
+    """
 
     def __init__(self, discriminators: Sequence[nn.Module]) -> None:
+        self.will_collapse = False
+        """The verdict, which all sites reach in the same step."""
         self._discriminators = discriminators
         self._hooks: dict[nn.Module, RemovableHandle] = {}
         self._num_steps = 0
+        self._comparer: nn.Module | None = None
+        self._num_calls: int | None = None  # of that network in this step; None in the step that found it
+        self._moments = SampleMoments()
+        self._sends_moments = False  # equal at all sites
 
     def end_step(self) -> None:
         self._num_steps += 1
+        self._num_calls = 0
         if self._num_steps == _CHECKED_STEPS.start:
             for network in filter(_can_be_checked, self._discriminators):
-                self._hooks[network] = network.register_forward_hook(_EagerHook(self._check_call))
-        elif self._num_steps == _CHECKED_STEPS.stop:
+                self._hooks[network] = network.register_forward_hook(_EagerHook(self._after_call))
+        elif self._num_steps == _CHECKED_STEPS.stop + (0 if self._comparer is None else _MEASURED_STEPS):
             self.close()
 
     def close(self) -> None:
         while self._hooks:
             self._hooks.popitem()[1].remove()
 
+    def _after_call(self, network: nn.Module, args: object, output: object) -> None:
+        if network is self._comparer:
+            self._measure(args)
+        elif self._comparer is None and network in self._hooks:
+            self._check_call(network, args, output)
+
     def _check_call(self, network: nn.Module, args: object, output: object) -> None:
         samples = _find_differentiable(args)
         scores = _find_differentiable(output)
-        if samples is None or scores is None or network not in self._hooks:
+        if samples is None or scores is None:
             return
-        self._hooks.pop(network).remove()
         if len(samples) % len(scores) == 0 and _depends_on_several(scores.flatten()[0], samples):
-            raise ValueError(
-                f"attach: the discriminator {type(network).__name__} compares samples, as minibatch "
-                "deviation and packing do. A real batch has one site's data, so if the sites' data differ, "
-                "the generator would collapse to those of one site. Give each sample a group of its own, as "
-                "mbstd_group_size=1 does in StyleGAN2 and StyleGAN3, and pac=1 in CTGAN; if the data are "
-                'alike, pass without=["probe"]'
-            )
+            self._comparer = network
+            self._num_calls = None
+        else:
+            self._hooks.pop(network).remove()
+
+    def _measure(self, args: object) -> None:
+        samples = next((batch for batch in _find_batches(args) if batch.is_floating_point()), None)
+        if samples is not None and self._num_calls is not None and torch.is_grad_enabled():
+            self._moments.add(self._num_calls, samples.detach())
+            self._num_calls += 1
+
+    @property
+    def numel(self) -> int:
+        return 1 + self._sends_moments * SampleMoments.NUMEL
+
+    def summarize(self) -> Tensor:
+        flag = torch.tensor([self._comparer in self._hooks], dtype=torch.float32, device="cpu")
+        return torch.cat([flag, self._moments.summarize()]) if self._sends_moments else flag
+
+    def update(self, mean: Tensor) -> None:
+        self.will_collapse |= self._sends_moments and do_sites_differ(mean[1:])
+        self._sends_moments = bool(mean[0] > 0)
+
+    def shared_state(self) -> bool:
+        return self._sends_moments
+
+    def load_shared_state(self, sends_moments: bool) -> None:
+        self._sends_moments = sends_moments
+
+
+def refuse_comparison() -> NoReturn:
+    raise ValueError(
+        "attach: the discriminator compares samples, as minibatch deviation and packing do, and the sites' "
+        "data differ. A real batch has one site's data, so the generator would collapse to those of one "
+        "site. Give each sample a group of its own, as mbstd_group_size=1 does in StyleGAN2 and StyleGAN3, "
+        'and pac=1 in CTGAN. without=["probe"] turns this check off'
+    )
 
 
 def _can_be_checked(network: nn.Module) -> bool:
@@ -73,10 +122,13 @@ def _can_be_checked(network: nn.Module) -> bool:
     )
 
 
+def _find_batches(value: object) -> Iterator[Tensor]:
+    """Yields the tensors with several rows."""
+    return (leaf for leaf in find_leaves(value) if isinstance(leaf, Tensor) and leaf.dim() and len(leaf) > 1)
+
+
 def _find_differentiable(value: object) -> Tensor | None:
-    """Returns the first tensor with several rows that needs a gradient."""
-    tensors = (leaf for leaf in find_leaves(value) if isinstance(leaf, Tensor) and leaf.requires_grad)
-    return next((tensor for tensor in tensors if tensor.dim() > 0 and len(tensor) > 1), None)
+    return next((batch for batch in _find_batches(value) if batch.requires_grad), None)
 
 
 def _depends_on_several(score: Tensor, samples: Tensor) -> bool:

@@ -24,7 +24,7 @@ from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import Method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel.comparisons import ComparisonCheck
+from dance.gan.attached.data_parallel.comparisons import ComparisonCheck, refuse_comparison
 from dance.gan.attached.data_parallel.copied_objects import SharedModule, is_common_state
 from dance.gan.attached.data_parallel.unseen_steps import UnseenSteps
 from dance.gan.attached.diagnostics import advice
@@ -127,6 +127,7 @@ class SynchronousSite(Role):
         self._state.kept_equal = self.norm.tracked_layers
         probed_modules = () if "probe" in options.choice.without else discriminators.modules
         self._comparisons = ComparisonCheck(probed_modules)
+        self._state.riders.append(self._comparisons)
 
     def catch_up(self) -> None:
         """Copies the state of a run in progress while its sites train, before this one enters it."""
@@ -235,6 +236,9 @@ class SynchronousSite(Role):
                 self._meet()
             is_over = self.is_behind_run or self._ask_if_over(is_done)
         if not is_over and not self._has_left:
+            if self._comparisons.will_collapse:
+                self._has_left = True
+                refuse_comparison()
             self._lockstep.begin_step()
         return is_over
 
