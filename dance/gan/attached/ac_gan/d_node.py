@@ -194,7 +194,7 @@ class DNode(Role):
     def _may_begin_early(self) -> bool:
         """Returns whether the next step surely takes place, and will probably send this one's report."""
         step = self._delivered_step
-        if not self.is_direct or not self._options.is_lock_step or self._asked_step != step:
+        if not self._sees_own_steps or self._asked_step != step:
             return False
         return self._orders.end_step is None and not self._sharing.must_mix_before(step + 1)
 
@@ -322,7 +322,10 @@ class DNode(Role):
     def _ask(self, queries: Sequence[Query]) -> list[Answer]:
         """A step that a new group has interrupted ends without the others, and its feedback is lost."""
         is_evaluation = any(isinstance(query, Call) and query.is_evaluation for query in queries)
-        if is_evaluation or not self._updates.is_in_loop or self._start is None:
+        is_in_turn = self._updates.is_in_loop and self._start is not None
+        if is_evaluation and is_in_turn and self._sees_own_steps and self._updates.has_updates:
+            self._ask_in_turn(())
+        if is_evaluation or not is_in_turn:
             return self._uplink.ask(self._updates.make_questions(queries, [], is_aside=True))
         answers = self._ask_in_turn(queries)
         if queries:
@@ -330,6 +333,11 @@ class DNode(Role):
         while self._delivered_step < self.progress.step and self._uplink.replies:  # the step has begun early
             self._take(self._uplink.receive())
         return answers
+
+    @property
+    def _sees_own_steps(self) -> bool:
+        """Whether each call uses the weights after all steps that the script has taken."""
+        return self.is_direct and self._options.is_lock_step
 
     def _ask_in_turn(self, queries: Sequence[Query]) -> list[Answer]:
         return self._uplink.ask(
@@ -339,7 +347,7 @@ class DNode(Role):
     def notice_step(self) -> None:
         """The script of a direct rank 0 waits in its step, since it may use the new weights next."""
         self._container_watch.check(main_has_data=self._main_has_data)
-        if self.is_direct and self._main_has_data and self._options.is_lock_step:
+        if self._sees_own_steps and self._main_has_data:
             self.ask(())
 
     def _meet_in_step(self, *_: object) -> None:

@@ -138,6 +138,7 @@ class GNode(Role):
                 return False
             else:
                 self._answer_hellos(messages)
+            self.mailboxes.answer_waiting(messages)
         self._stalls.restart_clock()  # a long pass, as for compiling, is no site's fault
         return True
 
@@ -215,6 +216,7 @@ class GNode(Role):
 
     def _follow_loops(self, hellos: Mapping[int, Hello]) -> None:
         self._direct_sites.update(site for site, hello in hellos.items() if hello.is_direct and hello.weight)
+        self.mailboxes.ordered_sites = self._direct_sites if self._options.is_lock_step else ()
         self._tuner.follow_loops(is_direct=bool(self._direct_sites))
 
     def _send_starts(self, starts: Mapping[int, EpochStart]) -> None:

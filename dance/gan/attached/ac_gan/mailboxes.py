@@ -25,9 +25,7 @@ from dance.gan.attached.ac_gan.protocol.messages import (
     decode_site_messages,
     encode_message,
 )
-from dance.gan.attached.ac_gan.protocol.requests import (
-    Update,
-)
+from dance.gan.attached.ac_gan.protocol.requests import Step, Update
 from dance.gan.attached.ac_gan.standby import Standby
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import (
@@ -131,6 +129,8 @@ class Mailboxes:
     ) -> None:
         self.absent_sites: set[int] = set()
         """That were late. Their reports are dropped."""
+        self.ordered_sites: Collection[int] = ()
+        """Whose questions aside wait for their earlier steps of the generator."""
         self.awaited_sites: list[int] = []
         self.queues: dict[int, deque[SiteMessage]] = {}
         self.main_replies: list[Reply] = []
@@ -141,6 +141,7 @@ class Mailboxes:
         self._generator = generator
         self._known: dict[int, KnownFeedback] = defaultdict(KnownFeedback)
         self._held: dict[int, list[Reply]] = defaultdict(list)
+        self._waiting: dict[int, Question] = {}  # aside
         self._standby_error: PeerError | None = None
 
     @property
@@ -156,6 +157,7 @@ class Mailboxes:
         self.absent_sites.clear()
         self.main_replies.clear()
         self._held.clear()
+        self._waiting.clear()
         self._standby_error = None
         self._links.connect(roster.group.message_group, roster.nodes, self.peers)
 
@@ -228,11 +230,18 @@ class Mailboxes:
     def accept(self, site: int, message: SiteMessage) -> None:
         is_absent = site in self.absent_sites
         if isinstance(message, Question) and (message.is_aside or is_absent):
-            self.answer_aside(site, message)
+            self._waiting[site] = message
+            self.answer_waiting([site])
         elif len(self.queues[site]) > MAX_LAG + _MAX_QUEUED_CALLS:
             raise PeerError(f"node {site} sent an invalid message: it has not waited for its samples")
         elif not (is_absent and isinstance(message, StepReport)):
             self.queues[site].append(message)
+
+    def answer_waiting(self, sites: Collection[int]) -> None:
+        """Answers the questions aside of ``sites``, unless an earlier step has yet to be taken."""
+        for site in self._waiting.keys() & sites:
+            if site not in self.ordered_sites or not any(map(_has_step, self.queues[site])):
+                self.answer_aside(site, self._waiting.pop(site))
 
     def answer_aside(self, site: int, question: Question) -> None:
         """Takes the query out of ``question``, and answers it without the other sites."""
@@ -257,3 +266,9 @@ def _may_wait(reply: Reply) -> bool:
 
 def _awaits_answer(message: SiteMessage) -> bool:
     return isinstance(message, Question) and message.query is not None
+
+
+def _has_step(message: SiteMessage) -> bool:
+    if isinstance(message, Question):
+        return any(isinstance(request, Step) for request in message.requests)
+    return isinstance(message, StepReport) and any(isinstance(update, Step) for update in message.updates)

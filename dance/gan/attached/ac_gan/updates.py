@@ -55,6 +55,10 @@ class UpdateQueue:
     def is_exact(self) -> bool:
         return self._site.is_exact
 
+    @property
+    def has_updates(self) -> bool:
+        return bool(self._updates)
+
     def start_batch(self, steps_after_loop: int) -> None:
         self.is_in_loop = True
         self.has_leftover = False
