@@ -75,7 +75,7 @@ def test_many_sites_get_the_results_of_separate_passes(habit, extra_steps):
     PASSES.clear()
     results = served.forward({site: Call(0, modes, None, (inputs[site], {})) for site in SITES}, ())
     assert (len(PASSES) == 1) == (habit == "mixes rows")
-    assert failures.failed_sites == bad_sites
+    assert set(filter(failures.pop, SITES)) == bad_sites
 
     weights = {site: site + 1.0 for site in SITES if site not in bad_sites}
     requests = {}

@@ -80,7 +80,7 @@ def test_sites_get_the_results_of_separate_passes_and_one_spoils_no_other(habit,
         inputs[2][spoilers[habit][0]][0] = spoilers[habit][1]
     samples = hub.draw(inputs, slow_sites=[2] if habit == "slow" else [])
     assert hub.generator.batch_sizes == passes
-    assert hub.failures.failed_sites == ({2} if habit == "bad label" else set())
+    assert set(filter(hub.failures.pop, inputs)) == ({2} if habit == "bad label" else set())
 
     grads = {site: torch.randn(sizes[site], 3) for site in range(2 if habit in spoilers else 3)}
     assert hub.learn(grads)

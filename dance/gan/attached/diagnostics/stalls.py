@@ -24,10 +24,6 @@ from dance.gan.attached.cluster.private_world import find_script_group
 
 LIMIT_S = 15.0
 _POLL_S = 0.5
-_SKIPPED_BATCHES = (
-    "with extra_steps or patience_s a slow site skips batches. Move it after the loop, or leave out "
-    "extra_steps and patience_s"
-)
 _STOP_S = 5.0  # the thread may wait for a store that is cut off
 _LEFT_KEY = "dance/gan/left"  # the operations of the default group at a rank that has left its loop
 
@@ -63,15 +59,8 @@ class CollectiveWatch:
             self._thread = threading.Thread(target=self._poll, name="dance-gan-collectives", daemon=True)
             self._thread.start()
 
-    @property
-    def _skips_steps(self) -> bool:
-        return self._role.skips_steps or self._role.may_be_excused
-
     def enter_body(self) -> None:
         """Starts to watch one execution of the body."""
-        # Ending a group counts as an operation too, and in a pipeline that often happens during the body.
-        if self._skips_steps and self._has_seen_collective and self._role.choice.pipeline is None:
-            raise RuntimeError(f"attach: the loop over gan.batches has a collective, but {_SKIPPED_BATCHES}")
         if self._thread is not None:
             self._body = _Body(find_script_group(), _count_operations())
 
@@ -118,8 +107,11 @@ class CollectiveWatch:
         # Earlier operations may have completed without rank 0, as send and recv do.
         if not self._role.is_main_a_site and not self._has_seen_collective:
             cause = f"rank 0 has no data and never runs it. Move it after the loop, or {GIVE_MAIN_DATA}"
-        elif self._skips_steps:
-            cause = _SKIPPED_BATCHES
+        elif self._role.skips_steps or self._role.may_be_excused:
+            cause = (
+                "with extra_steps or patience_s a slow site skips batches. Move it after the loop, or leave "
+                "out extra_steps and patience_s"
+            )
         elif _has_peer_left():
             cause = "another rank has left the loop before it. See that rank's error, or break at all ranks"
         else:

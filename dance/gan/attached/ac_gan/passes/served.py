@@ -109,7 +109,6 @@ class ServedGenerator:
         """Keeps ``output`` for a later backward pass, and returns the answer to its call."""
         if output is None:
             return None
-        self._failures.record_success(site)
         self._outputs[site][output.call.number] = replace(output, tensors=[])
         differentiable_indices = [
             index for index, tensor in enumerate(output.tensors) if tensor.requires_grad

@@ -37,8 +37,6 @@ class Failures:
     """The failures that the G-Node has yet to report to their sites."""
 
     def __init__(self) -> None:
-        self.failed_sites: set[int] = set()
-        """The sites that have made no successful call since a failure."""
         self._unreported: dict[int, Failure] = {}
 
     def record(self, site: int, action: str, error: Exception) -> None:
@@ -49,7 +47,6 @@ class Failures:
         builtin_type = next(base for base in type(error).__mro__ if base.__module__ == "builtins")
         failure = Failure(builtin_type.__name__, f"{text}\nattach: the G-Node met this {origin}")
         self._unreported.setdefault(site, failure)
-        self.failed_sites.add(site)
 
     @contextmanager
     def catch(self, site: int, action: str) -> Iterator[None]:
@@ -58,10 +55,6 @@ class Failures:
             yield
         except Exception as error:
             self.record(site, action, error)
-
-    def record_success(self, site: int) -> None:
-        if site not in self._unreported:
-            self.failed_sites.discard(site)
 
     def pop(self, site: int) -> Failure | None:
         """Returns the first failure of ``site`` since its last reply."""
