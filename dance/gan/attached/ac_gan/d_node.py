@@ -48,9 +48,7 @@ from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
 from dance.gan.attached.ac_gan.sharing.mean import Mean
 from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
-from dance.gan.attached.ac_gan.tuning import (
-    make_first_tuning,
-)
+from dance.gan.attached.ac_gan.tuning import make_first_tuning
 from dance.gan.attached.ac_gan.updates import UpdateQueue, take_result
 from dance.gan.attached.ac_gan.watches import ContainerWatch
 from dance.gan.attached.base.codecs import Tolerance

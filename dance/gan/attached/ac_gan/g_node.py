@@ -49,9 +49,7 @@ from dance.gan.attached.ac_gan.tuner import Tuner
 from dance.gan.attached.ac_gan.watches import StallWatch, TurnWatch
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Progress, Role
-from dance.gan.attached.base.rules import (
-    describe_interval,
-)
+from dance.gan.attached.base.rules import describe_interval
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup

@@ -20,9 +20,7 @@ from dance.gan.attached.ac_gan.passes.forward import PassSettings
 from dance.gan.attached.ac_gan.passes.joining import JoiningState
 from dance.gan.attached.ac_gan.passes.served import ServedGenerator
 from dance.gan.attached.ac_gan.protocol.failures import Failures
-from dance.gan.attached.ac_gan.protocol.messages import (
-    StepReport,
-)
+from dance.gan.attached.ac_gan.protocol.messages import StepReport
 from dance.gan.attached.ac_gan.protocol.requests import (
     Call,
     CallResult,

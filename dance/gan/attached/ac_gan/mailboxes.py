@@ -28,9 +28,7 @@ from dance.gan.attached.ac_gan.protocol.messages import (
 from dance.gan.attached.ac_gan.protocol.requests import Step, Update
 from dance.gan.attached.ac_gan.standby import Standby
 from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.rules import (
-    MAX_LAG,
-)
+from dance.gan.attached.base.rules import MAX_LAG
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.links.peer_links import Links
 

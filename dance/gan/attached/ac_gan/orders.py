@@ -6,9 +6,7 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from dance.gan.attached.ac_gan.protocol.noise_division import LabelReporter
-from dance.gan.attached.ac_gan.protocol.requests import (
-    Call,
-)
+from dance.gan.attached.ac_gan.protocol.requests import Call
 from dance.gan.attached.ac_gan.reuse import Keeper, Kept
 from dance.gan.attached.ac_gan.stub.remote_generator import RemoteGenerator
 from dance.gan.attached.base.loaders import BatchSource, Marker

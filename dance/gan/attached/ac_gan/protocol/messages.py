@@ -38,9 +38,7 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     Update,
     check_request,
 )
-from dance.gan.attached.ac_gan.tuning import (
-    Tuning,
-)
+from dance.gan.attached.ac_gan.tuning import Tuning
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.links.peer_links import Part
 from dance.gan.noise.labels import LabelCounts
