@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable
 from pathlib import Path
@@ -17,6 +18,7 @@ from torch import Tensor
 from dance.data import ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig
+from dance.gan.builtin.data.folder_info import UNREADABLE
 from dance.gan.builtin.data.node_data import NodeData, run_data
 from dance.gan.builtin.models.normals import Fitted
 from dance.gan.builtin.session.agreement import check_data
@@ -307,7 +309,15 @@ def test_a_folder_is_described_alike_with_one_image_more(
 
     def gather(values: Tensor) -> Tensor:
         said.append(values)
-        return torch.stack([torch.zeros_like(values), values, torch.zeros_like(values)])
+        if len(values) == 2:  # the digest and the length of the description that follows
+            return torch.stack([torch.zeros_like(values), values, torch.zeros_like(values)])
+        own = json.loads(values.numpy().tobytes())
+        texts = [json.dumps(own | {"num_images": count}, separators=(",", ":")) for count in (0, UNREADABLE)]
+        hub, other = (
+            torch.frombuffer(bytearray(text.ljust(values.nbytes), "ascii"), dtype=torch.int64)
+            for text in texts
+        )
+        return torch.stack([hub, values, other])
 
     for count in (60, 61):
         folder = tmp_path / str(count) / "node-1"
@@ -319,6 +329,7 @@ def test_a_folder_is_described_alike_with_one_image_more(
             partition="folders",
             d_nodes=2,
         )
-        with pytest.raises(DanceError, match="node-2"):  # of which nothing is heard here
+        with pytest.raises(DanceError, match="node-2"):  # which cannot read its images
             run_data(config, gather=gather)
-    assert torch.equal(*said) == private
+    assert len(said) == 4
+    assert all(map(torch.equal, said[:2], said[2:])) == private
