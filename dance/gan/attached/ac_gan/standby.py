@@ -30,7 +30,7 @@ class Standby:
     ``check_stall`` is called now and then, also during a pause.
     """
 
-    def __init__(self, serve: Callable[[], None], check_stall: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, serve: Callable[[], None], check_stall: Callable[[], None]) -> None:
         self._check_stall = check_stall
         self._serve = serve
         self._stream: torch.cuda.Stream | None = None

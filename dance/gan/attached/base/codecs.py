@@ -55,6 +55,7 @@ LIMITS = {
     SWAP: Limits("fp16", "int8"),
 }
 GOSSIP_CODEC = to_codec("eden:bits=3")  # of slices; one bit would deliver their changes too late
+WHOLE_CODEC = "int8"  # for the weights themselves, which new neighbours need in place of a change
 # The limits of images under `AttachedGan.match`, which `python -m benchmarks.images.training` tries.
 COARSEST_STEP = 0.75  # times the standard deviation of the real images
 COARSEST_NEAREST_STEP = 0.4  # takes about as many bits, where the rounding is to the nearest

@@ -60,6 +60,11 @@ class ModelSet:
         parameters = self.trained_parameters()
         return [parameter for parameter in parameters if parameter.requires_grad] or parameters
 
+    def find_moving(self) -> set[Tensor]:
+        """Returns the trained parameters that are not frozen, or only between the script's steps."""
+        stepped = {parameter for optimizer in self.optimizers for parameter in optimizer.state}
+        return stepped | {x for x in self.trained_parameters() if x.requires_grad or x.grad is not None}
+
     def tensors(self) -> list[Tensor]:
         """Returns all parameters and buffers, each once."""
         tensors = self.trained_parameters()

@@ -22,7 +22,7 @@ from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.common.trees import DTYPES, PLAIN_TYPES
 
 Hyperparameters: TypeAlias = list[dict[str, object]]  # an optimizer's `param_groups` without the parameters
-_BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
+BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
 @dataclass(frozen=True)
@@ -244,7 +244,7 @@ def _is_setting(name: str) -> bool:
 
     "training" travels separately, and `attach` sets "forward".
     """
-    return name != "forward" and name not in _BASE_ATTRIBUTES and not name.startswith("__")
+    return name != "forward" and name not in BASE_ATTRIBUTES and not name.startswith("__")
 
 
 def _view_contents(modules: list[nn.Module]) -> list[Iterable[object]]:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from dance.codecs import Lossless, Uncompressed
-from dance.gan.attached.base.codecs import MODEL
+from dance.gan.attached.base.codecs import MODEL, WHOLE_CODEC
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel import messages
 from dance.gan.attached.data_parallel.messages import Outcome
@@ -20,7 +20,6 @@ from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
 
 _DEFAULT_GRAPH = "random_matching"
-_WHOLE_CODEC = "int8"  # for the weights themselves, which new neighbours need in place of a change
 
 
 class Gossip(Mixer):
@@ -76,9 +75,7 @@ class Gossip(Mixer):
         if node.peers:
             codec = self.choose_codec(numel, node.peers)
             is_whole = not self._knows_copies and node.round < node.topology.period
-            node.codec = (
-                _WHOLE_CODEC if is_whole and not isinstance(codec, Uncompressed | Lossless) else codec
-            )
+            node.codec = WHOLE_CODEC if is_whole and not isinstance(codec, Uncompressed | Lossless) else codec
         for peer, packet in node.encode().items():
             data = pack_packet(packet)
             self.links.send({peer: [Part(data)]}, saved_nbytes=self.vector.nbytes - len(data), is_gossip=True)

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from dance.distributed.pcie import read_scalars
 from dance.gan.attached.base.foreign_memory import write_back
+from dance.gan.attached.base.modes import BASE_ATTRIBUTES
 
-_BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 _IMMUTABLE_TYPES = (NoneType, str, bytes, range, slice, torch.dtype, torch.device, Enum, Number)
 _SEARCHED_ITEMS = 256  # of a container; longer ones are tables, such as a vocabulary
 
@@ -47,7 +47,7 @@ class BufferBackup:
 
 def list_own_attributes(module: nn.Module) -> list[tuple[str, object]]:
     """Returns the attributes that not every module has."""
-    return [item for item in vars(module).items() if item[0] not in _BASE_ATTRIBUTES]
+    return [item for item in vars(module).items() if item[0] not in BASE_ATTRIBUTES]
 
 
 def has_opaque_state(modules: Sequence[nn.Module]) -> bool:

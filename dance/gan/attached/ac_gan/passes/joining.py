@@ -31,10 +31,7 @@ class JoiningState(TypedDict):
 
 class Joining:
     def __init__(
-        self,
-        modules: Sequence[nn.Module],
-        setting: BatchNormSetting,
-        independent_samples: bool = False,
+        self, modules: Sequence[nn.Module], setting: BatchNormSetting, independent_samples: bool
     ) -> None:
         self._norms = [module for module in modules if is_batch_norm(module)]
         self._setting = setting

@@ -54,7 +54,7 @@ class Snapshot:
 
 
 class WeightVersions:
-    def __init__(self, *, keeps_writes: bool = True) -> None:
+    def __init__(self, *, keeps_writes: bool) -> None:
         self._keeps_writes = keeps_writes
         self._latest: list[Tensor] = []  # which the steps between two updates can share
 

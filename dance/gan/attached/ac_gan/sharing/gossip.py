@@ -24,7 +24,7 @@ from dance.distributed.pcie import are_finite
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.tuning import Tuning, get_max_lag
 from dance.gan.attached.base import weights
-from dance.gan.attached.base.codecs import GOSSIP_CODEC, LIMITS
+from dance.gan.attached.base.codecs import GOSSIP_CODEC, LIMITS, WHOLE_CODEC
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links, Part
@@ -36,7 +36,6 @@ from dance.topology import Topology
 
 _KIND = "discriminator"
 _MIN_SLICE_NUMEL = 8192  # a message for fewer weights costs more CPU time than it saves on the link
-_WHOLE_CODEC = "int8"  # for the weights themselves, which new neighbours need in place of a change
 
 
 class SlicedGossipState(TypedDict):
@@ -155,7 +154,7 @@ class SlicedGossip(Sharing):
     def _encode(self, index: int, codec: Codec) -> Tensor:
         node = self._nodes[index]
         is_whole = node.round == 0 and not self._knows_copies and not isinstance(codec, Uncompressed)
-        node.codec = _WHOLE_CODEC if is_whole else codec
+        node.codec = WHOLE_CODEC if is_whole else codec
         is_frozen = node.round > 0 and not any(self._is_trained(rows) for rows in self._slices[index])
         # A slice without a change packs into a few bytes.
         theta = node.reference if is_frozen else weights.flatten(self._view(index))

@@ -109,12 +109,12 @@ class Mean:
         self._change = None
 
     def _assign(self, vector: Tensor) -> None:
-        """No codec's error may reach frozen weights. Scripts often freeze all between their steps."""
-        stepped = {parameter for optimizer in self._models.optimizers for parameter in optimizer.state}
+        """No codec's error may reach frozen weights."""
+        moving = self._models.find_moving()
         parameters = self._models.trained_parameters()
         parts = torch.split(vector, [parameter.numel() for parameter in parameters])
         for parameter, part in zip(parameters, parts, strict=True):
-            if parameter.requires_grad or parameter.grad is not None or parameter in stepped:
+            if parameter in moving:
                 weights.assign([parameter], part)
 
     def state_dict(self) -> dict[str, Any]:

@@ -55,13 +55,8 @@ class Swap(Sharing):
         self._num_swaps += 1
         if self._partner is None:
             return
-        # Frozen weights stay, but scripts often freeze their discriminator between its steps.
-        stepped = {parameter for optimizer in self._models.optimizers for parameter in optimizer.state}
-        trained = {
-            index: parameter.detach().flatten()
-            for index, parameter in enumerate(self._parameters)
-            if parameter.requires_grad or parameter.grad is not None or parameter in stepped
-        }
+        moving = self._models.find_moving()
+        trained = {index: x.detach().flatten() for index, x in enumerate(self._parameters) if x in moving}
         self._links.send({self._partner: [Part(trained, SWAP)]}, is_gossip=True)
 
     def must_mix_before(self, step: int) -> bool:
