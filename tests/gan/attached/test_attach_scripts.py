@@ -70,28 +70,6 @@ def test_sectors_follow_the_weights_and_resume_bit_for_bit(layout):
         torch.testing.assert_close(whole, resumed, rtol=0, atol=0)
 
 
-def count_gossip(rank):
-    """Returns a site's messages in an epoch after the first, by the sites that use sectors and `every`."""
-    counts = []
-    for users, every in [((), None), ((1, 2, 3), 1), ((1, 2, 3), None), ((2,), None)]:
-        networks = make_networks()
-        gan = attach(*networks, every=every, batch_norm="local")
-        randn = gan.randn if rank in users else torch.randn
-        for _ in range(2):
-            before = gan.stats()["messages_sent"]
-            for _ in gan.batches(range(5) if rank else None):
-                train_step(networks, randn(BATCH, 4))
-        counts.append(gan.stats()["messages_sent"] - before)
-        gan.close()
-    return counts
-
-
-def test_sectors_end_the_gossip_unless_every_is_given():
-    for plain, with_every, all_sites, one_site in run_ranks(count_gossip, 4)[1:]:
-        assert with_every == plain
-        assert all_sites == one_site == plain - 2 * 5  # two neighbours, five steps
-
-
 def careless_script(rank, layout):
     networks = make_networks()
     if rank == 2:

@@ -156,9 +156,9 @@ def gossip(rank, codec):
     torch.manual_seed(rank)
     g, d = mlp(4, 3), nn.Linear(500, 1, bias=False)
     g_sgd, d_sgd = sgd(g, d)
-    gan = attach(g, d, g_sgd, d_sgd, codec=codec)
+    gan = attach(g, d, g_sgd, d_sgd, codec=codec, every=1)
     start = vector(d)
-    for step in gan.batches(range(60) if rank else None):
+    for step in gan.batches(range(120) if rank else None):
         if step == 0:
             descend(d_sgd, d(given(rank, 0, 500)[0]).sum())
     gan.close()
@@ -240,7 +240,7 @@ def traffic(rank, codec, calls, noise_only):
         nn.Sequential(nn.Flatten(), mlp(1024, 8, 1)),
     )
     optimizers = adams(g, d)
-    gan = attach(g, d, *optimizers, codec=codec, noise_only=noise_only)
+    gan = attach(g, d, *optimizers, codec=codec, noise_only=noise_only, every=1)
     stats = []
     for steps in (5, 10, 30):
         for _ in gan.batches(range(steps) if rank else None):

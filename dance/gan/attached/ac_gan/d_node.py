@@ -242,7 +242,7 @@ class DNode(Role):
     def _averages(self, step: int) -> bool:
         """The first step has yet to show whether the noise has sectors."""
         if self._tuning.averages and not self._options.choice.may_average:
-            raise ValueError("attach: ranks differ in method and pipeline; pass the same at all ranks")
+            raise ValueError("attach: ranks differ in method; pass the same at all ranks")
         return self._tuning.averages and step > 0 and len(self._sites) > 1
 
     def _list_live_calls(self) -> list[int]:
@@ -513,7 +513,9 @@ class DNode(Role):
             self._run_step = run_status["round"]
         is_running_hub = self._links.node == MAIN_RANK and MAIN_RANK in roster.statuses
         if not is_running_hub and self._links.node in roster.joined and self._run_step > 0:
-            self.progress.step = max(self.progress.step, self._run_step)
+            # The G-Node lacks the latest reports, and this site must not repeat their steps alone.
+            steps = [each["round"] for each in roster.statuses.values() if each["epoch"] == self.run_epoch]
+            self.progress.step = max(self.progress.step, *steps)
             self.has_joined = True
             self.was_absent = True
         self._owes_report = False

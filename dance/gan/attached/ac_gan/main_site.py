@@ -142,7 +142,8 @@ class MainSite(DNode):
         """Applies the feedback of the last steps, since a script often saves its generator next."""
         with self._g_node.mailboxes.standby.pause():
             super().leave_epoch()
-            self._run_g_node(partial(self._g_node.catch_up, self.progress.step))
+            if not self._sees_own_steps or self._generator.gradients.is_accumulating():
+                self._run_g_node(partial(self._g_node.catch_up, self.progress.step))
 
     def _end_epoch(self) -> None:
         self._run_g_node(self._g_node.drain)

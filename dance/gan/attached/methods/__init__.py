@@ -39,10 +39,10 @@ METHODS: list[type[MethodSpec]] = [
 def resolve_default(
     name: MethodName, layout: Layout | None, pipeline: Pipeline
 ) -> tuple[MethodName, Pipeline, bool]:
-    """Returns the method, its pipeline, and whether the script has left both to AC-GAN's default."""
+    """Returns the method, its pipeline, and whether AC-GAN is only the default, which promises no gossip."""
     if name != "auto" or layout == "data-parallel":
         return name, pipeline, False
-    return "ac-gan", "auto" if pipeline is None else pipeline, pipeline is None
+    return "ac-gan", "auto" if pipeline is None else pipeline, True
 
 
 def make_spec(name: str) -> MethodSpec:
