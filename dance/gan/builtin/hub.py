@@ -1,0 +1,122 @@
+"""What the hub of AC-GAN may hold in place of one generator: several, or one that weights the feedback."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import logsigmoid
+
+_EXACT_NUMEL = 128  # no codec of `attach` rounds a tensor of this size
+
+
+class Generators(nn.ModuleList):
+    """The generators of a Stackelberg GAN (Zhang et al. 2018). They take the rows of the noise in turn."""
+
+    def forward(self, noise: Tensor) -> Tensor:
+        owners = torch.arange(len(noise), device=noise.device) % len(self)
+        images = [generator(noise[index :: len(self)]) for index, generator in enumerate(self[: len(noise)])]
+        return torch.cat(images)[owners.argsort(stable=True).argsort()]
+
+
+class Verdict(NamedTuple):
+    """What one site thinks of a batch of n images."""
+
+    logits: Tensor  # (n,)
+    gradient: Tensor  # of each logit at its image, (n, c, h, w)
+    num_images: float  # that the site holds
+
+
+@dataclass(frozen=True)
+class Weighting:
+    """A joint loss of several discriminators that judge the same batch; docs/train/algorithms.md has each.
+
+    ``loss`` is the generator's mean loss of logits (n, 1).
+    """
+
+    scheme: str
+    loss: Callable[[Tensor], Tensor]
+    sharpness: float = 1.0
+
+    def compute_loss(self, logits: Tensor, shares: Tensor) -> Tensor:
+        """Takes the logits (sites, n, 1), and each site's share of the real images."""
+        if self.scheme == "f2u":
+            return self.loss(logits.amax(0))
+        if self.scheme == "f2a":
+            log_weights = torch.log_softmax(self.sharpness * logits.sigmoid(), 0)
+            log_real = torch.logsumexp(log_weights + logsigmoid(logits), 0)
+            log_fake = torch.logsumexp(log_weights + logsigmoid(-logits), 0)
+            return self.loss(log_real - log_fake)
+        if self.scheme == "ua":
+            return self.loss(torch.logsumexp(shares.log().view(-1, 1, 1) + logits, 0))
+        losses = torch.stack([self.loss(row) for row in logits])
+        sharpness = {"gman": self.sharpness, "mean": 0.0}[self.scheme]
+        return torch.softmax(sharpness * losses, 0) @ losses
+
+    def combine(self, verdicts: Sequence[Verdict]) -> Tensor:
+        """Returns the gradient of the joint loss at the images, by the chain rule."""
+        logits = torch.stack([verdict.logits for verdict in verdicts]).detach().requires_grad_()
+        counts = logits.new_tensor([verdict.num_images for verdict in verdicts])
+        with torch.enable_grad():
+            [slopes] = torch.autograd.grad(self.compute_loss(logits[..., None], counts / counts.sum()), logits)
+        gradients = torch.stack([verdict.gradient for verdict in verdicts])
+        return torch.einsum("sn,sn...->n...", slopes, gradients)
+
+
+class WeightedGenerator(nn.Module):
+    """Stands for ``generator`` in `attach`, shows all sites one batch, and combines their verdicts.
+
+    The batch comes with an empty *form*. A site fills it in as the form's gradient, which travels with the
+    feedback. The hub keeps both from the generator, and steps it on a loss of its own::
+
+        gan.add_generator_loss(weighted.compute_loss)
+        for real, (fake, form) in gan.samples(loader, inputs=lambda real: ()):
+            ...
+            fill_in(form, discriminator(fake), num_images).backward()
+            g_optimizer.step()
+    """
+
+    def __init__(self, generator: nn.Module, weighting: Weighting, noise_shape: tuple[int, int]) -> None:
+        super().__init__()
+        self.generator = generator
+        self._weighting = weighting
+        self._noise_shape = noise_shape
+        self._batch: list[Tensor] = []  # the noise and the images, until the next update
+        self._verdicts: dict[Tensor, list[Verdict]] = defaultdict(list)  # by noise
+
+    def forward(self) -> tuple[Tensor, list[Tensor]]:
+        if not self._batch:
+            with torch.no_grad():
+                noise = torch.randn(self._noise_shape, device=next(self.parameters()).device)
+                self._batch += [noise, self.generator(noise)]
+        noise, images = self._batch
+        sheet = torch.cat([images.flatten(), images.new_zeros(2 + len(images))]).float().requires_grad_()
+        sheet.register_hook(partial(self._read_sheet, noise, images.shape))  # type: ignore[no-untyped-call]
+        return sheet[: images.numel()].view_as(images), list(sheet[images.numel() :].split(_EXACT_NUMEL))
+
+    def _read_sheet(self, noise: Tensor, shape: torch.Size, sheet: Tensor) -> None:
+        """The engine has multiplied it by the site's share, which the form's first field shows."""
+        gradient, share, num_images, logits = sheet.split([shape.numel(), 1, 1, shape[0]])
+        verdict = Verdict(logits / share, gradient.view(shape) / share, float(num_images / share))
+        self._verdicts[noise].append(verdict)
+
+    def compute_loss(self, _step: int) -> Tensor | None:
+        """Returns a loss with the gradient of the joint one, and begins a new batch."""
+        losses = [
+            (self.generator(noise) * self._weighting.combine(verdicts)).sum()
+            for noise, verdicts in self._verdicts.items()
+        ]
+        self._verdicts.clear()
+        self._batch.clear()
+        return torch.stack(losses).mean() if losses else None
+
+
+def fill_in(form: Sequence[Tensor], logits: Tensor, num_images: int) -> Tensor:
+    """Returns the loss whose backward pass sends a site's `Verdict` to a `WeightedGenerator`."""
+    fields = torch.cat([torch.tensor([1.0, num_images], device=logits.device), logits.detach().flatten()])
+    return logits.sum() + torch.cat(list(form)) @ fields
