@@ -32,7 +32,7 @@ from dance.cli.parsing import parse
 from dance.codecs import CODECS
 from dance.data.sets.sources import SOURCES, list_dataset_names
 from dance.gan.builtin.compare.command import CompareConfig
-from dance.gan.builtin.config.specs import CODEC_KINDS, Algorithm
+from dance.gan.builtin.config.settings import CODEC_KINDS, Algorithm
 from dance.gan.clearing.config import CheckConfig, ClearConfig
 from dance.gan.fitting.config import FitConfig
 from dance.gan.learning.config import LearnConfig

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from functools import cache, partial
 from itertools import pairwise
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from types import UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 _ALIASES = {"number": ["-n"], "out": ["-o"]}
 _METAVARS = {"codec": "CODEC", "codecs": "KIND=CODEC", "methods": "METHOD"}
@@ -52,7 +53,7 @@ class Flag:
 
     @property
     def negation(self) -> str:
-        """The form that switches a boolean off: --no-mirror, --flgan.no-deltas."""
+        """The form that switches a boolean off: --no-mirror, --acgan.no-sectors."""
         section, dot, word = self.name.removeprefix("--").rpartition(".")
         return f"--{section}{dot}no-{word}"
 
@@ -110,8 +111,8 @@ def iterate_flags(config_class: type[Any], prefix: str = "") -> Iterator[Flag]:
             yield from iterate_flags(hint, get_nested_prefix(path))  # type: ignore[arg-type]
             continue
         is_optional = type(None) in get_args(hint)
-        if is_optional:
-            hint = get_args(hint)[0]  # the X of `X | None`
+        if get_origin(hint) in (Union, UnionType):
+            hint = get_args(hint)[0]  # the others are None, or objects that only Python can give
         yield Flag(path=path, owner=config_class, field=field, hint=hint, optional=is_optional)
 
 

@@ -17,9 +17,29 @@ from typing import Any
 
 from dance.cli.flags import Flag, add_flag, iterate_flags
 from dance.data.sites.layout import Layout
-from dance.gan.builtin.config.defaults import default_text
-from dance.gan.builtin.config.flag_groups import EXPERIMENTAL, HEADINGS, MOST_USED
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.defaults import NETWORK_SETTINGS, non_default_settings, with_model_defaults
+from dance.gan.builtin.config.settings import OWN_SETTINGS, PAINTER
 
+HEADINGS = {
+    "data": "data",
+    "epsilon": "privacy",
+    "model": "networks",
+    "seed": "optimisation",
+    "codec": "messages",
+    "simulate": "simulation",
+    "out": "output",
+    "layout": "ac-gan",
+    "mdgan": "md-gan",
+    "flgan": "fl-gan",
+    "gossipgan": "gossip-gan",
+    "experts": "experts",
+}
+MOST_USED = (
+    *("algorithm", "d_nodes", "rounds", "data", "partition"),
+    *("image_size", "model", "codec", "simulate", "out"),
+)
+EXPERIMENTAL = ("g_nodes", "acgan.feedback_weights", "acgan.weight_sharpness")
 _OPTIONS_HEADING = "options"
 _MOST_USED_HEADING = "most used"
 _EXPERIMENTS_HEADING = "experiments"
@@ -33,15 +53,9 @@ _LAYOUTS = """Recommended layouts; other combinations of these flags are experim
   --layout adaptive (the default of ac-gan)
       little traffic, also with non-IID data
   --layout model-parallel
-      the generator on the hub; discriminators gossip through the hub
-  --layout model-parallel --topology ring
-      the same, but gossip between neighbours
-  --layout model-parallel --acgan.aggregation low-rank
-      the same, with averaged gradients instead of gossip
+      the generator on the hub; the discriminators gossip
   --layout data-parallel
-      a whole GAN on every node, averaged periodically
-  --layout data-parallel --acgan.g-sync choco --topology ring
-      the same without a hub"""
+      a whole GAN on every node, averaged periodically"""
 
 
 class _Formatter(HelpFormatter):
@@ -175,4 +189,24 @@ def _format_default(flag: Flag) -> str:
     text = " ".join(map(str, value)) if isinstance(value, (tuple, Mapping)) else str(value)
     if text in ("", "None", "False", "True"):
         return ""
-    return f" ({default_text(flag.field, text)})"
+    is_run_setting = flag.owner.__module__.startswith(RunConfig.__module__)
+    return f" ({describe_default(flag.path, text)})" if is_run_setting else f" (default: {text})"
+
+
+def describe_default(name: str, value: str) -> str:
+    """Returns how the help states the default of a run's setting, such as "default for ac-gan: adaptive".
+
+    A flag that selects an algorithm has no default for all runs, so the text says for which runs it holds.
+    """
+    group, _, _ = name.partition(".")
+    owners = [owner for owner, names in OWN_SETTINGS.items() if group in names and owner != "moments"]
+    text = f"default: {value}"
+    if owners:
+        text = f"default for {' and '.join(owners)}: {value}"
+    elif name in NETWORK_SETTINGS:
+        text = f"default for networks: {value}"
+    painter = with_model_defaults(RunConfig(model=PAINTER, algorithm=owners[0] if owners else "ac-gan"))
+    painter_default = non_default_settings(painter).get(name)
+    if painter_default is not None and name != "model":
+        text += f"; with --model {PAINTER}: {painter_default}"
+    return text

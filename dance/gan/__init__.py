@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         ExpertsConfig,
         FlganConfig,
         GossipganConfig,
+        Loss,
         MdganConfig,
     )
     from dance.gan.builtin.launch.engine import run
@@ -65,6 +66,7 @@ else:
                 "ExpertsConfig",
                 "FlganConfig",
                 "GossipganConfig",
+                "Loss",
                 "MdganConfig",
             ],
             "builtin.output.judging": ["evaluate"],
@@ -97,6 +99,7 @@ __all__ = [
     "GossipganConfig",
     "LearnConfig",
     "Learned",
+    "Loss",
     "MdganConfig",
     "MixedBatches",
     "Result",

@@ -2,61 +2,63 @@
 
 The docstring of each field is the help text of its flag. Nested configs such as `acgan` form groups of flags.
 
-    settings, named_settings           the nested configs, and settings by dotted name
-    specs, model_specs                 one record for each algorithm and for each model
-    defaults, image_blocks             values that depend on the algorithm, the model or the images
-    validation, acgan_validation       the checks before a run starts
-    flag_groups, simulation, process   the order of the help, simulated nodes, and device and terminal
-    objects                            codecs, topologies and traces as text
-    data_paths, migration              how a run stores the path of its data; the migration of saved settings
+    settings         the nested configs, and tables of which settings belong to which algorithm
+    defaults         values that depend on the algorithm or the model
+    named_settings   settings by dotted name, and in files
+    objects          codecs, topologies, traces, policies and losses as text
+    validation       the checks before a run starts
+    data_paths       how a run stores the path of its data
+    migration        the settings that earlier releases have saved
 """
 
 from __future__ import annotations
 
-import dataclasses
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, is_dataclass
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
 from msgspec import Meta
 
+from dance.bandwidth import Links, Trace
 from dance.base.moved import allow_former_names
 from dance.base.records import Count, Finite, NonNegative, Positive, PositiveInt
-from dance.gan.builtin.config.migration import migrate_attributes, migrate_settings
-from dance.gan.builtin.config.model_specs import MODEL_SPECS
-from dance.gan.builtin.config.objects import to_text
+from dance.codecs import Codec
+from dance.gan.builtin.config.migration import migrate_settings
+from dance.gan.builtin.config.objects import parse_run_links, parse_topology, to_json, to_text
 from dance.gan.builtin.config.settings import (
-    MESSAGE_NAMES,
+    ALIASES,
+    CODECS,
+    PAINTER,
     AcganConfig,
-    AlgorithmSettings,
+    Algorithm,
     Decay,
     ExpertsConfig,
     FlganConfig,
     GossipganConfig,
+    Loss,
     MdganConfig,
-    check_choice,
 )
-from dance.gan.builtin.config.specs import ALIASES, SPECS, Algorithm, AlgorithmSpec, Optimizer
+from dance.policy.base import Policy
+from dance.topology import Topology
 
-Layout = Literal["model-parallel", "data-parallel", "adaptive"]
-Loss = Literal["non-saturating", "minimax", "lsgan", "hinge", "wgan-gp", "d2gan"]
-Norm = Literal["none", "spectral", "layer"]
-Stack = Literal["off", "on", "auto"]
-Augmentation = Literal["colour", "shift", "cutout"]
+LossName = Literal["non-saturating", "minimax", "lsgan", "hinge", "wgan-gp", "d2gan"]
+Network = Literal["generator", "discriminator"]
 
 ALGORITHMS = tuple(name for name in get_args(Algorithm) if name not in ALIASES)
-# The models whose generators and discriminators can be combined.
-MODELS = tuple(name for name, spec in MODEL_SPECS.items() if not spec.sketches)
-
+MODELS = ("mlp", "dcgan", "sngan")  # their generators and discriminators can be combined
 HUB = 0  # the node that writes the run's folder
 AUTO = "auto"  # the value of `resume` that resumes `out` if it has a checkpoint
-ROUND_MS = 100.0  # the time budget of a round with the codec auto, unless `round_ms` sets one
-_PATH_FIELDS = ("data", "out", "resume", "table")
-# Images of so few elements are points in the plane, for which the 16 levels of int4 are too few.
-POINT_NUMEL = 2
+ROUND_MS = 100.0  # the time budget of an expert's message with the codec auto, unless `round_ms` sets one
+# The kinds of tensors of `dance.gan.attach` that each key of `codecs` stands for.
+_ENGINE_KINDS = {
+    "image": ("image", "sample"),
+    "feedback": ("feedback",),
+    "gossip": ("discriminator",),
+    "model": ("model", "swap"),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,7 +66,8 @@ class RunConfig:
     """Settings of one training run. In a round every node makes `local_steps` D steps and one G step.
 
     Each field is also a flag of `dance train`. Values are checked by `run`. In place of text, `codec` and
-    `codecs` also take a `Codec`, `topology` a `Topology` of the D-Nodes, and `links` a `Trace` for all nodes.
+    `codecs` also take a `Codec` or a `Policy`, `topology` a `Topology` of the D-Nodes, `links` a `Trace` for
+    all nodes, and `loss` a `Loss`. A policy or a loss is not saved, so pass it again to resume.
 
     Example::
 
@@ -98,7 +101,7 @@ class RunConfig:
     """Values of black and white in arrays, masks and images of more than 8 bits, for example 0 4095 for 12
     bits or -160 240 for a window of a CT scan. By default they are inferred; if that fails, the error shows
     the range of the data."""
-    augment: tuple[Augmentation, ...] = ()
+    augment: tuple[Literal["colour", "shift", "cutout"], ...] = ()
     """Differentiable augmentation of the discriminator's inputs, against overfitting on few images: colour,
     shift, cutout or several. It does not leak into samples."""
     mirror: bool = False
@@ -130,7 +133,7 @@ class RunConfig:
     """Replace the model's generator: mlp, dcgan, sngan, or yours as module:name (docs/train/tutorial.md)."""
     discriminator: str | None = None
     """Replace the model's discriminator: mlp, dcgan, sngan, or yours as module:name."""
-    d_norm: Norm | None = None
+    d_norm: Literal["none", "spectral", "layer"] | None = None
     """Normalization in the discriminator: none, spectral or layer. By default sngan uses spectral, and mlp
     and dcgan use none."""
     latent: PositiveInt = 64
@@ -158,11 +161,9 @@ class RunConfig:
     """Images per batch at each node."""
     local_steps: PositiveInt = 1
     """Discriminator steps per round (L)."""
-    d_optimizer: Optimizer | None = None
-    """Optimizer of the discriminators. block-adam shares its second moment between nodes. It is the default
-    for standalone, and for ac-gan unless that averages gradients (--acgan.aggregation). Otherwise the default
-    is adam."""
-    g_optimizer: Literal["block-adam", "adam", "sgd", "muon"] = "adam"
+    d_optimizer: Literal["adam", "sgd"] = "adam"
+    """Optimizer of the discriminators."""
+    g_optimizer: Literal["adam", "sgd", "muon"] = "adam"
     """Optimizer of the generators. muon orthogonalises the steps of large weights; the painter uses it."""
     d_learning_rate: Positive | None = None
     """Learning rate of the discriminators. The default is 1e-3 for mlp and for new runs of experts with
@@ -174,10 +175,10 @@ class RunConfig:
     g_decay_rounds: Count = 0
     """Rounds over which the generators' learning rate falls linearly to zero; 0 keeps it constant."""
     beta1: Decay = 0.0
-    """First-moment decay of adam and block-adam, or the momentum of sgd."""
+    """First-moment decay of adam, or the momentum of sgd."""
     beta2: Decay = 0.999
-    """Second-moment decay of adam and block-adam."""
-    loss: Loss = "non-saturating"
+    """Second-moment decay of adam."""
+    loss: LossName | Loss = "non-saturating"
     """Loss of G and D: non-saturating, minimax, lsgan, hinge, wgan-gp (whose penalty replaces R1) or d2gan
     (two discriminators, one of which rewards generated images)."""
     gradient_penalty: NonNegative = 10.0
@@ -196,35 +197,29 @@ class RunConfig:
     """Device of the nodes: cpu, cuda (several processes take the machine's GPUs in turn), cuda:1 (that GPU)
     or auto (cuda, if there is one)."""
 
-    codec: str | None = None
-    """Codec of all messages, such as none, int8 or auto (chosen by link speed); it overrides --codecs."""
-    codecs: Mapping[str, str] = field(default_factory=dict)
+    codec: str | Codec | Policy | None = None
+    """Codec of all messages, such as none, int8 or auto (chosen by link speed); it overrides --codecs. A kind
+    of message that does not tolerate it gets the coarsest codec that is safe."""
+    codecs: Mapping[str, str | Codec | Policy] = field(default_factory=dict)
     """Codec for each kind of message, for example image=int4 feedback=auto. ac-gan sends image, feedback,
-    gossip, model, gradient and factor (for low-rank). md-gan sends image, feedback and model. fl-gan sends
-    model (to the server) and average (back). gossip-gan sends model, and experts send model and centre.
-    Naming a codec for gossip makes the adaptive layout use gossip."""
+    gossip and model. md-gan sends image, feedback and model. fl-gan and gossip-gan send model, and experts
+    send model and centre."""
     round_ms: Positive | None = None
-    """Milliseconds that the messages of a round may take with the codec auto. Without it, ac-gan's gossip
-    through the hub uses the codecs and the period that are expected to reach a target quality first, and
-    other runs use 100."""
-    table: str | None = None
-    """File from `dance calibrate gan` in which the hub looks up codecs and gossip period for the measured
-    links. It applies to ac-gan through the hub, with --layout model-parallel --codec auto. Without it, they
-    are chosen by a forecast."""
+    """Milliseconds that the messages of a round may take with the codec auto."""
     megabytes: Positive | None = None
     """Stop early, once the average D-Node has sent and received this many MB (1 MB = 1,000,000 bytes). With
     --algorithm gaussians it limits the size of each node's message instead, and defaults to 0.248."""
 
     outlier: Annotated[float, Meta(gt=1)] | None = None
     """Reject a D-Node's message if its norm exceeds the others' median by this factor, such as 1000; the node
-    then copies a peer's model. It decodes every message once more, and does not work with --simulate."""
+    then copies a peer's model. It does not work with --simulate."""
 
     simulate: bool = False
-    """Run all nodes in this process, with bit-identical results."""
-    links: str | None = None
-    """Simulated links: 10mbit,5ms (rate, delay), 10mbit/50mbit (up, down), a trace's file, or a synthetic
+    """Run all nodes in this process, with simulated links and clocks."""
+    links: str | Trace | None = None
+    """Simulated or emulated links: 10mbit,5ms (rate, delay), 10mbit/50mbit (up, down), a trace's file, or a synthetic
     trace such as steps:100,10@30s or markov:100,10@10s,seed={node} in Mbit/s. Groups of nodes may differ:
-    "50mbit,5ms; 0: 1gbit; 3-5: slow.trace", or @FILE with such clauses (needs --simulate)."""
+    "50mbit,5ms; 0: 1gbit; 3-5: slow.trace", or @FILE with such clauses."""
     compute: str | None = None
     """Virtual time that a node trains per round, such as 20ms or 20ms,spread=0.5,jitter=0.1 (lognormal
     variation between nodes and between rounds). Groups of nodes may differ, as in --links. By default the
@@ -233,8 +228,8 @@ class RunConfig:
     """Probability of a slow round and its factor on --compute, such as 0.1x5. Groups of nodes may differ, as
     in --links."""
     virtual_seconds: Positive | None = None
-    """Stop early, after this many seconds of the virtual clock (needs --simulate)."""
-    stack: Stack = "off"
+    """Stop early, after this many seconds of training; with --simulate, on the virtual clock."""
+    stack: Literal["off", "on", "auto"] = "off"
     """Has no effect; earlier versions computed the discriminators of simulated nodes in one batch."""
 
     out: str | None = None
@@ -256,15 +251,19 @@ class RunConfig:
     checkpoint_every: Count = 500
     """Rounds between two checkpoints; 0 saves only at the end."""
 
-    layout: Layout = "adaptive"
+    layout: Literal["model-parallel", "data-parallel", "adaptive"] = "adaptive"
     """Where G and D train: model-parallel (on different nodes), data-parallel (both at every worker) or
     adaptive (data parallel, then model parallel after --acgan.switch-after rounds if the data is skewed)."""
-    topology: str = "hub"
-    """Graph over which D-Nodes gossip: hub (relayed by G-Node 0), ring, complete or another name of
-    dance.topology."""
+    topology: str | Topology | None = None
+    """Graph over which the D-Nodes of ac-gan or gossip-gan gossip: ring, complete or another name of
+    dance.topology. By default the algorithm chooses."""
     g_nodes: PositiveInt = 1
-    """Number of generator nodes (G-Nodes). Only model parallel ac-gan can have several, and only the first
-    one is evaluated."""
+    """Number of generators, which all train at node 0 (Stackelberg GAN). Only the first one is evaluated."""
+    sectors: bool = False
+    """Give each D-Node images from its own sector of the noise. Use it if the D-Nodes have different kinds of
+    images. A sector shows what one node's images look like, to anyone who has the generator."""
+    extra_steps: Count = 0
+    """Most steps that the run takes without a slow D-Node. Results then depend on timing."""
     acgan: AcganConfig = field(default_factory=AcganConfig)
     """Settings of ac-gan."""
     mdgan: MdganConfig = field(default_factory=MdganConfig)
@@ -277,72 +276,88 @@ class RunConfig:
     """Settings of experts."""
 
     def __post_init__(self) -> None:
+        store = partial(object.__setattr__, self)
         if self.algorithm == "private":
-            object.__setattr__(self, "algorithm", ALIASES[self.algorithm])
-        for name in _PATH_FIELDS:  # paths from a file or from Python were not expanded by a shell
+            store("algorithm", ALIASES[self.algorithm])
+        for name in ("data", "out", "resume"):  # paths from a file or from Python were not expanded
             path = getattr(self, name)
             if isinstance(path, (str, Path)):
-                object.__setattr__(self, name, os.path.expanduser(path))
+                store(name, os.path.expanduser(path))
         as_text = partial(to_text, num_nodes=self.d_nodes, seed=self.seed)
         for name in ("codec", "topology", "links"):
-            object.__setattr__(self, name, as_text(getattr(self, name)))
+            store(name, as_text(getattr(self, name)))
+        if self.topology == "hub":
+            store("topology", None)
         if isinstance(self.codecs, Mapping):
-            object.__setattr__(self, "codecs", {kind: as_text(codec) for kind, codec in self.codecs.items()})
+            store("codecs", {kind: as_text(codec) for kind, codec in self.codecs.items()})
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(migrate_attributes(state, self.from_json))
+        if "g_sync" in vars(state["acgan"]):  # pickled up to version 0.13
+            state = vars(self.from_json({name: to_json(value) for name, value in state.items()}))
+        vars(self).update(state)
 
     @property
-    def spec(self) -> AlgorithmSpec:
-        """The `AlgorithmSpec` of the run's algorithm. Raises ValueError for an unknown one."""
-        check_choice("algorithm", self.algorithm, ALGORITHMS)
-        return SPECS[self.algorithm]
-
-    def codec_of(self, kind: str, image_numel: int = 64) -> str:
-        """Returns the codec of one kind of message as text, or "auto"; `image_blocks` fills in `block=image`.
-
-        Args:
-            kind: The kind of message, for example "image" or "d-gradient".
-            image_numel: The elements per image. Images of two elements, which are points in the plane,
-                default to int8.
-        """
-        if kind == "g-gradient" and self.acgan.g_sync == "exact":
-            return "none"
-        name = MESSAGE_NAMES.get(kind, kind)  # the kind as `codecs` names it
-        default = self.spec.codecs[name]
-        if name == "image" and default == "int4" and image_numel <= POINT_NUMEL:
-            default = "int8"
-        return self.codec or self.codecs.get(name) or default
-
-    def choose_d_optimizer(self, *, averages: bool = False) -> Optimizer:
-        """Returns the discriminators' optimizer. With `averages`, all step along one averaged gradient."""
-        if self.d_optimizer:
-            return self.d_optimizer
-        return "adam" if averages else self.spec.d_optimizer
+    def is_one_shot(self) -> bool:
+        """Whether the algorithm sends a few messages once, and so is a method of `dance.gan.one_shot`."""
+        return self.algorithm in ("experts", "gaussians", "moments")
 
     @property
-    def aggregation(self) -> str:
-        """Quantity that D-Nodes average where they exchange no models: `acgan.aggregation` or its default."""
-        if self.acgan.aggregation is not None:
-            return self.acgan.aggregation
-        gossips = self.topology != "hub" or "gossip" in self.codecs
-        return "low-rank" if self.layout == "adaptive" and not gossips else "parameters"
+    def is_private(self) -> bool:
+        """Whether the messages spend a privacy budget."""
+        return self.algorithm == "moments"
 
     @property
-    def follows_recipes(self) -> bool:
-        """True if the hub chooses a recipe for all nodes: the codecs and the gossip period together."""
-        gossips_through_hub = (
-            "table" in self.spec.settings  # only ac-gan
-            and self.topology == "hub"
-            and self.layout != "data-parallel"
-            and not self.acgan.sectors
-            and self.aggregation == "parameters"
-        )
-        if not gossips_through_hub or self.codec_of("gossip") != "auto":
-            return False
-        if self.table is not None:
-            return True
-        return self.round_ms is None and self.d_nodes > 1  # the recipe then comes from a forecast
+    def is_resizable(self) -> bool:
+        """Whether the run can resume with another number of D-Nodes."""
+        if self.algorithm in ("experts", "gaussians"):
+            return self.partition == "folders"  # otherwise all nodes would get other images
+        return self.algorithm in ("ac-gan", "md-gan", "gossip-gan")
+
+    @property
+    def paints(self) -> bool:
+        """Whether the model is the painter."""
+        return self.model == PAINTER
+
+    def network(self, role: Network) -> str:
+        """Returns the name of the generator or the discriminator: that of a model, or module:name."""
+        return (self.generator if role == "generator" else self.discriminator) or self.model
+
+    def learning_rates(self) -> tuple[float, float]:
+        """Returns the rates of G and D. The default of 2e-4 is that of Radford et al. 2016."""
+        g_default = 1e-3 if self.network("generator") == "mlp" else 2e-4
+        d_default = 1e-3 if self.network("discriminator") == "mlp" else 2e-4
+        return self.g_learning_rate or g_default, self.d_learning_rate or d_default
+
+    def own_loss(self) -> Loss | None:
+        """Returns the user's loss, or None if `loss` is a name."""
+        return self.loss if isinstance(self.loss, Loss) else None
+
+    def objects(self) -> dict[str, Any]:
+        """Returns the settings that hold a policy or a loss, which `to_json` cannot save."""
+        names = [name for name in ("codec", "loss") if isinstance(getattr(self, name), (Policy, Loss))]
+        if any(isinstance(codec, Policy) for codec in self.codecs.values()):
+            names.append("codecs")
+        return {name: getattr(self, name) for name in names}
+
+    def codec_of(self, kind: str) -> str:
+        """Returns the codec of a key of `codecs` as text, or "auto"."""
+        return str(to_json(self.codec or self.codecs.get(kind) or CODECS[self.algorithm][kind]))
+
+    def attach_codec(self) -> str | Codec | Policy | dict[str, str | Codec | Policy]:
+        """Returns the argument ``codec`` of `dance.gan.attach`."""
+        if self.codec is not None:
+            return self.codec
+        codecs = {**CODECS[self.algorithm], **self.codecs}
+        by_kind = {kind: codec for key, codec in codecs.items() for kind in _ENGINE_KINDS[key]}
+        return {"input": "none", **by_kind} if self.algorithm == "md-gan" else by_kind
+
+    def graph(self) -> Topology | None:
+        """Returns the graph of the D-Nodes, or None if the algorithm chooses it."""
+        return None if self.topology is None else parse_topology(str(self.topology), self.d_nodes, self.seed)
+
+    def node_links(self) -> Links:
+        """Returns the simulated links of all nodes."""
+        return parse_run_links(None if self.links is None else str(self.links), self.num_nodes)
 
     @property
     def drawn_shares(self) -> tuple[float, ...]:
@@ -358,16 +373,12 @@ class RunConfig:
     @property
     def num_nodes(self) -> int:
         """Number of nodes, which are processes unless the run is simulated; standalone is one node."""
-        if self.spec.pooled:
-            return 1
-        if self.has_hub:
-            return self.g_nodes + self.d_nodes
-        return self.d_nodes
+        return 1 if self.algorithm == "standalone" else self.has_hub + self.d_nodes
 
     @property
     def has_hub(self) -> bool:
-        """True if node 0 is not a D-Node. Workers that send everything to each other need no hub."""
-        return self.spec.has_hub(self)
+        """Whether node 0 is not a D-Node."""
+        return self.algorithm != "gossip-gan"
 
     @property
     def folder(self) -> Path:
@@ -380,11 +391,7 @@ class RunConfig:
 
     def to_json(self) -> dict[str, Any]:
         """Returns the settings as plain JSON values, nested groups as nested objects."""
-        values = dataclasses.asdict(self)
-        for name, value in values.items():
-            if isinstance(value, tuple):
-                values[name] = list(value)
-        return values
+        return {name: to_json(value) for name, value in vars(self).items()}
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> RunConfig:
@@ -397,7 +404,7 @@ class RunConfig:
         try:
             for name, value in settings.items():
                 default = defaults.get(name)
-                if isinstance(default, AlgorithmSettings):
+                if is_dataclass(default):
                     settings[name] = type(default)(**value)
                 elif isinstance(value, list):
                     settings[name] = tuple(value)
@@ -411,4 +418,4 @@ def under_torchrun() -> bool:
     return "RANK" in os.environ and "WORLD_SIZE" in os.environ
 
 
-allow_former_names(RunConfig, *AlgorithmSettings.__subclasses__())
+allow_former_names(RunConfig, AcganConfig, ExpertsConfig, FlganConfig, GossipganConfig, MdganConfig)

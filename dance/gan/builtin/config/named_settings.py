@@ -15,11 +15,10 @@ from typing import Any
 
 from dance.base.read_text import add_error_context, read_json, read_toml
 from dance.base.records import RecordError, convert
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config import LossName, RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
-from dance.gan.builtin.config.migration import migrate_settings
-from dance.gan.builtin.config.settings import refusal
-from dance.gan.builtin.config.specs import ALIASES, CODEC_KINDS
+from dance.gan.builtin.config.migration import RETIRED_SETTINGS, migrate_settings
+from dance.gan.builtin.config.settings import ALIASES, CODEC_KINDS
 
 _RUN_CONFIG_FILE = "config.json"  # a run saves its settings under this name
 
@@ -38,6 +37,8 @@ def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def describe_unknown_setting(name: str) -> str:
     """Returns the error text for an unknown setting, with the closest valid name."""
+    if name in RETIRED_SETTINGS:
+        return f"the setting {name!r} no longer exists; drop it"
     matches = difflib.get_close_matches(name, setting_types(), n=1)
     hint = f"did you mean {matches[0]!r}?" if matches else "`dance train --help` lists the settings"
     return f"unknown setting {name!r}; {hint}"
@@ -45,7 +46,7 @@ def describe_unknown_setting(name: str) -> str:
 
 @cache
 def setting_types() -> dict[str, Any]:
-    """Returns the type of every setting by its dotted name."""
+    """Returns the type that every setting has in a file, by its dotted name."""
     return dict(_walk_fields(RunConfig, ""))
 
 
@@ -59,8 +60,10 @@ def _walk_fields(config_class: Any, prefix: str) -> Iterator[tuple[str, Any]]:
         elif field.name == "codecs":
             for message_kind in sorted(CODEC_KINDS):
                 yield f"codecs.{message_kind}", str
+        elif field.name in ("codec", "topology", "links"):  # Python may also give them objects
+            yield field.name, str | None
         else:
-            yield prefix + field.name, hint
+            yield prefix + field.name, LossName if field.name == "loss" else hint
 
 
 def _list_parts(hint: object) -> list[object]:
@@ -73,7 +76,8 @@ def _list_choices(name: str) -> list[str]:
     return [part for part in parts if isinstance(part, str) and part not in ALIASES]
 
 
-def _describe_problem(name: str, error: RecordError) -> str:
+def describe_problem(name: str, error: RecordError) -> str:
+    """Returns why a value does not fit the setting `name`, with the choices if it has any."""
     choices = _list_choices(name)
     return f"{error.problem}; choose from {', '.join(choices)}" if choices else error.problem
 
@@ -81,15 +85,6 @@ def _describe_problem(name: str, error: RecordError) -> str:
 def to_plain_json(config: RunConfig) -> Any:
     """Returns the settings as they are read from a file: with lists for tuples, and Python's own floats."""
     return json.loads(json.dumps(config.to_json(), default=repr))
-
-
-def check_types(config: RunConfig) -> None:
-    """Raises ValueError for a setting that does not have the type or the range of its annotation."""
-    try:
-        convert(to_plain_json(config), RunConfig)
-    except RecordError as error:
-        name, _, _ = error.field.partition("[")
-        raise refusal(name, _describe_problem(name, error)) from None
 
 
 def parse_setting(name: str, value: Any, source: str) -> Any:
@@ -111,7 +106,7 @@ def parse_setting(name: str, value: Any, source: str) -> Any:
     try:
         value = convert(value, hint, strict=False)
     except RecordError as error:
-        raise ValueError(f"{source}: {name}: {_describe_problem(name, error)}") from None
+        raise ValueError(f"{source}: {name}: {describe_problem(name, error)}") from None
     if isinstance(value, tuple):
         return list(value)
     return ALIASES.get(value, value) if _list_choices(name) else value

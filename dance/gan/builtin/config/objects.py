@@ -1,13 +1,15 @@
 """Codecs, topologies and traces as the text of a setting, which is saved, compared and sent to other nodes.
 
-A topology without a name, and any trace, is written as JSON.
+A topology without a name, and any trace, is written as JSON. Of a policy or a loss, only a mark is saved.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
+from typing import Any
 
 import numpy as np
 
@@ -15,7 +17,10 @@ from dance import topology
 from dance.bandwidth import Link, Links, Trace, parse_links
 from dance.base.records import convert
 from dance.codecs import Codec
+from dance.gan.builtin.config.settings import Loss
+from dance.policy.base import Policy
 
+FROM_PYTHON = "from Python"  # stands for a policy or a loss in saved settings
 _MAX_RATES = 10_000  # every checkpoint repeats the settings
 
 
@@ -42,6 +47,17 @@ def to_text(value: object, num_nodes: int, seed: int) -> object:
             )
         return json.dumps({"times_s": value.times_s[:-1].tolist(), "mbps": value.mbps.tolist()})
     return value
+
+
+def to_json(value: object) -> Any:
+    """Returns a setting, or a group of them, as JSON values."""
+    if isinstance(value, (Policy, Loss)):
+        return FROM_PYTHON
+    if is_dataclass(value):
+        value = vars(value)
+    if isinstance(value, Mapping):
+        return {name: to_json(member) for name, member in value.items()}
+    return list(value) if isinstance(value, tuple) else value
 
 
 def parse_topology(text: str, num_nodes: int, seed: int) -> topology.Topology:

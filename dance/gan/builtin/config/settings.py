@@ -1,95 +1,125 @@
-"""Settings that only one algorithm has, nested in RunConfig, and the types that state their ranges."""
+"""The nested configs of `RunConfig`, and the tables of which settings belong to which algorithm."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Literal, get_args
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple, get_args
 
 from msgspec import Meta
 
 from dance.base.records import Count, NonNegative, PositiveInt
-from dance.gan.builtin.config.specs import ALIASES, NETWORK_FIELDS
 
+if TYPE_CHECKING:
+    from torch import Tensor
+
+Algorithm = Literal[
+    "ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone", "gaussians", "private"
+]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
-Share = Annotated[float, Meta(gt=0, le=1)]
 Decay = Annotated[float, Meta(ge=0, lt=1)]
 
-# The remedy that errors suggest for networks and losses that `dance.gan.run` does not support.
-USE_ATTACH = "train in your own loop with dance.gan.attach (docs/own_gan.md)"
-# Ways to weigh feedback (dance.gan.builtin.models.losses).
+# Other names of an algorithm and of a plan. They are replaced on input; files and messages use the values.
+ALIASES = {"private": "moments", "thumbnails": "kinds"}
+PAINTER = "painter"
+PAINTER_SIDES = range(28, 129)
 SCHEMES = get_args(Weights)
-NEED_ODDS = ("f2a", "ua")  # these read a logit as the log of the odds that an image is real
-# Fields of RunConfig that say where a run writes, and when it ends, evaluates and saves, not how it trains.
+# The remedy that errors suggest for networks that `dance.gan.run` does not support.
+USE_ATTACH = "train in your own loop with dance.gan.attach (docs/own_gan.md)"
+
+# The settings that say where a run writes, and when it ends, evaluates and saves, but not how it trains.
 OUTPUT_AND_BUDGET_FIELDS = (
-    "out",
-    "resume",
-    "rounds",
-    "megabytes",
-    "virtual_seconds",
-    "checkpoint_every",
-    "evaluate_every",
-    "evaluate_at",
-    "evaluate_megabytes",
-    "evaluate_images",
-    "evaluate_accuracy",
+    *("out", "resume", "rounds", "megabytes", "virtual_seconds", "checkpoint_every"),
+    *("evaluate_every", "evaluate_at", "evaluate_megabytes", "evaluate_images", "evaluate_accuracy"),
 )
-# Fields of RunConfig that an offline plan sends to all nodes. None of them names a path, or a function of a
-# module, which would be imported.
+# The settings that describe networks and how they train.
+NETWORK_FIELDS = (
+    *("model", "generator", "discriminator", "d_norm", "latent", "g_widths", "d_widths", "channels"),
+    *("d_optimizer", "g_optimizer", "d_learning_rate", "g_learning_rate", "d_decay_rounds", "g_decay_rounds"),
+    *("local_steps", "beta1", "beta2", "loss", "r1", "r1_every", "ema", "augment"),
+)
+# The settings that an offline plan sends to all nodes.
 OFFLINE_PLAN_FIELDS = (
-    "seed",
-    "rounds",
-    *NETWORK_FIELDS,
-    "attention",
-    "batch_size",
-    "gradient_penalty",
-    "mirror",
-    "codecs",
-    "experts",
+    *("seed", "rounds", *NETWORK_FIELDS),
+    *("attention", "batch_size", "gradient_penalty", "mirror", "codecs", "experts"),
 )
-# Maps the kind of a message in a run's files, as in bytes_sent_by_kind, to its name in --codecs.
-MESSAGE_NAMES = {
-    "delta": "model",
-    "g-gossip": "model",
-    "expert": "model",
-    "d-gradient": "gradient",
-    "g-gradient": "gradient",
-    "d-factor-p": "factor",
-    "d-factor-q": "factor",
-    "step": "average",
+
+# The settings and groups that have no effect in other algorithms. Where no algorithm is named, `dance train`
+# tries them in this order.
+OWN_SETTINGS: Mapping[Algorithm, tuple[str, ...]] = {
+    "experts": ("experts",),
+    "ac-gan": ("acgan", "layout", "topology", "g_nodes", "extra_steps", "sectors", "stack"),
+    "md-gan": ("mdgan", "sectors", "stack"),
+    "fl-gan": ("flgan", "sectors"),
+    "gossip-gan": ("gossipgan", "topology"),
+    "moments": ("epsilon", "delta", "secure_sums", "public_test"),
+    "standalone": (),
+    "gaussians": (),
 }
+# The common settings that have no effect in an algorithm.
+IGNORED: Mapping[Algorithm, tuple[str, ...]] = {
+    "moments": NETWORK_FIELDS,
+    "standalone": ("codec", "round_ms", "outlier"),
+    "gaussians": (*NETWORK_FIELDS, "batch_size", "label_shares", "codec", "round_ms", "outlier"),
+}
+# The common settings that must keep their defaults, with reason and remedy.
+REFUSED: Mapping[Algorithm, Mapping[str, str]] = {
+    "experts": {
+        "conditional": "experts train without labels, as a node may lack some classes; drop it, or use "
+        "--algorithm ac-gan; --model painter takes labels too",
+        "grow_rounds": "experts do not send how far they have grown; use --algorithm standalone",
+        "mixture": "experts are several generators already; drop it",
+    },
+    "standalone": {"megabytes": "standalone sends nothing; drop it, and limit the run by --rounds"},
+    **{
+        name: dict.fromkeys(("attention", "grow_rounds", "mixture"), f"{name} trains no networks; drop it")
+        for name in ("moments", "gaussians")
+    },
+}
+# The default codec of each kind of message that `RunConfig.codecs` may name.
+CODECS: Mapping[Algorithm, Mapping[str, str]] = {
+    "experts": {"model": "int4", "centre": "int8"},
+    "ac-gan": {"image": "auto", "feedback": "auto", "gossip": "auto", "model": "auto"},
+    "md-gan": {"image": "none", "feedback": "none", "model": "lossless"},
+    "fl-gan": {"model": "lossless"},
+    "gossip-gan": {"model": "lossless"},
+    "moments": {},
+    "standalone": {},
+    "gaussians": {},
+}
+CODEC_KINDS = tuple(dict.fromkeys(kind for codecs in CODECS.values() for kind in codecs))
 
 
-class AlgorithmSettings:
-    """Base of the settings of one algorithm."""
+class Loss(NamedTuple):
+    """A loss of your own, for ``RunConfig(loss=...)``. Both functions take logits, and return a scalar.
+
+    Example::
+
+        hinge = Loss(
+            discriminator=lambda real, fake: (1 - real).relu().mean() + (1 + fake).relu().mean(),
+            generator=lambda fake: -fake.mean(),
+        )
+    """
+
+    discriminator: Callable[[Tensor, Tensor], Tensor]
+    generator: Callable[[Tensor], Tensor]
 
 
 @dataclass(frozen=True, kw_only=True)
-class AcganConfig(AlgorithmSettings):
+class AcganConfig:
     """Settings of ac-gan, as in ``RunConfig(layout="model-parallel", acgan=AcganConfig(period=4))``."""
 
     sectors: bool = False
-    """In the model parallel layout, give each D-Node images from its own sector of the noise, and send no
-    discriminators. Use it if the D-Nodes have different kinds of images."""
-    aggregation: Literal["parameters", "gradient", "low-rank"] | None = None
-    """Quantity that D-Nodes average: parameters (by gossip), gradient (at the hub, every step) or low-rank
-    (the gradient, as PowerSGD factors). The adaptive layout defaults to low-rank, unless --codecs names a
-    codec for gossip or --topology is not hub. Otherwise the default is parameters."""
-    rank: PositiveInt = 2
-    """Rank of the PowerSGD factors of --acgan.aggregation low-rank."""
-    period: PositiveInt = 1
-    """Rounds between two gossip exchanges (H). With the codec auto, a hub chooses it."""
-    step_size: Share | None = None
-    """Step size of the gossip, which is not a learning rate. The default depends on the codec: 0.5 for sign
-    (0.95 through a hub), 0.9 for int8 and 1.0 for none."""
+    """In the model parallel layout, use --sectors, and send no discriminators."""
+    period: PositiveInt | None = None
+    """Rounds in which each weight of the discriminators is gossiped once (H). By default it suits the links
+    and the networks."""
     feedback_weights: Weights = "mean"
     """How a G-Node weights the feedback of the D-Nodes (docs/train/algorithms.md). All schemes but mean
     send every D-Node the same images."""
     weight_sharpness: NonNegative = 1.0
     """Lambda of the weights f2a and gman: 0 weighs all discriminators equally; large values keep only the
     most extreme one."""
-    g_sync: Literal["delta", "choco", "gradient", "exact"] = "delta"
-    """How data parallel workers synchronize. delta (changes of G and D) and choco (gossip of G) exchange
-    every --acgan.sync-period rounds. gradient (compressed) and exact (uncompressed) average every step."""
     sync_period: PositiveInt = 200
     """Rounds between two exchanges of models in the data parallel and adaptive layouts."""
     switch_above: Annotated[float, Meta(ge=-1e300)] = 0.24
@@ -101,30 +131,30 @@ class AcganConfig(AlgorithmSettings):
 
 
 @dataclass(frozen=True, kw_only=True)
-class MdganConfig(AlgorithmSettings):
+class MdganConfig:
     """Settings of md-gan (Hardy et al. 2019), as in ``RunConfig(mdgan=MdganConfig(swap_epochs=2))``."""
 
-    batches: PositiveInt | None = None
-    """Batches that the server generates per round (k). The default is max(2, floor(ln N)) for N D-Nodes."""
     swap_epochs: Count = 1
-    """Epochs between two swaps of discriminators (E), which reset their optimizers; 0 means never."""
+    """Epochs between two swaps of discriminators (E); 0 means never."""
+    period: Count | None = None
+    """Rounds between two swaps, in place of --mdgan.swap-epochs; 0 means never."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class FlganConfig(AlgorithmSettings):
+class FlganConfig:
     """Settings of fl-gan, FedAvg of whole GANs, as in ``RunConfig(flgan=FlganConfig(epochs=2))``."""
 
     epochs: PositiveInt = 1
     """Local epochs between two averages (E). The last average is evaluated."""
-    deltas: bool = False
-    """Send differences from the last average, with error feedback both ways, as codecs like int4 need."""
+    period: PositiveInt | None = None
+    """Rounds between two averages, in place of --flgan.epochs."""
     weights: Literal["images", "fegan"] = "images"
     """Weight of a worker in the average: images (how many it has) or fegan (exp of its label skew, for which
     every worker tells the server how many images of each class it has)."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class GossipganConfig(AlgorithmSettings):
+class GossipganConfig:
     """Settings of gossip-gan (Hardy et al. 2018), as in ``RunConfig(gossipgan=GossipganConfig())``."""
 
     period: PositiveInt | None = None
@@ -132,7 +162,7 @@ class GossipganConfig(AlgorithmSettings):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ExpertsConfig(AlgorithmSettings):
+class ExpertsConfig:
     """Settings of experts, as in ``RunConfig(algorithm="experts", experts=ExpertsConfig(distil=6000))``."""
 
     plan: Literal["features", "kinds", "thumbnails", "none"] = "features"

@@ -1,58 +1,59 @@
-"""Checks the values of a RunConfig, and settings that contradict each other, before anything starts.
-
-`acgan_validation.py` has the checks that only ac-gan needs.
-"""
+"""Checks the values of a RunConfig, and settings that contradict each other, before anything starts."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 import dance
 from dance.base import slurm
-from dance.gan.builtin.config import MODELS, RunConfig, under_torchrun
-from dance.gan.builtin.config.acgan_validation import check_acgan, check_recipes
-from dance.gan.builtin.config.image_blocks import codec_text
-from dance.gan.builtin.config.model_specs import MODEL_SPECS, model_of, network_argument_settings
-from dance.gan.builtin.config.named_settings import check_types
-from dance.gan.builtin.config.objects import parse_run_links
-from dance.gan.builtin.config.settings import USE_ATTACH, check_choice, refusal
-from dance.gan.builtin.config.simulation import parse_computing
+from dance.base.records import RecordError, convert
+from dance.gan.builtin.config import ALGORITHMS, MODELS, RunConfig, under_torchrun
+from dance.gan.builtin.config.named_settings import describe_problem, setting_types, to_plain_json
+from dance.gan.builtin.config.objects import FROM_PYTHON
+from dance.gan.builtin.config.settings import (
+    CODECS,
+    PAINTER,
+    REFUSED,
+    USE_ATTACH,
+    Loss,
+    check_choice,
+    refusal,
+)
 from dance.gan.common.devices import check_device
+from dance.policy.base import Policy
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
-_NETWORK_FIELDS = ("model", "generator", "discriminator")
+_USE_MODELS = "a name", "pass networks as run(config, models=Models(...))"
+_USE_LOOP = "a name", f"for your own optimizers, schedulers and augmentation {USE_ATTACH}"
+# What a setting takes, and the remedy if it is given another object.
+_EXPECTED = {
+    **dict.fromkeys(("model", "generator", "discriminator"), _USE_MODELS),
+    **dict.fromkeys(("d_optimizer", "g_optimizer", "augment"), _USE_LOOP),
+    **dict.fromkeys(("codec", "codecs"), ("text or a Codec", "a Policy works too")),
+    "loss": ("a name or a Loss", "pass dance.gan.Loss(discriminator=..., generator=...)"),
+    "topology": ("text or a Topology", "see dance.topology"),
+    "links": ("text or a Trace", "see dance.bandwidth"),
+    "data": ("a name or a path", "pass it as run(config, data=...)"),
+}
+
+_Rule = tuple[str, object, str]  # a setting, whether it is refused, and the reason with its remedy
 
 
 def check_names(config: RunConfig) -> None:
-    """Raises ValueError for an object, such as a module or an optimizer, where a setting takes a name."""
-    for name in (*_NETWORK_FIELDS, "loss", "d_optimizer", "g_optimizer", "augment"):
+    """Raises ValueError for an object, such as a module or an optimizer, that a setting does not take."""
+    for name, (expected, remedy) in _EXPECTED.items():
         value = getattr(config, name)
-        elements = value if isinstance(value, tuple | list) else [value]
+        elements = [value]
+        if name == "codecs" and isinstance(value, Mapping):
+            elements = list(value.values())
+        elif name == "augment" and isinstance(value, tuple | list):
+            elements = list(value)
+        own_type = {"loss": Loss, "codec": Policy, "codecs": Policy}.get(name, str)
         for element in elements:
-            if element is None or isinstance(element, str):
-                continue
-            if name in _NETWORK_FIELDS:
-                remedy = "pass networks as run(config, models=Models(...))"
-            else:
-                remedy = f"for your own losses, optimizers, schedulers and augmentation {USE_ATTACH}"
-            raise ValueError(f"{name}: expected a name, got a {type(element).__name__}; {remedy}")
-    codecs = config.codecs.values() if isinstance(config.codecs, Mapping) else [config.codecs]
-    for name, values, noun in (
-        ("codec", [config.codec], "Codec"),
-        ("codecs", codecs, "Codec"),
-        ("topology", [config.topology], "Topology"),
-        ("links", [config.links], "Trace"),
-    ):
-        for value in values:
-            if not isinstance(value, str | None):
-                raise ValueError(f"{name}: expected text or a {noun}, got a {type(value).__name__}")
-    if not isinstance(config.data, str):
-        raise ValueError(
-            f"data: expected a name or a path, got a {type(config.data).__name__}; "
-            "pass it as run(config, data=...)"
-        )
+            if not isinstance(element, (str, own_type)) and (element is not None or name == "data"):
+                raise ValueError(f"{name}: expected {expected}, got a {type(element).__name__}; {remedy}")
 
 
 def validate(config: RunConfig, *, world_size: bool = True) -> None:
@@ -60,26 +61,49 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
 
     With `world_size`, and under torchrun, it also checks that the run has as many processes as it needs.
     """
-    check_types(config)
-    _check_numbers(config)
-    _check_image_settings(config)
-    for name, reason in config.spec.refusal_reasons(config).items():
+    check_names(config)
+    _check_types(config)
+    check_device(config.device)
+    check_partition(config.partition)
+    check_choice("model", config.model, (*MODELS, PAINTER))
+    for role, network in (("generator", config.generator), ("discriminator", config.discriminator)):
+        if network is not None and not is_custom_network(network):
+            check_choice(role, network, MODELS)
+    for name, reason in list_refused_settings(config).items():
         if getattr(config, name) != getattr(RunConfig(), name):
             raise refusal(name, reason)
-    check_device(config.device)
-    _check_networks(config)
-    check_partition(config.partition)
-    if "layout" in config.spec.settings:
-        check_acgan(config)
-    elif config.g_nodes > 1:
-        raise refusal(
-            "g_nodes", f"{config.algorithm} has one generator, got {config.g_nodes}; use --g-nodes 1"
-        )
+    if config.paints and (flag := find_unsupported_by_painter(config)):
+        raise ValueError(f"{flag}: --model painter does not support it; drop it, or use --model dcgan")
+    for list_rules in (_list_data_rules, _list_network_rules, _list_acgan_rules, _list_simulation_rules):
+        for name, is_refused, reason in list_rules(config):
+            if is_refused:
+                raise refusal(name, reason)
     _check_codecs(config)
-    check_recipes(config)
+    _check_topology(config)
+    try:
+        config.node_links()
+    except ValueError as error:
+        raise refusal("links", str(error)) from None
     if world_size and under_torchrun():
         _check_world_size(config)
-    _check_simulation(config)
+
+
+def _check_types(config: RunConfig) -> None:
+    """Refuses a setting that does not have the type or the range of its annotation."""
+    check_choice("algorithm", config.algorithm, ALGORITHMS)
+    if config.loss == FROM_PYTHON:
+        raise refusal("loss", "the run's loss was given from Python; pass it again, as RunConfig(loss=...)")
+    values = to_plain_json(config)
+    for name, hint in setting_types().items():
+        group, _, member = name.rpartition(".")
+        if group == "codecs" or (name == "loss" and config.own_loss()):
+            continue
+        if group and not isinstance(values[group], dict):
+            raise refusal(group, f"expected a {type(getattr(RunConfig(), group)).__name__}")
+        try:
+            convert((values[group] if group else values).get(member), hint)
+        except RecordError as error:
+            raise refusal(name, describe_problem(name, error)) from None
 
 
 def check_partition(text: str) -> None:
@@ -88,29 +112,9 @@ def check_partition(text: str) -> None:
         return
     name, _, value = text.partition(":")
     with suppress(ValueError):
-        if name == "classes" and int(value) >= 1:
-            return
-        if name == "dirichlet" and float(value) > 0:
+        if (name == "classes" and int(value) >= 1) or (name == "dirichlet" and float(value) > 0):
             return
     raise refusal("partition", f"unknown {text!r}; use one of {', '.join(PARTITIONS)} (or other numbers)")
-
-
-def _check_numbers(config: RunConfig) -> None:
-    if config.label_shares and not any(config.label_shares):
-        raise refusal("label_shares", f"{config.label_shares} must not all be 0")
-
-
-def _check_image_settings(config: RunConfig) -> None:
-    if config.image_channels not in (None, 1, 3):
-        raise refusal("image_channels", f"{config.image_channels} must be 1 (grey) or 3 (colour)")
-    if config.image_fit == "pad" and config.image_size is None:
-        raise refusal("image_fit", "pad needs the size to pad to; add --image-size 32")
-    if config.image_range:
-        black, white = config.image_range
-        if black >= white:
-            raise refusal(
-                "image_range", f"{black:g} {white:g} must be two numbers, black before white, such as 0 4095"
-            )
 
 
 def is_custom_network(network: str | None) -> bool:
@@ -118,92 +122,155 @@ def is_custom_network(network: str | None) -> bool:
     return network is not None and ":" in network
 
 
-def _check_networks(config: RunConfig) -> None:
-    """Refuses unknown networks, and settings that the chosen ones do not support."""
-    check_choice("model", config.model, tuple(MODEL_SPECS))
-    for role in ("generator", "discriminator"):
-        network = getattr(config, role)
-        if network is not None and not is_custom_network(network):
-            check_choice(role, network, MODELS)
-    flag = model_of(config).find_unsupported_flag(config)
-    if flag is not None:
-        raise ValueError(f"{flag}: --model {config.model} does not support it; drop it, or use --model dcgan")
-
-    generator = config.generator or config.model
-    discriminator = config.discriminator or config.model
-    if config.attention and "attention" not in network_argument_settings(config):
-        raise refusal("attention", "it needs feature maps; add --model dcgan or sngan")
-    if config.grow_rounds:
-        _check_growing(config, generator, discriminator)
-    if config.mixture > 1:
-        _check_mixture(config, generator, discriminator)
-    if is_custom_network(discriminator) and config.d_norm is not None:
-        remedy = "build it into the module, and drop --d-norm"
-        raise refusal("d_norm", f"{config.d_norm!r} has no effect on {config.discriminator}; {remedy}")
+def list_refused_settings(config: RunConfig) -> dict[str, str]:
+    """Returns the settings that must keep their defaults in the config's algorithm, with the reasons."""
+    reasons = dict(REFUSED.get(config.algorithm, {}))
+    if config.paints:  # its sketches have classes
+        reasons.pop("conditional", None)
+    return reasons
 
 
-def _check_growing(config: RunConfig, generator: str, discriminator: str) -> None:
-    """Refuses settings that conflict with progressive growing."""
-    if generator != "sngan" or discriminator != "sngan":
-        raise refusal("grow_rounds", "only networks of sngan grow; use --model sngan, or drop --grow-rounds")
+def find_unsupported_by_painter(config: RunConfig) -> str | None:
+    """Returns the first flag of the config that the painter does not support, or None."""
+    flags = {
+        "--generator": config.generator,
+        "--discriminator": config.discriminator,
+        "--attention": config.attention,
+        "--d-norm": config.d_norm,
+        "--grow-rounds": config.grow_rounds,
+        "--mixture": config.mixture > 1,
+        "--latent outside of 32 to 1024": not 32 <= config.latent <= 1024,
+        f"--loss {config.loss}": config.loss in ("wgan-gp", "d2gan"),
+        "--experts.distil": config.experts.distil,
+        "--sectors": config.sectors,
+        "--acgan.sectors": config.acgan.sectors,
+        "--acgan.feedback-weights": config.acgan.feedback_weights != "mean",
+    }
+    return next((flag for flag, is_used in flags.items() if is_used), None)
+
+
+def _list_data_rules(config: RunConfig) -> Iterator[_Rule]:
+    shares = config.label_shares
+    yield "label_shares", shares and not any(shares), f"{shares} must not all be 0"
+    channels = config.image_channels
+    yield "image_channels", channels not in (None, 1, 3), f"{channels} must be 1 (grey) or 3 (colour)"
+    if config.image_fit == "pad":
+        yield "image_fit", config.image_size is None, "pad needs the size to pad to; add --image-size 32"
+    if config.image_range:
+        black, white = config.image_range
+        reason = f"{black:g} {white:g} must be two numbers, black before white, such as 0 4095"
+        yield "image_range", black >= white, reason
+
+
+def _list_network_rules(config: RunConfig) -> Iterator[_Rule]:
+    networks = {config.network("generator"), config.network("discriminator")}
     if config.attention:
-        raise refusal("grow_rounds", "growing networks have no attention; drop --attention or --grow-rounds")
+        has_maps = networks & {"dcgan", "sngan"}
+        yield "attention", not has_maps, "it needs feature maps; add --model dcgan or sngan"
+    if config.grow_rounds:
+        reason = "only networks of sngan grow; use --model sngan, or drop --grow-rounds"
+        yield "grow_rounds", networks != {"sngan"}, reason
+        reason = "growing networks have no attention; drop --attention or --grow-rounds"
+        yield "grow_rounds", config.attention, reason
+    if config.mixture > 1:
+        yield (
+            "mixture",
+            config.conditional,
+            "generators get a class or their number, not both; drop --conditional",
+        )
+        for network in networks:
+            reason = f"{network} has no classifier of generators; use --model mlp, dcgan or sngan for both"
+            yield "mixture", is_custom_network(network), reason
+        yield "mixture", config.loss == "d2gan", "d2gan has no classifier of generators; use another --loss"
+        weights = config.acgan.feedback_weights
+        yield (
+            "mixture",
+            weights != "mean",
+            f"--acgan.feedback-weights {weights} omits their classifier; use mean",
+        )
+    if is_custom_network(config.discriminator):
+        problem = f"{config.d_norm!r} has no effect on {config.discriminator}"
+        yield "d_norm", config.d_norm, f"{problem}; build it into the module, and drop --d-norm"
 
 
-def _check_mixture(config: RunConfig, generator: str, discriminator: str) -> None:
-    """Refuses settings that conflict with several generators, which the discriminator must classify."""
-    if config.conditional:
-        raise refusal("mixture", "generators get a class or their number, not both; drop --conditional")
-    for network in (generator, discriminator):
-        if is_custom_network(network):
-            raise refusal(
-                "mixture",
-                f"{network} has no classifier of generators; use --model mlp, dcgan or sngan for both",
-            )
-    if config.loss == "d2gan":
-        raise refusal("mixture", "d2gan has no classifier of generators; use another --loss")
+def _list_acgan_rules(config: RunConfig) -> Iterator[_Rule]:
+    if config.algorithm != "ac-gan":
+        reason = f"{config.algorithm} has one generator, got {config.g_nodes}; use --g-nodes 1"
+        yield "g_nodes", config.g_nodes > 1, reason
+        return
     weights = config.acgan.feedback_weights
+    if config.acgan.sectors:
+        reason = f"the layout {config.layout} has none; use --layout model-parallel"
+        yield "acgan.sectors", config.layout != "model-parallel", reason
+        reason = "discriminators are not averaged; drop {} or --acgan.sectors"
+        yield "acgan.sectors", config.acgan.period, reason.format("--acgan.period")
+        yield "acgan.sectors", config.topology, reason.format("--topology")
+        yield "acgan.sectors", "gossip" in config.codecs, reason.format("--codecs gossip")
+        reason = "each D-Node alone trains its sector, with all labels; drop {} or --acgan.sectors"
+        yield "acgan.sectors", weights != "mean", reason.format("--acgan.feedback-weights")
+        yield "acgan.sectors", config.conditional, reason.format("--conditional")
+    if config.layout == "data-parallel":
+        remedy = "use --layout model-parallel, or drop it"
+        yield "g_nodes", config.g_nodes > 1, f"data parallel workers have their own generators; {remedy}"
+        reason = f"{weights} is for images that travel, and data parallel workers send none; {remedy}"
+        yield "acgan.feedback_weights", weights != "mean", reason
+        reason = "data parallel workers average through the hub; use --algorithm gossip-gan, or drop it"
+        yield "topology", config.topology, reason
     if weights != "mean":
-        raise refusal("mixture", f"--acgan.feedback-weights {weights} omits their classifier; use mean")
+        reason = (
+            f"{weights} weighs one logit per D-Node, and d2gan has two; use another --loss or weights mean"
+        )
+        yield "acgan.feedback_weights", config.loss == "d2gan", reason
+    if weights in ("f2a", "ua"):
+        problem = f"{weights} reads logits as odds, which those of {config.loss} are not"
+        reason = f"{problem}; use --loss non-saturating, or weights f2u or gman"
+        yield "acgan.feedback_weights", config.loss not in ("non-saturating", "minimax"), reason
+    if weights == "ua":
+        yield "acgan.feedback_weights", not config.r1, "ua without R1 collapses to one mode; use --r1 0.5"
+
+
+def _list_simulation_rules(config: RunConfig) -> Iterator[_Rule]:
+    if config.simulate:
+        yield "outlier", config.outlier, f"{config.outlier} is for runs without --simulate; drop one"
+        return
+    names = ["evaluate_megabytes"]
+    if config.num_nodes > 1:  # a single node is in one process anyway
+        names += ["compute", "stragglers"]
+    if config.is_one_shot:
+        names += ["links", "virtual_seconds"]
+    for name in names:
+        value = getattr(config, name)
+        yield name, value, f"{value} is for simulated runs; add --simulate or drop it"
 
 
 def _check_codecs(config: RunConfig) -> None:
     """Refuses codecs that cannot be parsed, or that are for messages which the algorithm does not send."""
-    kinds = config.spec.codecs
+    kinds = CODECS[config.algorithm]
     for kind in config.codecs:
         if kind not in kinds:
             remedy = f"choose from {', '.join(kinds)}" if kinds else "drop --codecs"
             raise refusal("codecs", f"{config.algorithm} sends no messages of the kind {kind!r}; {remedy}")
-    _check_codec("codec", config.codec)
-    for kind, text in config.codecs.items():
-        _check_codec(f"codecs {kind}", text)
+    codecs = {"codec": config.codec, **{f"codecs {kind}": codec for kind, codec in config.codecs.items()}}
+    for name, codec in codecs.items():
+        if codec == FROM_PYTHON:
+            raise refusal(name, "the run's policy was given from Python; pass it again to RunConfig")
+        if isinstance(codec, Policy) and config.is_one_shot:
+            raise refusal(name, f"{config.algorithm} sends once, and takes no policy; name a codec, or auto")
+        if isinstance(codec, str) and codec != "auto":
+            try:
+                dance.codec(codec)
+            except ValueError as error:
+                raise refusal(name, str(error)) from None
 
 
-def _check_codec(setting: str, text: str | None) -> None:
-    if text is None or text == "auto":
-        return
+def _check_topology(config: RunConfig) -> None:
+    """Refuses an unknown graph, and one on which the nodes would never agree."""
     try:
-        dance.codec(codec_text(text, image_numel=64))  # any size will do to fill in "block=image"
+        graph = config.graph()
     except ValueError as error:
-        raise refusal(setting, str(error)) from None
-
-
-def _check_simulation(config: RunConfig) -> None:
-    """Refuses invalid settings of a simulation, and valid ones in a run that is not simulated."""
-    try:
-        parse_run_links(config.links, config.num_nodes)
-    except ValueError as error:
-        raise refusal("links", str(error)) from None
-    parse_computing(config.compute, config.stragglers, config.num_nodes, config.seed)
-    if config.outlier is not None and config.simulate:
-        raise refusal("outlier", f"{config.outlier:g} is for runs without --simulate; drop one")
-    simulation_settings = ["virtual_seconds", "evaluate_megabytes"]
-    if not config.spec.pooled:  # a run of a single node is in one process anyway
-        simulation_settings += ["links", "compute"]
-    for name in simulation_settings:
-        value = getattr(config, name)
-        if value and not config.simulate:
-            raise refusal(name, f"{value} is for simulated runs; add --simulate or drop it")
+        raise refusal("topology", str(error)) from None
+    if graph is not None and (not graph.symmetric or (config.d_nodes > 1 and graph.spectral_gap() == 0)):
+        raise refusal("topology", f"{graph} does not reach consensus; use ring")
 
 
 def _check_world_size(config: RunConfig) -> None:
@@ -220,6 +287,6 @@ def _check_world_size(config: RunConfig) -> None:
         )
         raise ValueError(
             f"world size: {launcher} started {world_size} processes, but {config.algorithm} with "
-            f"--g-nodes {config.g_nodes} and --d-nodes {config.d_nodes} needs {config.num_nodes}; "
-            f"use {flag} {config.num_nodes} or change --d-nodes"
+            f"--d-nodes {config.d_nodes} needs {config.num_nodes}; use {flag} {config.num_nodes} or change "
+            "--d-nodes"
         )
