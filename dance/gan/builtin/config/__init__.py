@@ -217,9 +217,9 @@ class RunConfig:
     simulate: bool = False
     """Run all nodes in this process, with simulated links and clocks."""
     links: str | Trace | None = None
-    """Simulated or emulated links: 10mbit,5ms (rate, delay), 10mbit/50mbit (up, down), a trace's file, or a synthetic
-    trace such as steps:100,10@30s or markov:100,10@10s,seed={node} in Mbit/s. Groups of nodes may differ:
-    "50mbit,5ms; 0: 1gbit; 3-5: slow.trace", or @FILE with such clauses."""
+    """Simulated or emulated links: 10mbit,5ms (rate, delay), 10mbit/50mbit (up, down), a trace's file, or a
+    synthetic trace such as steps:100,10@30s or markov:100,10@10s,seed={node} in Mbit/s. Groups of nodes may
+    differ: "50mbit,5ms; 0: 1gbit; 3-5: slow.trace", or @FILE with such clauses."""
     compute: str | None = None
     """Virtual time that a node trains per round, such as 20ms or 20ms,spread=0.5,jitter=0.1 (lognormal
     variation between nodes and between rounds). Groups of nodes may differ, as in --links. By default the
