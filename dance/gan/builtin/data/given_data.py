@@ -46,7 +46,7 @@ def _read_node_datasets(config: RunConfig, data: Any) -> Folders:
     numbers_by_key = {f"node-{number}": number for number in range(1, config.d_nodes + 1)}
     local_keys = list(numbers_by_key)
     has_node_0 = True
-    if under_torchrun() and not config.simulate and not config.spec.pooled:
+    if under_torchrun() and not config.simulate and config.algorithm != "standalone":
         rank = int(os.environ["RANK"])
         has_node_0 = rank == 0
         rank_key = f"node-{rank - first_d_node(config) + 1}"

@@ -1,8 +1,8 @@
 """Loads the images of each D-Node: its part of a dataset, or the one folder that it alone can read.
 
 D-Nodes have numbers from 1, as in the folder name "node-1". Their ids, which are ranks under torchrun, follow
-those of the G-Nodes. A pooled algorithm (`config.spec.pooled`) trains on all images in one place. A private
-one (`config.spec.private`) promises differential privacy, so even the metadata of its images must not leak.
+that of the hub. Standalone pools all images in one place. In a private run even the metadata of the images
+must not leak.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ def run_data(
     if config.partition == FOLDERS:
         assert not isinstance(data, ImageData)
         name = config.data
-        if config.spec.pooled:
+        if config.algorithm == "standalone":
             result = _pool_parts(_load_folders(config, None, data, history))
         else:
             result = _load_folders(config, gather, data, history)
@@ -174,7 +174,13 @@ def _divide_dataset(config: RunConfig, data: ImageData, *, is_rank: bool) -> Run
 def _check_data_fits(config: RunConfig, data: RunData, name: str) -> None:
     """Raises ValueError if the data lacks the labels or the classes that the config needs."""
     has_labels = all(part.labels is not None for part in data.parts)
-    config.spec.check_data(config, name, has_labels)
+    if config.algorithm == "fl-gan" and config.flgan.weights == "fegan":
+        remedy = "use --flgan.weights images"
+        if not has_labels:
+            raise refusal("flgan.weights", f"fegan needs labelled data, {name} has none; {remedy}")
+        if config.partition == FOLDERS:
+            problem = "fegan needs classes that all nodes number alike, unlike --partition folders"
+            raise refusal("flgan.weights", f"{problem}; {remedy}")
     if not config.conditional:
         return
     if not has_labels:
@@ -232,7 +238,7 @@ def divide_into_parts(
     for node, index_array in enumerate(_partition_indices(config, data), start=first_d_node(config)):
         indices = torch.from_numpy(np.asarray(index_array))
         labels = None if data.labels is None else data.labels[indices]
-        if local_nodes is None or config.spec.pooled or node in local_nodes:
+        if local_nodes is None or config.algorithm == "standalone" or node in local_nodes:
             images = data.images[indices]
         else:
             images = torch.empty(len(indices), *data.shape, device="meta")
@@ -243,7 +249,7 @@ def divide_into_parts(
 
 def _partition_indices(config: RunConfig, data: ImageData) -> Sequence[NDArray[np.int64]]:
     """Returns the indices of the images in each part."""
-    if config.spec.pooled:
+    if config.algorithm == "standalone":
         num_parts = 1
         method = "iid"
         batch_size = config.batch_size * config.d_nodes
@@ -261,8 +267,8 @@ def _partition_indices(config: RunConfig, data: ImageData) -> Sequence[NDArray[n
 
 
 def first_d_node(config: RunConfig) -> int:
-    """Returns the id of the first D-Node, which follows the G-Nodes."""
-    return 1 if config.spec.pooled else config.num_nodes - config.d_nodes
+    """Returns the id of the first D-Node, which follows the hub."""
+    return int(config.has_hub)
 
 
 def _check_sizes(config: RunConfig, batch_size: int, counts: Sequence[int], data_name: str) -> None:
@@ -270,7 +276,7 @@ def _check_sizes(config: RunConfig, batch_size: int, counts: Sequence[int], data
     min_count = min(counts)
     problem = f"D-Node {counts.index(min_count) + 1} of {len(counts)} holds only {min_count} of {data_name}"
     remedy = "use fewer --d-nodes"
-    if "batch_size" in config.spec.ignores:
+    if config.algorithm == "gaussians":
         if min_count < MIN_CLUSTER_IMAGES:
             raise ValueError(
                 f"{config.algorithm}: a node needs {MIN_CLUSTER_IMAGES} images, but {problem}; {remedy}"
@@ -294,7 +300,7 @@ def _load_folders(
     if folders is None:
         folders, read_error = _read_folders(config, root, local_nodes, history)
     classes: tuple[str, ...] = ()
-    if config.conditional and not config.spec.private:
+    if config.conditional and not config.is_private:
         folders, classes = _unify_classes(folders, gather)
 
     # All nodes exchange their infos before any of them raises, so that none waits for a failed one.
@@ -371,7 +377,7 @@ def _make_info(config: RunConfig, data: ImageData | None, *, has_failed: bool) -
     info = FolderInfo() if data is None else FolderInfo.from_data(data)
     if has_failed:
         return replace(info, num_images=UNREADABLE)
-    if config.spec.private and info.num_images > 0:  # The true number of images is private.
+    if config.is_private and info.num_images > 0:  # The true number of images is private.
         return replace(info, num_images=config.batch_size)
     return info
 
@@ -508,7 +514,7 @@ def _is_only_d_node_on_machine(config: RunConfig) -> bool:
 
 def is_private(config: RunConfig) -> bool:
     """Returns whether a run protects its images; on a public dataset it only simulates that."""
-    return config.spec.private and (config.data not in list_dataset_names() or config.partition == FOLDERS)
+    return config.is_private and (config.data not in list_dataset_names() or config.partition == FOLDERS)
 
 
 def is_one_node(config: RunConfig) -> bool:
