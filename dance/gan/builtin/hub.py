@@ -63,7 +63,9 @@ class Weighting:
         logits = torch.stack([verdict.logits for verdict in verdicts]).detach().requires_grad_()
         counts = logits.new_tensor([verdict.num_images for verdict in verdicts])
         with torch.enable_grad():
-            [slopes] = torch.autograd.grad(self.compute_loss(logits[..., None], counts / counts.sum()), logits)
+            [slopes] = torch.autograd.grad(
+                self.compute_loss(logits[..., None], counts / counts.sum()), logits
+            )
         gradients = torch.stack([verdict.gradient for verdict in verdicts])
         return torch.einsum("sn,sn...->n...", slopes, gradients)
 

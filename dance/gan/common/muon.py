@@ -35,6 +35,11 @@ def orthogonalise(matrix: Tensor) -> Tensor:
     return matrix
 
 
+def is_orthogonalised(weight: Tensor) -> bool:
+    """Returns whether `Muon` steps this weight by itself, and not by Adam."""
+    return weight.dim() == 4 and min(len(weight), math.prod(weight.shape[1:])) >= _MIN_SIDE
+
+
 def compute_update(grad: Tensor, momentum: Tensor) -> Tensor:
     """Adds a weight's gradient to its ``momentum``, and returns the orthogonalised Nesterov direction."""
     momentum.mul_(MOMENTUM).add_(grad)
@@ -71,8 +76,7 @@ class Muon(Optimizer):
         for parameter in parameters:
             if parameter.grad is None:
                 continue
-            shape = parameter.shape
-            is_large = len(shape) == 4 and min(shape[0], math.prod(shape[1:])) >= _MIN_SIDE
+            is_large = is_orthogonalised(parameter)
             state = self.state[parameter]
             if not state:
                 state["exp_avg"] = torch.zeros_like(parameter)

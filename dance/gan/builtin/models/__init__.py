@@ -5,15 +5,14 @@ mlp, dcgan, sngan, growing     the architectures; `layers` has their building bl
 gaussians, painter             a mixture of Gaussians, and the network that paints its sketches
 mixture, smoothed, normals     the generators of experts, of Gaussians and of private runs
 custom, adapting, from_noise   the user's own networks, and one interface for all generators
-flat, state, copies            parameters as flat vectors, saved states, and copies of networks
-losses, manual_backward        losses and penalties, and the backward pass of an mlp
+weights, state, copies         stored weights, saved states, and copies of networks
+losses                         losses and penalties
 """
 
 from dance.errors import needed_by
 
 with needed_by("dance.gan.models"):
     from dance.gan.builtin.models.custom import Models
-    from dance.gan.builtin.models.flat import FlatModule
     from dance.gan.builtin.models.layers import NetShape
 
-__all__ = ["FlatModule", "Models", "NetShape"]
+__all__ = ["Models", "NetShape"]

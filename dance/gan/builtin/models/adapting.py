@@ -83,8 +83,6 @@ def build_adapted(factory_name: str, role: Role, shape: NetShape, batch: int) ->
     `factory_name` is a name such as "module:function". Raises ValueError, with the remedy, if no reshaping
     makes the network fit.
     """
-    if torch.empty(0).is_meta:  # the default device is "meta": the caller only counts parameters
-        return factory_named(factory_name)(shape)
     description = describe_model(factory_name, role)
     inputs = tuple(example_inputs(role, shape, batch))
     module = _build_copy(factory_name, description, shape)
@@ -143,6 +141,11 @@ def _build_copy(factory_name: str, description: str, shape: NetShape) -> nn.Modu
             raise ValueError(
                 f"{description}: {layer_name!r} would wait for other nodes; use BatchNorm, not SyncBatchNorm"
             )
+    for name, value in module.state_dict().items():
+        if not isinstance(value, Tensor):
+            raise ValueError(f"{description}: its state {name!r} is no tensor; keep it with register_buffer")
+    if not any(parameter.requires_grad for parameter in module.parameters()):
+        raise ValueError(f"{description} has no parameters to train; call .requires_grad_(True) on some")
     for name, parameter in module.named_parameters():
         if parameter.requires_grad and parameter.dtype != torch.float32:
             raise ValueError(

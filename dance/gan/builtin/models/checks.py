@@ -7,19 +7,19 @@ work badly. Nodes exchange only the trained parameters, not buffers or frozen on
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.model_specs import CUSTOM, discriminator_of, generator_of
 from dance.gan.builtin.config.settings import USE_ATTACH
 from dance.gan.builtin.models import build
 from dance.gan.builtin.models.adapting import Role, example_inputs, last_operation
 from dance.gan.builtin.models.copies import WARM_UP_PASSES, batch_norm_buffer_ids, copy_module, for_inference
 from dance.gan.builtin.models.custom import describe_model
-from dance.gan.builtin.models.flat import FlatModule
-from dance.gan.builtin.models.losses import loss_named, r1_penalty
+from dance.gan.builtin.models.losses import r1_penalty
+from dance.gan.builtin.models.weights import list_trained, read_untrained
 from dance.gan.common.torch_defaults import seeded
 
 _POWER_ITERATION_SUFFIXES = ("_u", "_v")  # of the names of spectral normalization's vectors
@@ -32,15 +32,14 @@ def check_models(config: RunConfig, image_shape: Sequence[int]) -> list[str]:
     Raises ValueError that names the mismatch and the remedy.
     """
     warnings: list[str] = []
-    for spec, builder, check in (
-        (generator_of(config), build.generator, _check_generator),
-        (discriminator_of(config), build.discriminator, _check_discriminator),
-    ):
-        if spec is CUSTOM:
+    checks: dict[Role, Any] = {"generator": _check_generator, "discriminator": _check_discriminator}
+    for role, builder in zip(checks, (build.build_generator, build.build_discriminator), strict=True):
+        if build.is_custom(config, role):
             with seeded(0):
-                warnings += check(config, image_shape)
+                warnings += checks[role](config, image_shape)
         else:  # the constructor checks the shape; the meta device saves much memory for large images
-            build.count_parameters(builder, config, image_shape)
+            with torch.device("meta"):
+                builder(config, image_shape)
     return warnings
 
 
@@ -69,10 +68,10 @@ def couples_samples(module: nn.Module, role: Role, config: RunConfig, image_shap
 def _check_generator(config: RunConfig, image_shape: Sequence[int]) -> Iterator[str]:
     """Checks a custom generator's gradients, output range, buffers, and behaviour in eval mode."""
     name = describe_model(config.generator, "generator")
-    net = build.seeded_generator(0, config, image_shape)
-    initial_state = {key: tensor.clone() for key, tensor in net.state().items()}
+    net = build.build_generator(config, image_shape)
+    initial_state = {key: tensor.clone() for key, tensor in read_untrained(net).items()}
     inputs = example_inputs("generator", build.net_shape(config, image_shape), config.batch_size)
-    images = net.module(*inputs)
+    images = net(*inputs)
     yield from _check_training(name, net, images)
 
     activation = last_operation(images)
@@ -87,25 +86,25 @@ def _check_generator(config: RunConfig, image_shape: Sequence[int]) -> Iterator[
             f"{name}: {buffer_name!r} changes in training, and nodes do not exchange it; before sampling, "
             f"{WARM_UP_PASSES} more forward passes update it. If it needs more, {USE_ATTACH}"
         )
-    inference_module = for_inference(net.module, config.latent, config.drawn_shares)
+    inference_module = for_inference(net, config.latent, config.drawn_shares)
     if couples_samples(inference_module, "generator", config, image_shape):
         message = (
             f"{name}: in eval mode an image depends on the others of its batch, so samples of one class, or "
             "of one expert, would be wrong; normalize with nn.BatchNorm2d or nn.GroupNorm"
         )
-        if config.conditional or (config.spec.own_models and config.resume is None):
+        if config.conditional or (config.algorithm == "experts" and config.resume is None):
             raise ValueError(message)
         yield message
 
 
-def _find_changed_buffer(net: FlatModule, initial_state: dict[str, Tensor]) -> str | None:
+def _find_changed_buffer(net: nn.Module, initial_state: dict[str, Tensor]) -> str | None:
     """Returns the name of the first buffer that differs from `initial_state`, or None.
 
     Buffers of BatchNorm and spectral normalization do not count, because `for_inference` recomputes them.
     """
-    norm_buffer_ids = batch_norm_buffer_ids(net.module)
-    state_dict = net.module.state_dict(keep_vars=True)
-    for key, tensor in net.state().items():
+    norm_buffer_ids = batch_norm_buffer_ids(net)
+    state_dict = net.state_dict(keep_vars=True)
+    for key, tensor in read_untrained(net).items():
         if id(state_dict[key]) in norm_buffer_ids or key.endswith(_POWER_ITERATION_SUFFIXES):
             continue
         if not torch.equal(tensor, initial_state[key]):
@@ -116,10 +115,10 @@ def _find_changed_buffer(net: FlatModule, initial_state: dict[str, Tensor]) -> s
 def _check_discriminator(config: RunConfig, image_shape: Sequence[int]) -> Iterator[str]:
     """Checks that a custom discriminator has the first and second derivatives that the run needs."""
     name = describe_model(config.discriminator, "discriminator")
-    net = build.seeded_discriminator(0, config, image_shape)
+    net = build.build_discriminator(config, image_shape)
     images, *labels = example_inputs("discriminator", build.net_shape(config, image_shape), config.batch_size)
     try:
-        logits = net.module(images.requires_grad_(True), *labels)
+        logits = net(images.requires_grad_(True), *labels)
         torch.autograd.grad(logits.sum(), images, retain_graph=True)
     except RuntimeError as error:
         raise ValueError(
@@ -129,11 +128,11 @@ def _check_discriminator(config: RunConfig, image_shape: Sequence[int]) -> Itera
     yield from _check_training(name, net, logits)
     if last_operation(logits) == "Logit":  # added by the hook that undoes a final Sigmoid
         yield f"{name} ends in a Sigmoid, and is trained on the logits before it; drop it, for precision"
-    is_wasserstein = loss_named(config.loss).penalised
+    is_wasserstein = config.loss == "wgan-gp"
     penalty_weight = config.gradient_penalty if is_wasserstein else config.r1
     if penalty_weight:
         try:
-            net.backward(r1_penalty(lambda points: net.module(points, *labels), images))
+            _backward(r1_penalty(lambda points: net(points, *labels), images), net)
         except RuntimeError as error:
             remedy = "use --loss hinge --r1 0" if is_wasserstein else "use --r1 0"
             raise ValueError(
@@ -141,13 +140,17 @@ def _check_discriminator(config: RunConfig, image_shape: Sequence[int]) -> Itera
             ) from error
 
 
-def _check_training(name: str, net: FlatModule, output: Tensor) -> Iterator[str]:
+def _check_training(name: str, net: nn.Module, output: Tensor) -> Iterator[str]:
     """Takes the gradient of a network's output, as training will."""
     if not output.isfinite().all():
         raise ValueError(f"{name}: its output is not finite before training; check how it is initialized")
     try:
-        net.backward(output.sum())
+        _backward(output.sum(), net)
     except RuntimeError as error:
         raise ValueError(f"{name}: its backward pass fails ({error}); do not detach its output") from error
-    if not net.module.training:
+    if not net.training:
         yield f"{name} is in eval mode, and is trained so; call .train() on it for dropout and BatchNorm"
+
+
+def _backward(loss: Tensor, net: nn.Module) -> None:
+    torch.autograd.grad(loss, list(list_trained(net).values()), allow_unused=True)

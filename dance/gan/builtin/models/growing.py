@@ -112,12 +112,8 @@ def size_at_round(largest: int, rounds: int, round_index: int) -> float:
     return int(phases_passed) + fade
 
 
-def grow(net: nn.Module, rounds: int, round_index: int) -> bool:
-    """Sets a network to the size of a round. Returns whether this activates untrained layers."""
-    activates_layers = False
-    for module in net.modules():
+def grow(net: nn.Module, rounds: int, round_index: int) -> None:
+    """Sets a network to the size of a round, unless it grows in 0 ``rounds``."""
+    for module in net.modules() if rounds else ():
         if isinstance(module, Growing):
-            previous_size = size_at_round(module.largest, rounds, max(0, round_index - 1))
             module.grown = size_at_round(module.largest, rounds, round_index)
-            activates_layers = math.ceil(module.grown) > math.ceil(previous_size)
-    return activates_layers

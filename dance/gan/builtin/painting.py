@@ -1,35 +1,34 @@
-"""The G-Node and the D-Node of `--model painter`.
+"""The two nodes of `--model painter`.
 
-A D-Node fits Gaussians to thumbnails of its images. The discriminator consists of heads over the feature maps
-of a frozen ResNet. It scores paintings of its own node's sketches, so it never rejects one for showing
-content that only other nodes have. If the algorithm sends one batch to several D-Nodes (`shares_batches`),
-the sketches come from the Gaussians of all nodes.
+A D-Node fits Gaussians to thumbnails of its images, and the generator paints sketches from them. The
+discriminator consists of heads over the feature maps of a frozen ResNet. It scores paintings of its own node's
+sketches, so it never rejects one for showing content that only other nodes have.
 
-One pass through ResNet serves the losses of both D and G.
+One pass through ResNet serves the losses of both networks.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import NamedTuple, cast
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
-from torch import Tensor
+from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
-from dance.gan.builtin.config import RunConfig
+from dance.distributed.pcie import upload_tensor
+from dance.gan.builtin.d_node import DNode, Inputs, Match
 from dance.gan.builtin.data.labels import draw_labels
-from dance.gan.builtin.models import NetShape
 from dance.gan.builtin.models.build import net_shape
-from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Gaussians, fit
+from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Gaussians
+from dance.gan.builtin.models.gaussians import fit as fit_gaussians
+from dance.gan.builtin.models.layers import NetShape
 from dance.gan.builtin.models.painter import THUMBNAIL, Fit, Generator, layout, resized
-from dance.gan.builtin.models.state import SKETCHES, flatten_fits, unflatten_fits
-from dance.gan.builtin.steps.node import DNode, GNode
 from dance.gan.common.pretrained import resnet18
 from dance.gan.common.torch_defaults import rng
 
@@ -45,7 +44,6 @@ _NOISE_AMPLITUDE = 0.3
 _SHIFT_DIVISOR = 16  # images are shifted by up to their shorter side divided by this
 _ALWAYS_KEPT_QUANTILE = 0.75  # images with sampling weights above this quantile always enter the fit
 _MAX_CACHE_NBYTES = 1 << 28  # a node's real features are cached if all of them fit
-_LOCAL_D_NODE = -1  # the key in `fits` of the discriminator on the same node
 # Without these instructions bfloat16 is slower than float32.
 _HAS_FAST_BFLOAT16: bool = getattr(torch.cpu, "_is_avx512_bf16_supported", lambda: False)()
 
@@ -55,89 +53,25 @@ def _mixed_precision() -> torch.autocast:
     return torch.autocast("cpu", torch.bfloat16, enabled=_HAS_FAST_BFLOAT16, cache_enabled=False)
 
 
-def _draw_sketch_labels(
-    config: RunConfig, node_fit: Fit | None, round_index: int, batch_size: int
-) -> list[Tensor]:
-    """Returns the `label_args` of a batch, with the class shares of `node_fit`, or else of the config."""
-    if not config.conditional:
-        return []
-    if node_fit is not None:
-        counts, labels = node_fit["clusters"].T
-        shares = torch.bincount(labels.long(), counts, minlength=config.num_classes)
-        config = replace(config, label_shares=tuple(shares.tolist()))
-    return [draw_labels(config, round_index, batch_size)]
+def _sketch(shape: NetShape, node_fit: Fit, noise: Tensor, labels: Sequence[Tensor]) -> Tensor:
+    gaussians = Gaussians(layout(shape), [node_fit], shape.classes)
+    sketches: Tensor = gaussians(noise.cpu(), *(tensor.cpu() for tensor in labels))
+    return sketches.to(noise.device)
 
 
-class PainterNode(GNode):
-    """A painter, and in `fits` the Gaussians of the D-Nodes that it paints for, by their ids."""
+class Painting(nn.Module):
+    """Maps `PainterNode.draw_inputs` to paintings of that node's sketches. ``fits`` may be filled later."""
 
-    _sketches: Tensor  # the sketches of the last images
+    def __init__(self, painter: nn.Module, fits: Mapping[int, Fit]) -> None:
+        super().__init__()
+        self.painter = cast(Generator, painter)
+        self._fits = fits
 
-    @property
-    def _shape(self) -> NetShape:
-        return cast(Generator, self.net.module).shape
-
-    @property
-    def _all_fits(self) -> list[Fit]:
-        return [self.fits[node] for node in sorted(self.fits)]
-
-    def generate_for(self, d_node: DNode, round_index: int) -> Tensor:
-        """Returns a batch of paintings for a discriminator on the same node."""
-        assert isinstance(d_node, CriticNode)
-        self.fits[_LOCAL_D_NODE] = d_node.sketch_fit
-        batches = self._paint(round_index, {d_node.node: d_node.sketch_fit})
-        return batches[d_node.node]
-
-    def generate(self, round_index: int, keys: Sequence[int]) -> dict[int, Tensor]:
-        """Returns a batch of paintings for each key: the id of a D-Node, or the number of a shared batch."""
-        if self.config.spec.shares_batches:
-            return self._paint(round_index, dict.fromkeys(keys, None))
-        return self._paint(round_index, {key: self.fits[key] for key in keys})
-
-    def _paint(self, round_index: int, fits: Mapping[int, Fit | None]) -> dict[int, Tensor]:
-        """Paints a batch per key from sketches of its fit. None stands for the fits of all nodes.
-
-        Each batch has its own pass, so that BatchNorm has the statistics of one node's sketches.
-        """
-        sketch_batches = []
-        image_batches = []
-        for key, node_fit in fits.items():
-            noise = self._draw_noise(round_index, key, self.batch_size)
-            label_args = _draw_sketch_labels(self.config, node_fit, round_index, self.batch_size)
-            batch_fits = [node_fit] if node_fit else self._all_fits
-            gaussians = Gaussians(layout(self._shape), batch_fits, self._shape.classes)
-            sketches = gaussians(noise.cpu(), *label_args).to(self.device)
-            sketch_batches.append(sketches)
-            label_args = [labels.to(self.device) for labels in label_args]
-            with _mixed_precision():
-                image_batches.append(self.net.module(noise, sketches, *label_args))
-        self._round = round_index
-        self._keys = list(fits)
-        self._output = torch.cat(image_batches)
-        self._sketches = torch.cat(sketch_batches)
-        return dict(zip(fits, torch.split(self._output.detach(), self.batch_size), strict=True))
-
-    def differentiate(self, feedback: Mapping[int, Tensor], num_images: int) -> None:
-        """Sets `net.gradient` from the discriminators' feedback and from the painter's own two losses."""
-        images = self._output
-        assert images is not None
-        self._output = None
-        image_grads = torch.cat([feedback[key] for key in self._keys]).to(self.device)
-        image_cells = F.adaptive_avg_pool2d(images, _SKETCH_LOSS_SIDE)
-        sketch_cells = F.adaptive_avg_pool2d(self._sketches, _SKETCH_LOSS_SIDE)
-        sketch_loss = _SKETCH_LOSS_WEIGHT * (image_cells - sketch_cells).square().mean()
-        range_loss = _RANGE_LOSS_WEIGHT * F.relu(images.abs() - 1).mean()
-        painter_loss = sketch_loss + range_loss
-        # The gradient of this term with respect to the images is the averaged feedback.
-        adversarial_loss = (images * image_grads).sum() / num_images
-        self.net.backward(adversarial_loss + painter_loss)
-
-    def state_dict(self) -> dict[str, Tensor]:
-        return super().state_dict() | flatten_fits(SKETCHES, self.fits)
-
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        super().load_state_dict(state)
-        self.fits = unflatten_fits(SKETCHES, state)
+    def forward(self, noise: Tensor, nodes: Tensor, *labels: Tensor) -> Tensor:
+        sketches = _sketch(self.painter.shape, self._fits[int(nodes[0])], noise, labels)
+        with _mixed_precision():
+            images: Tensor = self.painter(noise, sketches, *labels)
+        return images
 
 
 class _FakePass(NamedTuple):
@@ -147,17 +81,17 @@ class _FakePass(NamedTuple):
     features: list[Tensor]
 
 
-class CriticNode(DNode):
+class PainterNode(DNode):
     """Heads over the frozen features of private images, and the Gaussians of these images.
 
     A real image with index i has two views: 2 i is the image, and 2 i + 1 its mirror image. Each view has a
     fixed random shift, so that its features can be cached.
     """
 
-    _last_fake_pass: _FakePass | None = None
+    _fake_pass: _FakePass | None = None
 
     @cached_property
-    def sketch_fit(self) -> Fit:
+    def fit(self) -> Fit:
         """The Gaussians of this node's thumbnails. Images and seed determine them, so they are not saved."""
         config = self.config
         data = self.batches.data
@@ -175,63 +109,51 @@ class CriticNode(DNode):
         if labels is not None:
             _warn_of_small_classes(labels)
         seed = derive_seed(config.seed, 0, self.node, "sketch", "fit")
-        return fit(thumbnails, sketch_layout, seed, labels, mirror=config.mirror)
+        return fit_gaussians(thumbnails, sketch_layout, seed, labels, mirror=config.mirror)
 
-    def differentiate(self, round_index: int, step: int, fakes: Tensor) -> None:
-        """Sets `net.gradient` for local step number `step` of the round, from the losses of all heads."""
-        if step == 0:
-            self._round = round_index
-            self._num_augmentations = 0
-            self._last_fake_pass = None
-        global_step = round_index * self.local_steps + step
-        real_features = self._extract_real_features(global_step)
-        fake_features = self._forward_fakes(fakes).features
-        label_args = [
-            torch.cat([self.batches.labels(global_step), fake_labels])
-            for fake_labels in self._draw_label_args(len(fakes))
-        ]
-        features = [
-            torch.cat([real_maps, fake_maps.detach()])
-            for real_maps, fake_maps in zip(real_features, fake_features, strict=True)
-        ]
-        with _mixed_precision():
-            logits_by_head = self.net.module(features, *label_args)
-        num_reals = self.batches.size
-        head_losses = [
-            self.loss.real(logits[:num_reals]) + self.loss.fake(logits[num_reals:])
-            for logits in logits_by_head
-        ]
-        losses = torch.stack(head_losses)
-        self.d_loss = losses.mean().item()
-        self.net.backward(losses.sum())
+    def draw_inputs(self, round_index: int, randn: Callable[..., Tensor] = torch.randn) -> Inputs:
+        """Returns noise, this node's number for each row, and labels in the shares of its own classes."""
+        config = self.config
+        noise, *_ = super().draw_inputs(round_index, randn)
+        inputs = [torch.full((len(noise),), self.node)]
+        if config.conditional:
+            counts, labels = self.fit["clusters"].T
+            shares = torch.bincount(labels.long(), counts, minlength=config.num_classes).tolist()
+            inputs.append(draw_labels(replace(config, label_shares=tuple(shares)), round_index, len(noise)))
+        return (noise, *(upload_tensor(tensor, self.device) for tensor in inputs))
 
-    def feedback(self, images: Tensor) -> Tensor:
-        """Returns the gradient of the generator's loss, summed over the heads, at each image."""
-        fake_pass = self._forward_fakes(images)
-        self._last_fake_pass = None  # The backward pass below frees its graph.
-        with _mixed_precision():
-            logits_by_head = self.net.module(fake_pass.features, *self._draw_label_args(len(images)))
-        losses = torch.stack([self.loss.generator(logits) / logits.shape[1] for logits in logits_by_head])
-        self.g_loss = losses.mean().item() / len(images)
-        (gradient,) = torch.autograd.grad(losses.sum(), fake_pass.images)
-        return gradient.contiguous()
-
-    def _draw_label_args(self, num_images: int, batch_size: int | None = None) -> list[Tensor]:
-        """Returns the labels that the painters drew in this round. They repeat for each G-Node."""
-        node_fit = None if self.config.spec.shares_batches else self.sketch_fit
-        images_per_g_node = num_images if self.fakes_per_g_node is None else self.fakes_per_g_node
-        label_args = _draw_sketch_labels(self.config, node_fit, self._round, images_per_g_node)
-        return [labels.repeat(num_images // images_per_g_node).to(self.device) for labels in label_args]
-
-    def _forward_fakes(self, fakes: Tensor) -> _FakePass:
-        """Extracts the features of generated images, or reuses the last pass if the images are equal."""
-        fakes = fakes.to(self.device)
-        if self._last_fake_pass is None or not torch.equal(self._last_fake_pass.images, fakes):
-            images = fakes.detach().clone().requires_grad_(True)
+    def _compute_own_loss(self, step: int, images: Tensor, inputs: Inputs, match: Match | None) -> Tensor:
+        """Returns the sum over the heads. Real images are not matched, since their features are cached."""
+        real_features = self._extract_real_features(step)
+        if self._fake_pass is None:
+            leaf = images.clone().requires_grad_()
             generator = rng(self.config.seed, self._round, self.node, "shift", "image")
             shifts = torch.rand(len(images), 2, generator=generator)
-            self._last_fake_pass = _FakePass(images, self._extract_features(images, shifts))
-        return self._last_fake_pass
+            self._fake_pass = _FakePass(leaf, self._extract_features(leaf, shifts))
+        labels = [torch.cat([self.batches.labels(step), fake_labels]) for fake_labels in inputs[2:]]
+        pairs = zip(real_features, self._fake_pass.features, strict=True)
+        with _mixed_precision():
+            heads = self.discriminator([torch.cat([real, fake.detach()]) for real, fake in pairs], *labels)
+        size = self.batches.size
+        losses = torch.stack([self.loss.discriminator(logits[:size], logits[size:]) for logits in heads])
+        self.d_loss = losses.detach().mean()
+        return losses.sum()
+
+    def compute_feedback(self, fakes: Tensor, inputs: Inputs) -> Tensor:
+        """Adds two losses to those of the heads: for leaving the sketch, and for leaving [-1, 1]."""
+        assert self._fake_pass is not None
+        images, features = self._fake_pass
+        self._fake_pass = None
+        noise, _, *labels = inputs
+        with _mixed_precision():
+            heads = self.discriminator(features, *labels)
+        losses = torch.stack([self.loss.generator(logits) for logits in heads])
+        self.g_loss = losses.detach().mean()
+        sketches = _sketch(net_shape(self.config, fakes.shape[1:]), self.fit, noise, labels)
+        cells = [F.adaptive_avg_pool2d(tensor, _SKETCH_LOSS_SIDE) for tensor in (images, sketches)]
+        sketch_loss = _SKETCH_LOSS_WEIGHT * F.mse_loss(cells[0], cells[1])
+        range_loss = _RANGE_LOSS_WEIGHT * F.relu(images.abs() - 1).mean()
+        return torch.autograd.grad(losses.sum() + sketch_loss + range_loss, images)[0].contiguous()
 
     @torch.no_grad()
     def _extract_real_features(self, global_step: int) -> list[Tensor]:
@@ -300,7 +222,7 @@ class CriticNode(DNode):
         """Returns some real images, or, if nodes share their heads, noise that is equal at all nodes."""
         images = self.batches.data.images
         generator = rng(self.config.seed, 0, 0, "standard", "data")
-        if self.config.spec.own_models or self.config.spec.pooled:
+        if self.config.algorithm in ("experts", "standalone"):
             order = torch.randperm(len(images), generator=generator)
             return images[order[:_NUM_CALIBRATION_IMAGES]]
         _, channels, height, width = images.shape

@@ -1,1 +1,0 @@
-"""The round loop of the adversarial algorithms (`training`), and its recovery (`replica`, `regrouping`)."""

@@ -1,0 +1,187 @@
+"""The training loop of `dance train` at one rank: a `Recipe` on the public `gan.attach`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from dance.codecs.packet import derive_seed
+from dance.gan.attached import AttachedGan, attach
+from dance.gan.builtin import hub
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.flat_state import pack_generator
+from dance.gan.builtin.models.build import build_discriminator
+from dance.gan.builtin.models.losses import choose_loss
+from dance.gan.builtin.optimizers import make_optimizer
+from dance.gan.builtin.output.finished import FinishedGenerator
+from dance.gan.builtin.painting import PainterNode, decode_fit, encode_fit
+from dance.gan.builtin.pauses import Pauses
+from dance.gan.builtin.recipes import (
+    SECOND_ROWS,
+    choose_recipe,
+    choose_second_row,
+    find_switch_round,
+    weigh_sites,
+)
+from dance.gan.builtin.session import Session
+from dance.gan.builtin.step import GNode, build_d_node
+from dance.gan.common.torch_defaults import seeded
+
+
+@dataclass
+class Decision:
+    """What the adaptive layout has measured, and the round after which it has become model parallel."""
+
+    skew: float | None = None
+    switched: int | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        vars(self).update(state)
+
+
+def train(session: Session) -> None:
+    """Trains until the run ends. The adaptive layout attaches twice, and saves its second row in a subfolder."""
+    config = session.config
+    with seeded(derive_seed(config.seed, 0, session.node, "rank", "layers")):
+        rank = _Rank(session)
+        switch_round = find_switch_round(config)
+        if switch_round is None:
+            rank.train(None, session.checkpoints)
+            return
+        row = next((row for row in SECOND_ROWS if (session.checkpoints / row).is_dir()), None)
+        if row is None:
+            if rank.train(None, session.checkpoints, until=switch_round):
+                return
+            row = choose_second_row(config, rank.decision.skew)
+        rank.decision.switched = switch_round if row == "model-parallel" else None
+        rank.train(row, session.checkpoints / row, first_round=switch_round)
+
+
+class _Rank:
+    """The networks of one process. A hub has no `DNode`, and its discriminator only shows `attach` the shapes."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.config = config = session.config
+        parts = session.data.parts
+        self.shape = tuple(parts[0].shape[1:])
+        self.sizes = [len(part) for part in parts]
+        self.number = session.node if config.has_hub else session.node + 1
+        self.g_node = GNode(config, self.shape)
+        self.d_node = build_d_node(config, parts[self.number - 1], self.number) if self.number else None
+        self.decision = Decision()
+
+    def train(
+        self, row: str | None, checkpoints: Path, first_round: int = 0, until: int | None = None
+    ) -> bool:
+        """Trains by one row of the recipes, and returns whether the run is over."""
+        config = self.config
+        gan, is_served = self._attach(row, checkpoints)
+        gan.register_for_checkpointing(g_node=self.g_node, decision=self.decision)
+        hook = self.g_node.optimizer.register_step_post_hook(lambda *_: self.g_node.end_round())
+        if is_served and not gan.is_main:
+            hook.remove()
+        metrics = self.decision.state_dict if find_switch_round(config) else dict
+        with (
+            hook,
+            closing(gan),
+            Pauses(self.session, gan, self._finish, metrics, until=until, first_round=first_round) as pauses,
+        ):
+            if config.paints:
+                self._share_fits(gan)
+            while pauses.goes_on():
+                self._train_epoch(gan, pauses, first_round, is_served=is_served)
+                if until is not None:
+                    self.decision.skew = gan.stats()["skew"]
+                pauses.end_epoch()
+            if not pauses.is_over:
+                gan.ask(lambda _: self.decision.state_dict(), self.decision.load_state_dict)
+        return pauses.is_over
+
+    def _attach(self, row: str | None, checkpoints: Path) -> tuple[AttachedGan, bool]:
+        """Returns the GAN, and whether only the hub has the generator."""
+        config = self.config
+        recipe = choose_recipe(config, self.sizes, row)
+        is_served = recipe.layout == "model-parallel"
+        generator = self.g_node.network
+        weighted = None
+        if is_served and config.acgan.feedback_weights != "mean":
+            loss = choose_loss(config).generator
+            weighting = hub.Weighting(config.acgan.feedback_weights, loss, config.acgan.weight_sharpness)
+            generator = weighted = hub.WeightedGenerator(generator, weighting)
+        discriminator, d_optimizer = self._find_discriminator()
+        gan = attach(
+            generator,
+            discriminator,
+            self.g_node.optimizer,
+            d_optimizer,
+            **vars(recipe),
+            codec=config.attach_codec(),
+            links=config.links,
+            weight=self._find_weight(),
+            extra_steps=config.extra_steps,
+            batch_norm="local",
+            members=self.session.members,
+            checkpoints=checkpoints,
+            await_hub=is_served,
+        )
+        if weighted is not None:
+            gan.add_generator_loss(weighted.compute_loss)
+        return gan, is_served
+
+    def _find_discriminator(self) -> tuple[nn.Module, Optimizer]:
+        if self.d_node is not None:
+            return self.d_node.discriminator, self.d_node.optimizer
+        config = self.config
+        discriminator = build_discriminator(config, self.shape, self.g_node.device)
+        _, rate = config.learning_rates()
+        return discriminator, make_optimizer(config.d_optimizer, discriminator, rate, config)
+
+    def _find_weight(self) -> float:
+        return weigh_sites(self.config, self.session.data.parts)[self.number - 1] if self.number else 1.0
+
+    def _share_fits(self, gan: AttachedGan) -> None:
+        """Gives rank 0 the Gaussians of each D-Node."""
+        fits = self.g_node.fits
+        answer = None
+        if isinstance(self.d_node, PainterNode):
+            fits[self.number] = self.d_node.fit
+            answer = partial(encode_fit, self.d_node.fit)
+        for rank, packets in gan.ask(lambda _: None, lambda _: answer and answer()).items():
+            fits[rank + self.number] = decode_fit(packets, self.config, self.shape)
+
+    def _train_epoch(self, gan: AttachedGan, pauses: Pauses, first_round: int, *, is_served: bool) -> None:
+        """A batch is the number of its round, by which the D-Node finds its images. A hub skips the body."""
+        config = self.config
+        g_node, d_node = self.g_node, self.d_node
+        if d_node is None:
+            for _ in gan.samples(None, inputs=tuple):
+                pass
+            return
+        order = partial(d_node.draw_inputs, randn=gan.randn if config.acgan.sectors else torch.randn)
+        for _, output in gan.samples(pauses.loader(int), inputs=order):
+            round_index = first_round + gan.step
+            fakes, form = (output, None) if isinstance(output, Tensor) else output
+            d_node.train(round_index, fakes, gan.inputs, gan.match if is_served else None)
+            g_node.begin_round(round_index)
+            g_node.optimizer.zero_grad()
+            if form is None:
+                fakes.backward(d_node.compute_feedback(fakes, gan.inputs))  # type: ignore[no-untyped-call]
+            else:
+                hub.fill_in(form, d_node.score(fakes, gan.inputs), self.sizes[self.number - 1]).backward()  # type: ignore[no-untyped-call]
+            g_node.optimizer.step()
+            pauses.end_step(d_node.d_loss, d_node.g_loss)
+
+    def _finish(self) -> FinishedGenerator:
+        return FinishedGenerator(self.config, self.shape, pack_generator(self.g_node))
