@@ -1,0 +1,121 @@
+"""Several generators and weighted feedback, against autograd on the formulas of docs/train/algorithms.md."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+import pytest
+import torch
+from processes import run_ranks
+from torch import Tensor, nn
+from torch.nn.functional import softplus
+
+from dance.gan import attach
+from dance.gan.builtin.hub import Generators, Verdict, WeightedGenerator, Weighting, fill_in
+
+SCHEMES = ("mean", "f2u", "f2a", "gman", "ua")
+SHARPNESS = 2.5
+NUM_IMAGES = (100, 700, 200)
+BATCH = 300  # a single tensor of so many logits would be compressed
+STEPS = 3
+
+
+def mean_loss(logits: Tensor) -> Tensor:
+    return softplus(-logits).mean()
+
+
+def apply_formula(scheme: str, images: Tensor) -> Tensor:
+    """Works with probabilities, and without the module's logarithms."""
+    d = torch.stack([make_discriminator(site).to(images)(images).sigmoid().flatten() for site in range(3)])
+    v = -d.log().mean(1)
+    odds = (torch.tensor(NUM_IMAGES).to(d) / 1000) @ (d / (1 - d))
+    return {
+        "mean": v.mean(),
+        "f2u": -d.max(0).values.log().mean(),
+        "f2a": -((SHARPNESS * d).softmax(0) * d).sum(0).log().mean(),
+        "gman": ((SHARPNESS * v).softmax(0) * v).sum(),
+        "ua": -(odds / (1 + odds)).log().mean(),
+    }[scheme]
+
+
+def make_discriminator(site: int) -> nn.Module:
+    with torch.random.fork_rng():
+        torch.manual_seed(site)
+        return nn.Sequential(nn.Flatten(), nn.Linear(16, 8), nn.Tanh(), nn.Linear(8, 1))
+
+
+def make_generator() -> nn.Module:
+    return nn.Sequential(nn.Linear(3, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Unflatten(1, (1, 4, 4)))
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_combined_verdicts_are_the_gradient_of_the_formula(scheme: str) -> None:
+    images = (3 * torch.randn(7, 1, 4, 4, dtype=torch.float64)).requires_grad_()
+    verdicts = []
+    for site, count in enumerate(NUM_IMAGES):
+        logits = make_discriminator(site).double()(images).flatten()
+        verdicts.append(Verdict(logits, torch.autograd.grad(logits.sum(), images)[0], count))
+    [expected] = torch.autograd.grad(apply_formula(scheme, images), images)
+    torch.testing.assert_close(Weighting(scheme, mean_loss, SHARPNESS).combine(verdicts), expected)
+
+
+@pytest.mark.parametrize("count", [1, 2, 6, 7])
+def test_generators_take_the_rows_in_turn(count: int) -> None:
+    generators = Generators(nn.Linear(2, 4) for _ in range(3))
+    noise = torch.randn(count, 2)
+    expected = torch.stack([generators[index % 3](row) for index, row in enumerate(noise)])
+    torch.testing.assert_close(generators(noise), expected)
+
+
+def train_weighted(rank: int, scheme: str, options: dict[str, Any]) -> Any:
+    """Returns at the hub the first generator, the noise of each batch, and the trained generator."""
+    generator = Generators([make_generator(), make_generator()])
+    weighted = WeightedGenerator(generator, Weighting(scheme, mean_loss, SHARPNESS), (BATCH, 3))
+    g_optimizer = torch.optim.SGD(weighted.parameters(), 0.5)
+    shared = nn.Linear(1, 1)  # the judges stay outside of the gossip
+    gan = attach(
+        weighted, shared, g_optimizer, torch.optim.SGD(shared.parameters()), weight=1 + rank, **options
+    )
+    gan.add_generator_loss(weighted.compute_loss)
+    start = deepcopy(generator) if rank == 0 else None
+    noises: list[Tensor] = []
+    hook = generator.register_forward_pre_hook(lambda _, args: noises.append(args[0]))
+    loader = [torch.zeros(1)] * STEPS if rank else None
+    for _ in range(2):
+        for _, (fake, form) in gan.samples(loader, inputs=lambda _: ()):
+            g_optimizer.zero_grad()
+            fill_in(form, make_discriminator(rank - 1)(fake), NUM_IMAGES[rank - 1]).backward()
+            g_optimizer.step()
+    gan.close()
+    hook.remove()
+    return (start, list(dict.fromkeys(noises)), generator) if rank == 0 else None
+
+
+def measure_error(scheme: str, **options: Any) -> float:
+    """Returns the distance from plain SGD on the formula, relative to the way that this has gone."""
+    (start, noises, trained), *_ = run_ranks(train_weighted, 4, scheme, options)
+    expected = deepcopy(start)
+    optimizer = torch.optim.SGD(expected.parameters(), 0.5)
+    for noise in noises[: 2 * STEPS]:
+        optimizer.zero_grad()
+        apply_formula(scheme, expected(noise)).backward()
+        optimizer.step()
+    first, last, actual = (
+        nn.utils.parameters_to_vector(net.parameters()) for net in (start, expected, trained)
+    )
+    return ((actual - last).norm() / (last - first).norm()).item()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("scheme", "pipeline"), [("f2a", 0), ("ua", None)])
+def test_the_hub_descends_the_formula(scheme: str, pipeline: int | None) -> None:
+    # Weights near 1 are rounded by 1e-7 in each step, and move by 1e-2.
+    assert measure_error(scheme, method="ac-gan", pipeline=pipeline, codec="none") < 1e-4
+
+
+@pytest.mark.processes
+def test_logits_and_counts_travel_exactly_beside_coarse_feedback() -> None:
+    # int8 rounds a gradient by under 1 %. It would round all logits in the block of a count to whole numbers.
+    codec = {"image": "none", "feedback": "int8"}
+    assert measure_error("f2u", method="ac-gan", pipeline=0, codec=codec) < 0.01
