@@ -134,7 +134,8 @@ def attach(
         every: The steps in which each weight is gossiped once, or between two swaps or two rounds of plain
             averaging. By default it suits the links, the networks and their noise.
         topology: The graph of the gossip: a name of `dance.topology.named` such as "torus", or a `Topology`
-            with a node for each site. By default AC-GAN has a ring, and "gossip-gan" random pairs.
+            with a node for each site. By default AC-GAN has a ring, and "gossip-gan" random pairs. With
+            "hub", rank 0 averages the discriminators of a pipeline, so that no site sees another's alone.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.
         noise_only: The generator's only argument is standard normal noise, which the losses do not use. The
             first call of a batch then also fetches the later ones, with other noise, which saves round trips.
@@ -217,7 +218,9 @@ def attach(
         resolve=spec.resolve,
         pipeline=pipeline,
         every=every,
-        may_average=is_default and (every, topology, extra_steps, patience_s) == (None, None, 0, None),
+        may_average=topology == "hub"
+        or (is_default and (every, topology, extra_steps, patience_s) == (None, None, 0, None)),
+        must_average=topology == "hub",
         batch_norm="all-sites" if batch_norm == "all-nodes" else batch_norm,
         without=arguments.parse_rules(without),
     )
@@ -240,11 +243,16 @@ def attach(
         await_hub=bool(await_hub),
         share_data=share_data,
         has_checkpoints=checkpoints is not None,
-        graphs=Graphs(topology),
+        graphs=Graphs(None if choice.must_average else topology),
     )
     arguments.check_hub_options(options)
     arguments.check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
     spec.check(options)
+    if choice.must_average and (method != "ac-gan" or pipeline is None or not options.is_lock_step):
+        raise ValueError(
+            'attach: topology="hub" needs AC-GAN with a pipeline, and without extra_steps or patience_s; '
+            'pass pipeline=0, or a graph such as "ring"'
+        )
     if topology is not None and not spec.has_topology:
         raise ValueError(
             f'attach: method="{method}" does not gossip; leave out topology, or pass "gossip-gan"'

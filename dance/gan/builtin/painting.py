@@ -20,12 +20,13 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
+import dance
 from dance.codecs.packet import derive_seed
 from dance.distributed.pcie import upload_tensor
 from dance.gan.builtin.d_node import DNode, Inputs, Match
 from dance.gan.builtin.data.labels import draw_labels
 from dance.gan.builtin.models.build import net_shape
-from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Gaussians
+from dance.gan.builtin.models.gaussians import CODECS, MIN_CLUSTER_IMAGES, Gaussians
 from dance.gan.builtin.models.gaussians import fit as fit_gaussians
 from dance.gan.builtin.models.layers import NetShape
 from dance.gan.builtin.models.painter import THUMBNAIL, Fit, Generator, layout, resized
@@ -57,6 +58,22 @@ def _sketch(shape: NetShape, node_fit: Fit, noise: Tensor, labels: Sequence[Tens
     gaussians = Gaussians(layout(shape), [node_fit], shape.classes)
     sketches: Tensor = gaussians(noise.cpu(), *(tensor.cpu() for tensor in labels))
     return sketches.to(noise.device)
+
+
+def encode_fit(node_fit: Fit) -> dict[str, Tensor]:
+    """Returns the bytes of a packet for each tensor."""
+    packets = {name: dance.encode(tensor, CODECS[name]) for name, tensor in node_fit.items()}
+    return {
+        name: torch.frombuffer(bytearray(packet.to_bytes()), dtype=torch.uint8)
+        for name, packet in packets.items()
+    }
+
+
+def decode_fit(packets: Mapping[str, Tensor], shape: NetShape) -> Fit:
+    node_fit = {name: torch.empty(sizes) for name, sizes in layout(shape).shapes.items()}
+    for name, tensor in node_fit.items():
+        dance.decode(dance.Packet.from_bytes(packets[name].cpu().numpy().tobytes()), out=tensor)
+    return node_fit
 
 
 class Painting(nn.Module):

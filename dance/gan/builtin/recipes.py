@@ -11,13 +11,15 @@ from typing import Literal
 
 import torch
 
+from dance.codecs import Like
+from dance.gan.attached.base.codecs import Setting
+from dance.gan.attached.links.policy import Adaptive
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.node_data import NodeData
+from dance.policy.base import Send
 from dance.topology import Topology
 
 NEVER = 10**9  # rounds
-SECOND_ROWS = ("model-parallel", "data-parallel")  # of the adaptive layout
-SKEW_EXCHANGES = 11  # after which the engine has measured the skew
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,25 +34,24 @@ class Recipe:
 
 
 def _ac_gan(config: RunConfig, _epoch: int) -> Recipe:
-    """Weighted feedback needs all verdicts on one batch, which a lag would mix up."""
-    recipe = Recipe(method="ac-gan", layout="model-parallel", pipeline="auto", every=config.acgan.period)
-    if config.acgan.feedback_weights != "mean":
-        recipe = replace(recipe, pipeline=0)
-    if config.acgan.sectors:
-        return replace(recipe, every=config.acgan.period or NEVER)
-    return replace(recipe, topology=config.graph() or "hub")
+    """A lag follows the links as the codec auto does; without both, the seed determines the result.
+
+    Weighted feedback needs all verdicts on one batch, and a hub that leaves sites behind cannot average them.
+    """
+    adapts = "auto" in (config.codec, *config.codecs.values()) or config.extra_steps > 0
+    takes_lag = adapts and config.acgan.feedback_weights == "mean"
+    shares_with_hub = not config.acgan.sectors and not config.extra_steps
+    return Recipe(
+        method="ac-gan",
+        layout="model-parallel",
+        pipeline="auto" if takes_lag else 0,
+        every=NEVER if config.acgan.sectors else config.acgan.period,
+        topology=config.graph() or ("hub" if shares_with_hub else None),
+    )
 
 
 def _data_parallel(config: RunConfig, _epoch: int) -> Recipe:
-    graph = config.graph()
-    method: Literal["fl-gan", "gossip-gan"] = "fl-gan" if graph is None else "gossip-gan"
-    return Recipe(method=method, layout="data-parallel", every=config.acgan.sync_period, topology=graph)
-
-
-def _adaptive(config: RunConfig, _epoch: int) -> Recipe:
-    """The first stage, which exchanges often enough to know the skew when it ends."""
-    every = min(config.acgan.sync_period, max(1, config.acgan.switch_after // SKEW_EXCHANGES))
-    return Recipe(method="fl-gan", layout="data-parallel", every=every)
+    return Recipe(method="fl-gan", layout="data-parallel", every=config.acgan.sync_period)
 
 
 def _md_gan(config: RunConfig, epoch: int) -> Recipe:
@@ -76,7 +77,7 @@ def _standalone(_config: RunConfig, _epoch: int) -> Recipe:
 RECIPES: Mapping[str, Callable[[RunConfig, int], Recipe]] = {
     "model-parallel": _ac_gan,
     "data-parallel": _data_parallel,
-    "adaptive": _adaptive,
+    "adaptive": _data_parallel,  # until `adaptive.py` has chosen one of the two
     "md-gan": _md_gan,
     "fl-gan": _fl_gan,
     "gossip-gan": _gossip_gan,
@@ -91,16 +92,27 @@ def choose_recipe(config: RunConfig, site_sizes: Sequence[int], row: str | None 
     return RECIPES[row](config, epoch)
 
 
-def find_switch_round(config: RunConfig) -> int | None:
-    """Returns the round after which the adaptive layout takes another row, or None for all other runs."""
-    if (config.algorithm, config.layout) != ("ac-gan", "adaptive"):
-        return None
-    return max(config.acgan.switch_after, SKEW_EXCHANGES)
+class _WithinRound(Adaptive):
+    """The engine's policy, with a time for each message that the user has set."""
+
+    def __init__(self, budget_s: float) -> None:
+        super().__init__()
+        self._budget_s = budget_s
+
+    def choose(self, send: Send) -> Like:
+        return super().choose(replace(send, budget_s=self._budget_s))
 
 
-def choose_second_row(config: RunConfig, skew: float | None) -> str:
-    """Returns the row with which the adaptive layout continues."""
-    return "model-parallel" if skew is not None and skew > config.acgan.switch_above else "data-parallel"
+def choose_codec(config: RunConfig, recipe: Recipe) -> Setting:
+    """Returns the argument ``codec``. All messages of a round share its ``round_ms`` equally."""
+    setting = config.attach_codec()
+    if config.round_ms is None:
+        return setting
+    rounds_per_message = 1 / 4 if recipe.layout == "model-parallel" else (recipe.every or 1) / 2
+    policy = _WithinRound(config.round_ms / 1000 * rounds_per_message)
+    if isinstance(setting, Mapping):
+        return {kind: policy if codec == "auto" else codec for kind, codec in setting.items()}
+    return policy if setting == "auto" else setting
 
 
 def weigh_sites(config: RunConfig, parts: Sequence[NodeData]) -> list[float]:

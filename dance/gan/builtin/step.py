@@ -27,7 +27,7 @@ from dance.gan.builtin.models.build import build_generator, is_custom
 from dance.gan.builtin.models.growing import grow
 from dance.gan.builtin.models.painter import Fit
 from dance.gan.builtin.optimizers import Average, make_optimizer, set_rate
-from dance.gan.builtin.painting import Painting, PainterNode
+from dance.gan.builtin.painting import PainterNode, Painting
 from dance.gan.builtin.process import node_device
 from dance.gan.common.torch_defaults import seeded
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -16,38 +13,19 @@ from torch.optim import Optimizer
 from dance.codecs.packet import derive_seed
 from dance.gan.attached import AttachedGan, attach
 from dance.gan.builtin import hub
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_switch_round
 from dance.gan.builtin.flat_state import pack_generator
-from dance.gan.builtin.models.build import build_discriminator
+from dance.gan.builtin.models.build import build_discriminator, net_shape
 from dance.gan.builtin.models.losses import choose_loss
+from dance.gan.builtin.models.weights import list_trained, read_weights
 from dance.gan.builtin.optimizers import make_optimizer
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.painting import PainterNode, decode_fit, encode_fit
 from dance.gan.builtin.pauses import Pauses
-from dance.gan.builtin.recipes import (
-    SECOND_ROWS,
-    choose_recipe,
-    choose_second_row,
-    find_switch_round,
-    weigh_sites,
-)
+from dance.gan.builtin.recipes import choose_codec, choose_recipe, weigh_sites
 from dance.gan.builtin.session import Session
 from dance.gan.builtin.step import GNode, build_d_node
 from dance.gan.common.torch_defaults import seeded
-
-
-@dataclass
-class Decision:
-    """What the adaptive layout has measured, and the round after which it has become model parallel."""
-
-    skew: float | None = None
-    switched: int | None = None
-
-    def state_dict(self) -> dict[str, Any]:
-        return dict(vars(self))
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        vars(self).update(state)
 
 
 def train(session: Session) -> None:
@@ -63,9 +41,22 @@ def train(session: Session) -> None:
         if row is None:
             if rank.train(None, session.checkpoints, until=switch_round):
                 return
-            row = choose_second_row(config, rank.decision.skew)
-        rank.decision.switched = switch_round if row == "model-parallel" else None
+            row = rank.decision.row
         rank.train(row, session.checkpoints / row, first_round=switch_round)
+
+
+class _OutlierGuard:
+    """Spoils a network whose norm has grown by ``factor``, so that the engine replaces it by the shared one."""
+
+    def __init__(self, network: nn.Module, factor: float | None) -> None:
+        self._network = network
+        self._limit = None if factor is None else factor * read_weights(network).norm()
+
+    @torch.no_grad()
+    def check(self) -> None:
+        if self._limit is not None and read_weights(self._network).norm() > self._limit:
+            for parameter in list_trained(self._network).values():
+                parameter.fill_(torch.nan)
 
 
 class _Rank:
@@ -80,7 +71,7 @@ class _Rank:
         self.number = session.node if config.has_hub else session.node + 1
         self.g_node = GNode(config, self.shape)
         self.d_node = build_d_node(config, parts[self.number - 1], self.number) if self.number else None
-        self.decision = Decision()
+        self.decision = Decision(config)
 
     def train(
         self, row: str | None, checkpoints: Path, first_round: int = 0, until: int | None = None
@@ -92,21 +83,20 @@ class _Rank:
         hook = self.g_node.optimizer.register_step_post_hook(lambda *_: self.g_node.end_round())
         if is_served and not gan.is_main:
             hook.remove()
-        metrics = self.decision.state_dict if find_switch_round(config) else dict
+        metrics = self.decision.metrics
         with (
             hook,
             closing(gan),
             Pauses(self.session, gan, self._finish, metrics, until=until, first_round=first_round) as pauses,
         ):
-            if config.paints:
-                self._share_fits(gan)
             while pauses.goes_on():
+                if config.paints:
+                    self._share_fits(gan)
                 self._train_epoch(gan, pauses, first_round, is_served=is_served)
-                if until is not None:
-                    self.decision.skew = gan.stats()["skew"]
                 pauses.end_epoch()
             if not pauses.is_over:
-                gan.ask(lambda _: self.decision.state_dict(), self.decision.load_state_dict)
+                self.decision.decide(list(gan.ask(lambda _: None, lambda _: self.decision.sketches).values()))
+                gan.ask(lambda _: metrics(), self.decision.load_state_dict)
         return pauses.is_over
 
     def _attach(self, row: str | None, checkpoints: Path) -> tuple[AttachedGan, bool]:
@@ -127,7 +117,7 @@ class _Rank:
             self.g_node.optimizer,
             d_optimizer,
             **vars(recipe),
-            codec=config.attach_codec(),
+            codec=choose_codec(config, recipe),
             links=config.links,
             weight=self._find_weight(),
             extra_steps=config.extra_steps,
@@ -152,35 +142,41 @@ class _Rank:
         return weigh_sites(self.config, self.session.data.parts)[self.number - 1] if self.number else 1.0
 
     def _share_fits(self, gan: AttachedGan) -> None:
-        """Gives rank 0 the Gaussians of each D-Node."""
+        """Gives rank 0 the Gaussians that it lacks. Its first epoch may begin without some D-Nodes."""
         fits = self.g_node.fits
-        answer = None
         if isinstance(self.d_node, PainterNode):
             fits[self.number] = self.d_node.fit
-            answer = partial(encode_fit, self.d_node.fit)
-        for rank, packets in gan.ask(lambda _: None, lambda _: answer and answer()).items():
-            fits[rank + self.number] = decode_fit(packets, self.config, self.shape)
+        answers = gan.ask(
+            lambda rank: rank + self.number not in fits,
+            lambda is_missing: encode_fit(fits[self.number]) if is_missing else None,
+        )
+        for rank, packets in answers.items():
+            if packets is not None:
+                fits[rank + self.number] = decode_fit(packets, net_shape(self.config, self.shape))
 
     def _train_epoch(self, gan: AttachedGan, pauses: Pauses, first_round: int, *, is_served: bool) -> None:
-        """A batch is the number of its round, by which the D-Node finds its images. A hub skips the body."""
+        """A batch is the number of its round, by which the D-Node finds its images. A hub has none."""
         config = self.config
         g_node, d_node = self.g_node, self.d_node
         if d_node is None:
-            for _ in gan.samples(None, inputs=tuple):
-                pass
+            list(gan.samples(None, inputs=tuple))
             return
-        order = partial(d_node.draw_inputs, randn=gan.randn if config.acgan.sectors else torch.randn)
-        for _, output in gan.samples(pauses.loader(int), inputs=order):
+        randn = gan.randn if config.sectors or config.acgan.sectors else torch.randn
+        guard = _OutlierGuard(d_node.discriminator, config.outlier)
+        for _, output in gan.samples(pauses.loader(int), inputs=partial(d_node.draw_inputs, randn=randn)):
             round_index = first_round + gan.step
             fakes, form = (output, None) if isinstance(output, Tensor) else output
-            d_node.train(round_index, fakes, gan.inputs, gan.match if is_served else None)
-            g_node.begin_round(round_index)
-            g_node.optimizer.zero_grad()
-            if form is None:
-                fakes.backward(d_node.compute_feedback(fakes, gan.inputs))  # type: ignore[no-untyped-call]
-            else:
-                hub.fill_in(form, d_node.score(fakes, gan.inputs), self.sizes[self.number - 1]).backward()  # type: ignore[no-untyped-call]
-            g_node.optimizer.step()
+            with self.decision.watch(round_index, g_node.generator, d_node.discriminator):
+                d_node.train(round_index, fakes, gan.inputs, gan.match if is_served else None)
+                guard.check()
+                g_node.begin_round(round_index)
+                g_node.optimizer.zero_grad()
+                if form is None:
+                    torch.autograd.backward(fakes, d_node.compute_feedback(fakes, gan.inputs))
+                else:
+                    logits = d_node.score(fakes, gan.inputs)
+                    torch.autograd.backward(hub.fill_in(form, logits, len(d_node.batches.images)))
+                g_node.optimizer.step()
             pauses.end_step(d_node.d_loss, d_node.g_loss)
 
     def _finish(self) -> FinishedGenerator:

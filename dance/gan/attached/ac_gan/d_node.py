@@ -207,7 +207,8 @@ class DNode(Role):
                 pass
         next_order_step = max(self._next_order_step, step + 2 + self._tuning.lag)
         calls = self._orders.make_calls(range(self._next_order_step, next_order_step), self._tuning.lag)
-        summary = self._mean.summarize(step) if is_in_epoch and self._averages(step) else None
+        is_due = is_in_epoch and self._averages(step) and (step + 1) % (self._options.every or 1) == 0
+        summary = self._mean.summarize(step) if is_due else None
         has_lost_feedback = self._generator.gradients.num_lost > self._num_lost_feedback
         self._num_lost_feedback = self._generator.gradients.num_lost
         if has_lost_feedback:

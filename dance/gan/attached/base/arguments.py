@@ -118,8 +118,8 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
         "extra_steps": options.extra_steps,
         "number of tensors": len(models.tensors()),
     }
-    if options.graphs.topology is not None:
-        settings["topology"] = str(options.graphs)
+    if options.graphs.topology is not None or choice.must_average:
+        settings["topology"] = str(options.graphs) or "hub"
     for index, tensor in enumerate(models.tensors()):
         settings[f"tensor #{index}"] = f"{tuple(tensor.shape)} {tensor.dtype}"
     return settings

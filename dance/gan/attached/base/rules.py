@@ -45,6 +45,7 @@ class Choice:
     pipeline: Pipeline = None
     every: int | None = None
     may_average: bool = False  # whether no argument promises gossip, or lets the G-Node leave sites behind
+    must_average: bool = False  # ``topology="hub"``
     batch_norm: BatchNormSetting = "auto"
     without: frozenset[Rule] = frozenset()
     has_batch_norm: bool = False  # in a network that runs at the sites

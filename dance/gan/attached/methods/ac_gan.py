@@ -74,6 +74,10 @@ class AcGan(MethodSpec):
             every = choice.every or _NEVER
         lag = "a lag that follows the links" if choice.pipeline == "auto" else f"a lag of {choice.pipeline}"
         summary = f"gan.samples requests samples ahead with {lag}, and gets them from extrapolated weights; "
+        if choice.must_average:
+            every = choice.every or 1
+            summary += f"the discriminators are averaged through rank 0 {describe_interval(every)}"
+            return replace(method, sharing="mean", every=every, summary=summary)
         if choice.may_average and method.sample_norms and choice.batch_norm == "auto":
             summary += "the discriminators are averaged through rank 0, as often as the lag allows"
             if not choice.has_head_norms:  # offsets come too late before a head

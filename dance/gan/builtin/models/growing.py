@@ -6,8 +6,6 @@ computed from the round and not saved. Images always have their full shape; smal
 
 from __future__ import annotations
 
-import math
-
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, interpolate, relu
