@@ -1,8 +1,8 @@
 """The adaptive layout, which begins data parallel, and becomes model parallel if the nodes' data differ.
 
 Per byte the data parallel layout learns faster at first, but on skewed data it stops at a poor average. So
-each node sketches where its own steps have moved its networks in the last periods before the decision, and the
-hub measures how much of the nodes' differences recurs (`dance.gan.skew`).
+each node sketches where its own steps have moved its networks in the last periods before the decision, and
+the hub measures how much of the nodes' differences recurs (`dance.gan.skew`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The two nodes of `--model painter`.
 
 A D-Node fits Gaussians to thumbnails of its images, and the generator paints sketches from them. The
-discriminator consists of heads over the feature maps of a frozen ResNet. It scores paintings of its own node's
-sketches, so it never rejects one for showing content that only other nodes have.
+discriminator consists of heads over the feature maps of a frozen ResNet. It scores paintings of its own
+node's sketches, so it never rejects one for showing content that only other nodes have.
 
 One pass through ResNet serves the losses of both networks.
 """
@@ -72,7 +72,8 @@ def encode_fit(node_fit: Fit) -> dict[str, Tensor]:
 def decode_fit(packets: Mapping[str, Tensor], shape: NetShape) -> Fit:
     node_fit = {name: torch.empty(sizes) for name, sizes in layout(shape).shapes.items()}
     for name, tensor in node_fit.items():
-        dance.decode(dance.Packet.from_bytes(packets[name].cpu().numpy().tobytes()), out=tensor)
+        expected = (CODECS[name], tuple(tensor.shape), "float32")
+        dance.decode(dance.Packet.from_bytes(packets[name].cpu().numpy().tobytes(), expected), out=tensor)
     return node_fit
 
 

@@ -29,7 +29,7 @@ from dance.gan.common.torch_defaults import seeded
 
 
 def train(session: Session) -> None:
-    """Trains until the run ends. The adaptive layout attaches twice, and saves its second row in a subfolder."""
+    """Trains until the run ends. The adaptive layout saves its second row in a subfolder."""
     config = session.config
     with seeded(derive_seed(config.seed, 0, session.node, "rank", "layers")):
         rank = _Rank(session)
@@ -46,7 +46,7 @@ def train(session: Session) -> None:
 
 
 class _OutlierGuard:
-    """Spoils a network whose norm has grown by ``factor``, so that the engine replaces it by the shared one."""
+    """Spoils a network whose norm has grown by ``factor``, so that the engine restores the shared one."""
 
     def __init__(self, network: nn.Module, factor: float | None) -> None:
         self._network = network
@@ -60,7 +60,7 @@ class _OutlierGuard:
 
 
 class _Rank:
-    """The networks of one process. A hub has no `DNode`, and its discriminator only shows `attach` the shapes."""
+    """The networks of one process. A hub has no `DNode`; its discriminator only has the shapes."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
