@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -16,11 +14,15 @@ _EXACT_NUMEL = 128  # no codec of `attach` rounds a tensor of this size
 
 
 class Generators(nn.ModuleList):
-    """The generators of a Stackelberg GAN (Zhang et al. 2018). They take the rows of the noise in turn."""
+    """The generators of a Stackelberg GAN (Zhang et al. 2018). They take the rows of the inputs in turn."""
 
-    def forward(self, noise: Tensor) -> Tensor:
-        owners = torch.arange(len(noise), device=noise.device) % len(self)
-        images = [generator(noise[index :: len(self)]) for index, generator in enumerate(self[: len(noise)])]
+    def forward(self, *inputs: Tensor) -> Tensor:
+        num_rows = len(inputs[0])
+        images = [
+            self[index](*(tensor[index :: len(self)] for tensor in inputs))
+            for index in range(min(len(self), num_rows))
+        ]
+        owners = torch.arange(num_rows, device=images[0].device) % len(self)
         return torch.cat(images)[owners.argsort(stable=True).argsort()]
 
 
@@ -71,51 +73,62 @@ class Weighting:
 
 
 class WeightedGenerator(nn.Module):
-    """Stands for ``generator`` in `attach`, shows all sites one batch, and combines their verdicts.
+    """Stands for ``generator`` in `attach`, and combines the verdicts of sites that order the same batch.
 
     The batch comes with an empty *form*. A site fills it in as the form's gradient, which travels with the
     feedback. The hub keeps both from the generator, and steps it on a loss of its own::
 
         gan.add_generator_loss(weighted.compute_loss)
-        for real, (fake, form) in gan.samples(loader, inputs=lambda real: ()):
+        for real, (fake, form) in gan.samples(loader, inputs=draw_common_noise):
             ...
             fill_in(form, discriminator(fake), num_images).backward()
             g_optimizer.step()
     """
 
-    def __init__(self, generator: nn.Module, weighting: Weighting, noise_shape: tuple[int, int]) -> None:
+    def __init__(self, generator: nn.Module, weighting: Weighting) -> None:
         super().__init__()
         self.generator = generator
         self._weighting = weighting
-        self._noise_shape = noise_shape
-        self._batch: list[Tensor] = []  # the noise and the images, until the next update
-        self._verdicts: dict[Tensor, list[Verdict]] = defaultdict(list)  # by noise
+        self._batches: list[_Batch] = []  # since the last update
 
-    def forward(self) -> tuple[Tensor, list[Tensor]]:
-        if not self._batch:
+    def forward(self, *inputs: Tensor) -> tuple[Tensor, list[Tensor]]:
+        if not self._batches or not all(map(torch.equal, inputs, self._batches[-1].inputs)):
             with torch.no_grad():
-                noise = torch.randn(self._noise_shape, device=next(self.parameters()).device)
-                self._batch += [noise, self.generator(noise)]
-        noise, images = self._batch
+                self._batches.append(_Batch(inputs, self.generator(*inputs), []))
+        batch = self._batches[-1]
+        images = batch.images
         sheet = torch.cat([images.flatten(), images.new_zeros(2 + len(images))]).float().requires_grad_()
-        sheet.register_hook(partial(self._read_sheet, noise, images.shape))  # type: ignore[no-untyped-call]
+        sheet.register_hook(batch.read_sheet)  # type: ignore[no-untyped-call]
         return sheet[: images.numel()].view_as(images), list(sheet[images.numel() :].split(_EXACT_NUMEL))
 
-    def _read_sheet(self, noise: Tensor, shape: torch.Size, sheet: Tensor) -> None:
-        """The engine has multiplied it by the site's share, which the form's first field shows."""
-        gradient, share, num_images, logits = sheet.split([shape.numel(), 1, 1, shape[0]])
-        verdict = Verdict(logits / share, gradient.view(shape) / share, float(num_images / share))
-        self._verdicts[noise].append(verdict)
-
     def compute_loss(self, _step: int) -> Tensor | None:
-        """Returns a loss with the gradient of the joint one, and begins a new batch."""
+        """Returns a loss that has the gradient of the joint one. It needs a lag of 0."""
         losses = [
-            (self.generator(noise) * self._weighting.combine(verdicts)).sum()
-            for noise, verdicts in self._verdicts.items()
+            (self.generator(*batch.inputs) * self._weighting.combine(batch.verdicts)).sum()
+            for batch in self._batches
+            if batch.verdicts
         ]
-        self._verdicts.clear()
-        self._batch.clear()
+        self._batches.clear()
         return torch.stack(losses).mean() if losses else None
+
+    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        """A checkpoint has the names of the generator itself."""
+        return self.generator.state_dict(*args, **kwargs)
+
+    def load_state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        return self.generator.load_state_dict(*args, **kwargs)
+
+
+class _Batch(NamedTuple):
+    inputs: Sequence[Tensor]
+    images: Tensor
+    verdicts: list[Verdict]
+
+    def read_sheet(self, sheet: Tensor) -> None:
+        """Takes a site's gradients. The engine has scaled them by its share, which the first field shows."""
+        gradient, share, num_images, logits = sheet.split([self.images.numel(), 1, 1, len(self.images)])  # type: ignore[no-untyped-call]
+        verdict = Verdict(logits / share, gradient.view_as(self.images) / share, float(num_images / share))
+        self.verdicts.append(verdict)
 
 
 def fill_in(form: Sequence[Tensor], logits: Tensor, num_images: int) -> Tensor:

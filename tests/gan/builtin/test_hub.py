@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -45,10 +45,6 @@ def make_discriminator(site: int) -> nn.Module:
         return nn.Sequential(nn.Flatten(), nn.Linear(16, 8), nn.Tanh(), nn.Linear(8, 1))
 
 
-def make_generator() -> nn.Module:
-    return nn.Sequential(nn.Linear(3, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Unflatten(1, (1, 4, 4)))
-
-
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_combined_verdicts_are_the_gradient_of_the_formula(scheme: str) -> None:
     images = (3 * torch.randn(7, 1, 4, 4, dtype=torch.float64)).requires_grad_()
@@ -62,60 +58,71 @@ def test_combined_verdicts_are_the_gradient_of_the_formula(scheme: str) -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 6, 7])
 def test_generators_take_the_rows_in_turn(count: int) -> None:
-    generators = Generators(nn.Linear(2, 4) for _ in range(3))
-    noise = torch.randn(count, 2)
-    expected = torch.stack([generators[index % 3](row) for index, row in enumerate(noise)])
-    torch.testing.assert_close(generators(noise), expected)
+    generators = Generators(nn.Bilinear(2, 2, 4) for _ in range(3))
+    noise, labels = torch.randn(2, count, 2)
+    expected = torch.stack([generators[row % 3](noise[row], labels[row]) for row in range(count)])
+    torch.testing.assert_close(generators(noise, labels), expected)
 
 
-def train_weighted(rank: int, scheme: str, options: dict[str, Any]) -> Any:
-    """Returns at the hub the first generator, the noise of each batch, and the trained generator."""
-    generator = Generators([make_generator(), make_generator()])
-    weighted = WeightedGenerator(generator, Weighting(scheme, mean_loss, SHARPNESS), (BATCH, 3))
-    g_optimizer = torch.optim.SGD(weighted.parameters(), 0.5)
-    shared = nn.Linear(1, 1)  # the judges stay outside of the gossip
-    gan = attach(
-        weighted, shared, g_optimizer, torch.optim.SGD(shared.parameters()), weight=1 + rank, **options
+def draw_noise(step: int) -> Tensor:
+    return torch.randn(BATCH, 3, generator=torch.Generator().manual_seed(step))
+
+
+def make_generators(has_norm: bool) -> nn.Module:
+    torch.manual_seed(0)
+    return Generators(
+        nn.Sequential(
+            nn.Linear(3, 16), nn.BatchNorm1d(16) if has_norm else nn.Tanh(), nn.Unflatten(1, (1, 4, 4))
+        )
+        for _ in range(2)
     )
-    gan.add_generator_loss(weighted.compute_loss)
-    start = deepcopy(generator) if rank == 0 else None
-    noises: list[Tensor] = []
-    hook = generator.register_forward_pre_hook(lambda _, args: noises.append(args[0]))
-    loader = [torch.zeros(1)] * STEPS if rank else None
-    for _ in range(2):
-        for _, (fake, form) in gan.samples(loader, inputs=lambda _: ()):
+
+
+def train_weighted(rank: int, scheme: str, has_norm: bool, folder: Path, options: dict[str, Any]) -> Any:
+    """Returns the hub's generator. The second epoch resumes from the checkpoint of the first."""
+    for epoch in range(2):
+        generator = make_generators(has_norm)
+        weighted = WeightedGenerator(generator, Weighting(scheme, mean_loss, SHARPNESS))
+        g_optimizer = torch.optim.SGD(weighted.parameters(), 0.5)
+        shared = nn.Linear(1, 1)  # the judges stay outside of the gossip
+        d_optimizer = torch.optim.SGD(shared.parameters())
+        gan = attach(
+            weighted, shared, g_optimizer, d_optimizer, weight=1 + rank, checkpoints=folder, **options
+        )
+        gan.add_generator_loss(weighted.compute_loss)
+        loader = range(epoch * STEPS, (epoch + 1) * STEPS) if rank else None
+        for _, (fake, form) in gan.samples(loader, inputs=draw_noise):
+            d_optimizer.step()
             g_optimizer.zero_grad()
             fill_in(form, make_discriminator(rank - 1)(fake), NUM_IMAGES[rank - 1]).backward()
             g_optimizer.step()
-    gan.close()
-    hook.remove()
-    return (start, list(dict.fromkeys(noises)), generator) if rank == 0 else None
+        gan.close()
+    return generator if rank == 0 else None
 
 
-def measure_error(scheme: str, **options: Any) -> float:
+def measure_error(scheme: str, has_norm: bool, folder: Path, **options: Any) -> float:
     """Returns the distance from plain SGD on the formula, relative to the way that this has gone."""
-    (start, noises, trained), *_ = run_ranks(train_weighted, 4, scheme, options)
-    expected = deepcopy(start)
+    trained, *_ = run_ranks(train_weighted, 4, scheme, has_norm, folder, {"method": "ac-gan", **options})
+    expected = make_generators(has_norm)
     optimizer = torch.optim.SGD(expected.parameters(), 0.5)
-    for noise in noises[: 2 * STEPS]:
+    for step in range(2 * STEPS):
         optimizer.zero_grad()
-        apply_formula(scheme, expected(noise)).backward()
+        apply_formula(scheme, expected(draw_noise(step))).backward()
         optimizer.step()
-    first, last, actual = (
-        nn.utils.parameters_to_vector(net.parameters()) for net in (start, expected, trained)
-    )
+    networks = make_generators(has_norm), expected, trained
+    first, last, actual = (nn.utils.parameters_to_vector(net.parameters()) for net in networks)
     return ((actual - last).norm() / (last - first).norm()).item()
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("scheme", "pipeline"), [("f2a", 0), ("ua", None)])
-def test_the_hub_descends_the_formula(scheme: str, pipeline: int | None) -> None:
+@pytest.mark.parametrize(("scheme", "has_norm", "pipeline"), [("f2a", True, 0), ("ua", False, None)])
+def test_the_hub_descends_the_formula(scheme: str, has_norm: bool, pipeline: Any, tmp_path: Path) -> None:
     # Weights near 1 are rounded by 1e-7 in each step, and move by 1e-2.
-    assert measure_error(scheme, method="ac-gan", pipeline=pipeline, codec="none") < 1e-4
+    assert measure_error(scheme, has_norm, tmp_path, pipeline=pipeline, codec="none") < 1e-4
 
 
 @pytest.mark.processes
-def test_logits_and_counts_travel_exactly_beside_coarse_feedback() -> None:
+def test_logits_and_counts_travel_exactly_beside_coarse_feedback(tmp_path: Path) -> None:
     # int8 rounds a gradient by under 1 %. It would round all logits in the block of a count to whole numbers.
-    codec = {"image": "none", "feedback": "int8"}
-    assert measure_error("f2u", method="ac-gan", pipeline=0, codec=codec) < 0.01
+    codec = {"input": "none", "image": "none", "feedback": "int8"}
+    assert measure_error("f2u", False, tmp_path, pipeline=0, codec=codec) < 0.01
