@@ -26,6 +26,7 @@ class Gossip(Mixer):
     """CHOCO gossip, which without compression multiplies the weights by the graph's matrix."""
 
     is_mean = False
+    resumes_apart = True
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup, links)

@@ -179,6 +179,7 @@ class HubMean(Mean):
     """The first rank owns all weights, so a site sends and receives them only once."""
 
     warns_of_skew = False
+    resumes_apart = True
 
     def cut(self, nodes: Sequence[int]) -> dict[int, range]:
         return {nodes[0]: range(len(self.vector))}

@@ -40,6 +40,8 @@ class Mixer(ABC):
     """Whether all ranks end a round with the same weights."""
     warns_of_skew: ClassVar[bool] = False
     """A baseline does not advise other methods."""
+    resumes_apart: ClassVar[bool] = False
+    """Whether a rank keeps its own weights in a resume that is not exact, as its next change."""
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         self.links = links

@@ -80,10 +80,15 @@ class Worker(Role):
         self._total_extra_steps = 0
         self._pace = 1.0
 
+        keeps_weights = self._mixer.resumes_apart and self._cluster.start_step > 0
+        own_weights = self._mixer.vector.clone() if keeps_weights else None
         self._cluster.start(self._rounds)
         self._stats = self._mixer.links.stats(self._rounds.nodes)  # a round's thread changes the counters
         if self._rounds.is_open:
             self._finish_round()
+        if own_weights is not None and not self.has_joined:
+            weights.assign(self._mixer.parameters, own_weights)
+            self._has_loaded = True
 
     @property
     def has_discriminator_offsets(self) -> bool:
