@@ -50,12 +50,12 @@ _INDEX_TITLE = (
     "has the opposite --no-mirror):"
 )
 _LAYOUTS = """Recommended layouts; other combinations of these flags are experimental:
-  --layout adaptive (the default of ac-gan)
-      little traffic, also with non-IID data
-  --layout model-parallel
+  --layout model-parallel (the default of ac-gan)
       the generator on the hub; the discriminators gossip
   --layout data-parallel
-      a whole GAN on every node, averaged periodically"""
+      a whole GAN on every node, averaged periodically
+  --layout adaptive
+      data parallel, and later model parallel if the nodes' data differ"""
 
 
 class _Formatter(HelpFormatter):

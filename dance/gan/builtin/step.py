@@ -51,6 +51,7 @@ class GNode:
         networks = [
             Painting(generator, self.fits) if config.paints else generator for generator in generators
         ]
+        self.generators = generators
         self.generator = generators[0]
         self.network: nn.Module = networks[0] if len(networks) == 1 else Generators(networks)
         self._rate, _ = config.learning_rates()

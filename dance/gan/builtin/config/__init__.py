@@ -251,7 +251,7 @@ class RunConfig:
     checkpoint_every: Count = 500
     """Rounds between two checkpoints; 0 saves only at the end."""
 
-    layout: Literal["model-parallel", "data-parallel", "adaptive"] = "adaptive"
+    layout: Literal["model-parallel", "data-parallel", "adaptive"] = "model-parallel"
     """Where G and D train: model-parallel (on different nodes), data-parallel (both at every worker) or
     adaptive (data parallel, then model parallel after --acgan.switch-after rounds if the data is skewed)."""
     topology: str | Topology | None = None
@@ -349,7 +349,7 @@ class RunConfig:
             return self.codec
         codecs = {**CODECS[self.algorithm], **self.codecs}
         by_kind = {kind: codec for key, codec in codecs.items() for kind in _ENGINE_KINDS[key]}
-        return {"input": "none", **by_kind} if self.algorithm == "md-gan" else by_kind
+        return {"input": "fp16", **by_kind}  # the noise is exact in it
 
     def graph(self) -> Topology | None:
         """Returns the graph of the D-Nodes, or None if the algorithm chooses it."""
@@ -378,7 +378,7 @@ class RunConfig:
     @property
     def has_hub(self) -> bool:
         """Whether node 0 is not a D-Node."""
-        return self.algorithm != "gossip-gan"
+        return self.algorithm not in ("gossip-gan", "standalone")
 
     @property
     def folder(self) -> Path:

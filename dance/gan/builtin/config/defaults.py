@@ -25,9 +25,6 @@ PAINTER_DEFAULTS: dict[str, Any] = {
     "g_learning_rate": 2e-3,
     "evaluate_images": 1000,
 }
-# The discriminator would detect int4's quantization, and sign feedback makes the painter draw frames.
-_PAINTER_CODECS = {"image": "int8", "feedback": "int8"}
-_LAYOUT_SETTINGS = {"layout", "acgan.sync_period", "acgan.switch_above", "acgan.switch_after"}
 # On CIFAR-10, after 300 rounds of 64 images, the FID was 40 with it, and 46 with half of it.
 _DCGAN_EXPERTS_RATE = 1e-3
 
@@ -47,10 +44,8 @@ def with_model_defaults(config: RunConfig, named: Collection[str] = ()) -> RunCo
     changes = {name: value for name, value in PAINTER_DEFAULTS.items() if name not in explicit}
     if config.algorithm == "experts" and "experts.batches" not in explicit:
         changes["experts"] = replace(config.experts, batches=1)
-    if config.algorithm == "ac-gan" and explicit.isdisjoint(_LAYOUT_SETTINGS):
-        changes["layout"] = "model-parallel"
     if config.algorithm == "ac-gan" and "codec" not in explicit:
-        changes["codecs"] = {**_PAINTER_CODECS, **config.codecs}
+        changes["codecs"] = {"feedback": "int8", **config.codecs}  # coarse feedback makes it draw frames
     return replace(config, **changes)
 
 

@@ -109,6 +109,8 @@ def _migrate_gossip(settings: dict[str, Any]) -> None:
         settings["codecs"] = {kind: settings["codecs"][kind] for kind in kinds}
     elif is_data_parallel or algorithm != "ac-gan":
         settings["topology"] = None
+    elif settings.get("g_nodes", 1) != 1 or acgan.get("feedback_weights", "mean") != "mean":
+        settings["layout"] = "model-parallel"  # the adaptive layout has used these only after its switch
 
 
 def _pop_setting(settings: dict[str, Any], dotted_name: str) -> Any:

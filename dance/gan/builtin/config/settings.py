@@ -79,7 +79,7 @@ REFUSED: Mapping[Algorithm, Mapping[str, str]] = {
 # The default codec of each kind of message that `RunConfig.codecs` may name.
 CODECS: Mapping[Algorithm, Mapping[str, str]] = {
     "experts": {"model": "int4", "centre": "int8"},
-    "ac-gan": {"image": "auto", "feedback": "auto", "gossip": "auto", "model": "auto"},
+    "ac-gan": {"image": "int8", "feedback": "eden:bits=4", "gossip": "eden:bits=3", "model": "eden:bits=3"},
     "md-gan": {"image": "none", "feedback": "none", "model": "lossless"},
     "fl-gan": {"model": "lossless"},
     "gossip-gan": {"model": "lossless"},

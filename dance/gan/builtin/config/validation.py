@@ -209,11 +209,12 @@ def _list_acgan_rules(config: RunConfig) -> Iterator[_Rule]:
         reason = "each D-Node alone trains its sector, with all labels; drop {} or --acgan.sectors"
         yield "acgan.sectors", weights != "mean", reason.format("--acgan.feedback-weights")
         yield "acgan.sectors", config.conditional, reason.format("--conditional")
-    if config.layout == "data-parallel":
+    if config.layout != "model-parallel":
         remedy = "use --layout model-parallel, or drop it"
         yield "g_nodes", config.g_nodes > 1, f"data parallel workers have their own generators; {remedy}"
         reason = f"{weights} is for images that travel, and data parallel workers send none; {remedy}"
         yield "acgan.feedback_weights", weights != "mean", reason
+    if config.layout == "data-parallel":
         reason = "data parallel workers average through the hub; use --algorithm gossip-gan, or drop it"
         yield "topology", config.topology, reason
     if weights != "mean":

@@ -268,7 +268,7 @@ def _partition_indices(config: RunConfig, data: ImageData) -> Sequence[NDArray[n
 
 def first_d_node(config: RunConfig) -> int:
     """Returns the id of the first D-Node, which follows the hub."""
-    return int(config.has_hub)
+    return 0 if config.algorithm == "gossip-gan" else 1
 
 
 def _check_sizes(config: RunConfig, batch_size: int, counts: Sequence[int], data_name: str) -> None:

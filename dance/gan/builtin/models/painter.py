@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.gan.builtin.config.model_specs import PAINTER_SPEC
+from dance.gan.builtin.config.settings import PAINTER_SIDES
 from dance.gan.builtin.models.from_noise import by_expert
 from dance.gan.builtin.models.gaussians import Gaussians, Layout
 from dance.gan.builtin.models.layers import NetShape, one_hot
@@ -100,8 +100,8 @@ class Generator(nn.Module):
     def __init__(self, shape: NetShape) -> None:
         super().__init__()
         channels, height, width = shape.image
-        sides = PAINTER_SPEC.sides
-        if sides and not PAINTER_SPEC.suits(shape.image):
+        sides = PAINTER_SIDES
+        if shape.image[0] not in (1, 3) or any(side not in sides for side in shape.image[1:]):
             raise ValueError(
                 f"model painter: takes grey or colour images of {sides[0]} to {sides[-1]} pixels per side, "
                 f"got {width} x {height} with {channels} channels; add --image-size 64, or use --model dcgan"

@@ -22,10 +22,9 @@ from torch import Tensor, nn
 
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB, RunConfig
-from dance.gan.builtin.config.model_specs import CUSTOM, generator_of, model_of
 from dance.gan.builtin.config.process import node_device
 from dance.gan.builtin.data.labels import cycle_labels
-from dance.gan.builtin.models.build import build_generator_net, build_student, net_shape
+from dance.gan.builtin.models.build import build_generator, build_student, is_custom, net_shape
 from dance.gan.builtin.models.copies import for_inference
 from dance.gan.builtin.models.from_noise import FromNoise
 from dance.gan.builtin.models.gaussians import Layout
@@ -35,6 +34,7 @@ from dance.gan.builtin.models.normals import Fitted, MixtureOfNormals
 from dance.gan.builtin.models.painter import Sketched
 from dance.gan.builtin.models.smoothed import Smoothed
 from dance.gan.builtin.models.state import FITS, G_STATE, SKETCHES, strip_prefix, unflatten_fits
+from dance.gan.builtin.models.weights import load_weights
 from dance.gan.common.torch_defaults import rng, seeded
 
 _CPU = torch.device("cpu")
@@ -63,7 +63,7 @@ class FinishedGenerator:
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
         """Returns images on the CPU, from the same noise in each call; labels cycle through 0, 1, ...."""
         config = self.config
-        has_networks = not config.spec.one_round
+        has_networks = config.algorithm not in ("gaussians", "moments")
         device = node_device(config) if has_networks else _CPU
         module = self.module(raw=raw, device=device)
         noise_size = int(module.noise_size)  # type: ignore[arg-type]
@@ -74,7 +74,7 @@ class FinishedGenerator:
         inputs = [noise]
         if config.drawn_shares:
             inputs.append(cycle_labels(num_images, len(config.drawn_shares)))
-        is_large = model_of(config).sketches or isinstance(module, Smoothed)
+        is_large = config.paints or isinstance(module, Smoothed)
         batch_size = _SMALL_BATCH_SIZE if is_large else _BATCH_SIZE
         with torch.no_grad(), seeded(config.seed, device):
             splits = [torch.split(tensor.to(device), batch_size) for tensor in inputs]
@@ -82,14 +82,14 @@ class FinishedGenerator:
 
 
 def _load_network(generator: FinishedGenerator, weights: Tensor, device: torch.device) -> nn.Module:
-    net = build_generator_net(generator.config, generator.shape, device)
-    net.load(weights, strip_prefix(G_STATE, generator.tensors))
-    return net.module
+    module = build_generator(generator.config, generator.shape, device)
+    load_weights(module, weights, strip_prefix(G_STATE, generator.tensors))
+    return module
 
 
 def _for_inference(module: nn.Module, config: RunConfig, shares: Sequence[float] = ()) -> nn.Module:
     """Returns a module to sample from; only the user's own networks need to be prepared for that."""
-    return for_inference(module, config.latent, shares) if generator_of(config) is CUSTOM else module
+    return for_inference(module, config.latent, shares) if is_custom(config, "generator") else module
 
 
 def _build_network(generator: FinishedGenerator, raw: bool, device: torch.device) -> nn.Module:
@@ -98,9 +98,9 @@ def _build_network(generator: FinishedGenerator, raw: bool, device: torch.device
     module = _load_network(generator, tensors["w" if raw or not config.ema else "ema.average"], device)
     if config.grow_rounds:
         grow(module, config.grow_rounds, int(tensors["ema.rounds"]))
-    if model_of(config).sketches:  # BatchNorm gets the statistics of batches like those of its training
+    if config.paints:  # BatchNorm gets the statistics of batches like those of its training
         fits = list(unflatten_fits(SKETCHES, tensors).values())
-        num_painters = 1 if config.spec.shares_batches else len(fits)
+        num_painters = 1 if config.algorithm == "md-gan" else len(fits)
         module = Sketched(net_shape(config, generator.shape), [module] * num_painters, fits)
     return FromNoise(_for_inference(module, config, config.drawn_shares), config.latent, config.drawn_shares)
 
@@ -124,10 +124,10 @@ def _build_experts(generator: FinishedGenerator, raw: bool, device: torch.device
     shares = [float(tensors["shares"][node - 1]) for node in weights]
     if "student" in tensors and not raw:
         student = build_student(config, generator.shape, len(weights), device)
-        student.load(tensors["student"], strip_prefix(f"student.{G_STATE}", tensors))
-        return FromNoise(_for_inference(student.module, config, shares), config.latent, shares)
+        load_weights(student, tensors["student"], strip_prefix(f"student.{G_STATE}", tensors))
+        return FromNoise(_for_inference(student, config, shares), config.latent, shares)
     experts = [_for_inference(_load_network(generator, theta, device), config) for theta in weights.values()]
-    if not model_of(config).sketches:
+    if not config.paints:
         return Mixture(experts, shares, config.latent)
     sketches = unflatten_fits(SKETCHES, tensors)
     fits = [sketches[node] for node in weights]

@@ -43,12 +43,14 @@ def migrate_meta(saved: dict[str, Any], round_folder: Path) -> dict[str, Any]:
 def infer_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:
     """Returns the image shape of a 0.1 run: its data's, or the only square with `numel` parameters."""
     # These need torch, which `dance compare --help` does not.
+    import torch
+
     from dance.gan.builtin.data.node_data import run_data
-    from dance.gan.builtin.models.build import count_parameters, generator
+    from dance.gan.builtin.models.build import build_generator
 
     def fits(shape: tuple[int, ...]) -> bool:
-        with suppress(ValueError):  # too small for the model
-            return count_parameters(generator, config, shape) == numel
+        with suppress(ValueError), torch.device("meta"):  # the shape may be too small for the model
+            return sum(tensor.numel() for tensor in build_generator(config, shape).parameters()) == numel
         return False
 
     with suppress(DanceError, ValueError, OSError):
