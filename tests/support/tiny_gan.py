@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.models import FlatModule
+from dance.gan.builtin.d_node import DNode
+from dance.gan.builtin.data.node_data import NodeData
+from dance.gan.builtin.models.weights import flatten, list_trained
+from dance.gan.builtin.step import GNode, build_d_node, train_round
 
 SHAPE = (1, 4, 8)
 BASE = RunConfig(layout="model-parallel", d_nodes=3, batch_size=5, latent=6, g_widths=(9,), d_widths=(8, 7))
@@ -27,12 +29,24 @@ def parts(config: RunConfig, count: int = 20, shape: tuple[int, ...] = SHAPE) ->
     return noise_images([count] * number, shape)
 
 
-def model_of(nodes: Algorithm, node: int) -> Tensor:
-    """G and D of a worker as one flat vector."""
-    return torch.cat([nodes.generators[node].net.theta, nodes.discriminators[node].net.theta])
+def d_node_of(config: RunConfig, images: Tensor, node: int = 1) -> DNode:
+    return build_d_node(config, NodeData(images=images), node)
 
 
-def gradient_of(loss: Tensor, net: FlatModule) -> Tensor:
-    """By autograd, laid out as ``net.gradient``."""
-    parameters = [parameter for _, parameter in sorted(net.module.named_parameters())]
-    return torch.cat([g.reshape(-1) for g in torch.autograd.grad(loss, parameters, retain_graph=True)])
+def trained_pair(config: RunConfig, rounds: int) -> tuple[GNode, DNode]:
+    """A whole GAN on one node."""
+    pair = GNode(config, SHAPE), d_node_of(config, noise_images([20])[0])
+    for round_index in range(rounds):
+        train_round(*pair, round_index)
+    return pair
+
+
+def gradient_of(loss: Tensor, net: nn.Module) -> Tensor:
+    """By autograd, as one vector."""
+    parameters = list(list_trained(net).values())
+    return flatten(torch.autograd.grad(loss, parameters, retain_graph=True, materialize_grads=True))
+
+
+def last_gradient(net: nn.Module) -> Tensor:
+    """That of the last step, laid out as `gradient_of`."""
+    return flatten(torch.zeros_like(p) if p.grad is None else p.grad for p in list_trained(net).values())

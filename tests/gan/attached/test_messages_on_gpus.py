@@ -6,7 +6,6 @@ import io
 from unittest import mock
 
 import pytest
-import short_training
 import simulated_gpu
 import torch
 from own_gans import descend, mlp
@@ -21,8 +20,6 @@ from dance.gan import attach
 from dance.gan.attached.coding import torch_columns
 from dance.gan.attached.coding.columns import Leaf, encode_all
 from dance.gan.attached.coding.headers import allocate
-from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.runner.regrouping import copy_state, rebuild_algorithm
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
 
@@ -211,26 +208,3 @@ def test_only_packets_cross_pcie():
     limits = {gans.RATIO: 1.2, gans.WAITS: 12}  # rank 0 waits five times for each site, and for its gradients
     for count in gans.measure():
         assert 0 < count.value <= limits[count.quantity], count
-
-
-def rejoin_on(device, name):
-    """Returns all tensors of a run of `dance train` in which the last node was restarted."""
-    algorithm = short_training.trained(name, str(device))
-    *states, _ = [copy_state(state) for state in short_training.states_of(algorithm)]
-    parts = [NodeData(images=torch.zeros(5, 1, 8, 8), labels=torch.arange(5) % 4)] * algorithm.config.d_nodes
-    algorithm = rebuild_algorithm(
-        algorithm, parts, dict(enumerate(states)), {len(states)}, short_training.ROUNDS
-    )
-    for offset in range(2):
-        algorithm.round(short_training.ROUNDS + offset)
-    return short_training.found(algorithm)
-
-
-def check_rejoining(rank):
-    names = ["hub", "ring", "gradient", "low-rank", "models exchanged", "generators gossip"]
-    for name in names[rank::WORLD_SIZE]:
-        torch.testing.assert_close(rejoin_on(GPU, name), rejoin_on(CPU, name), rtol=0, atol=0)
-
-
-def test_a_restarted_node_of_dance_train_rejoins_as_on_the_cpu():
-    run_with_gpus(check_rejoining)

@@ -6,12 +6,10 @@ import math
 
 import pytest
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from dance.distributed.exchange import SimulatedExchange
-from dance.gan.builtin.algorithms.acgan.average import FeedbackAverage
-from dance.gan.builtin.algorithms.network import Network
-from dance.gan.builtin.config import RunConfig
+from dance.gan import AcganConfig, RunConfig
+from dance.gan.builtin.adaptive import Decision, find_switch_round
 from dance.gan.skew import SIZE, Sketcher, skew
 
 pytestmark = pytest.mark.slow
@@ -79,55 +77,36 @@ def test_skew_is_what_lasts_of_what_workers_have_of_their_own_over_what_they_sha
     assert skew(apart, -apart) == -math.inf
 
 
-@pytest.mark.parametrize("codec", ["none", "sign", "topk:ratio=0.01"])
-def test_an_average_measures_its_vectors_and_not_what_their_codec_makes_of_them(codec: str) -> None:
-    """Five workers share 1 in energy, have 0.5 of their own that lasts and 2 that is drawn anew in each turn.
-
-    The sketches' inner products of own parts, 2.5 in energy each, have four times SIZE degrees of freedom: a
-    deviation of 2.5 / sqrt(4 * SIZE) = 0.04 of one skew; what is shared is known to 5 %, of 0.5.
-    """
-    config = RunConfig(layout="data-parallel", codec=codec, d_nodes=5, simulate=True)
-    network = Network(config, SimulatedExchange(6), 784)
-    generator = torch.Generator().manual_seed(1)
-    numel, turns = 20_000, 13
-    average = FeedbackAverage(network, numel, "delta")
-    average.measures = True
-    lasting = math.sqrt(0.5) * torch.randn(5, numel, generator=generator)
-    found = []
-    for turn in range(turns):
-        shared, own = torch.randn(numel, generator=generator), torch.randn(5, numel, generator=generator)
-        vectors = shared + lasting + math.sqrt(2) * own
-        average.mean({n: vectors[n - 1] for n in range(1, 6)}, turn)
-        assert (average.skew is None) == (turn == 0)
-        if average.skew is not None:
-            found.append(average.skew)
-    # Twelve skews share a draw and neighbours a sketch: as if there were four of them.
-    assert sum(found) / len(found) == pytest.approx(0.5, abs=4 * math.hypot(0.04, 0.03) / math.sqrt(4))
+@pytest.mark.parametrize(("after", "period", "expected"), [(800, 200, 800), (801, 200, 1000), (0, 5, 15)])
+def test_the_layout_decides_at_an_exchange_but_not_before_the_third(
+    after: int, period: int, expected: int
+) -> None:
+    settings = AcganConfig(switch_after=after, sync_period=period)
+    assert find_switch_round(RunConfig(layout="adaptive", acgan=settings)) == expected
+    assert find_switch_round(RunConfig(layout="data-parallel", acgan=settings)) is None
 
 
-def test_a_resumed_hub_still_has_the_sketches_of_the_exchange_before() -> None:
-    config = RunConfig(layout="data-parallel", codec="none", d_nodes=2, simulate=True)
-    x = torch.randn(2, 2, 5000, generator=torch.Generator().manual_seed(2))
-
-    def average() -> FeedbackAverage:
-        made = FeedbackAverage(Network(config, SimulatedExchange(3), 784), 5000, "delta")
-        made.measures = True
-        return made
-
-    whole, resumed = average(), average()
-    whole.mean({1: x[0, 0], 2: x[0, 1]}, 0)
-    for node in range(3):
-        resumed.restore(node, *whole.state(node))
-    for each in (whole, resumed):
-        each.mean({1: x[1, 0], 2: x[1, 1]}, 1)
-    assert whole.skew is not None
-    assert resumed.skew == whole.skew
-
-
-def test_an_average_that_does_not_measure_sends_no_sketch() -> None:
-    config = RunConfig(layout="data-parallel", d_nodes=2, simulate=True)
-    exchange = SimulatedExchange(3)
-    average = FeedbackAverage(Network(config, exchange, 784), 40, "delta")
-    average.mean({1: torch.ones(40), 2: torch.ones(40)}, 0)
-    assert average.skew is None
-    assert set(exchange.counts.kinds) == {"delta"}
+@pytest.mark.parametrize(
+    ("num_nodes", "threshold", "switched"), [(3, 0.24, 8), (3, 0.26, None), (1, -1, None)]
+)
+def test_the_decision_follows_the_nodes_own_steps_also_after_a_resume(
+    num_nodes: int, threshold: float, switched: int | None
+) -> None:
+    """Each step has a shared part of energy 4 and an own one of energy 1. Averages do not count as steps."""
+    config = RunConfig(
+        layout="adaptive", acgan=AcganConfig(sync_period=2, switch_after=8, switch_above=threshold)
+    )
+    sketches = []
+    for node in range(num_nodes):
+        decision, net = Decision(config), nn.Linear(20, 1, bias=False)
+        for round_index in range(8):
+            with decision.watch(round_index, net):
+                net.weight.data[0, node] += 1.0 if round_index >= 2 else 50.0  # the first period is ignored
+                net.weight.data[0, -1] += 2.0
+            net.weight.data.zero_()
+            state, decision = decision.state_dict(), Decision(config)
+            decision.load_state_dict(state)
+        sketches.append(decision.sketches)
+    hub = Decision(config)
+    hub.decide(sketches)
+    assert hub.metrics() == {"skew": pytest.approx(0.25) if num_nodes > 1 else None, "switched": switched}

@@ -13,7 +13,7 @@ from torch import nn
 
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.models.build import discriminator, generator
+from dance.gan.builtin.models.build import build_discriminator, build_generator
 from dance.gan.builtin.models.layers import Attention
 
 pytestmark = [pytest.mark.slow]
@@ -63,7 +63,7 @@ def test_attention_is_that_of_loops(channels: int, height: int, width: int) -> N
 @pytest.mark.parametrize("model", ["dcgan", "sngan"])
 def test_both_networks_attend_at_half_the_size(model: str, side: int, seen: int) -> None:
     config = RunConfig(model=model, channels=4, latent=3, attention=True)
-    given = {generator: torch.zeros(1, 3), discriminator: torch.zeros(1, 1, side, side)}
+    given = {build_generator: torch.zeros(1, 3), build_discriminator: torch.zeros(1, 1, side, side)}
     sides = []
     for make, each in given.items():
         net = make(config, (1, side, side))

@@ -9,18 +9,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from tiny_gan import BASE, parts
+from tiny_gan import BASE, d_node_of
 from torch import Tensor, nn
 
 from dance.data import load
 from dance.data.common.picture import Fit, fit_image
-from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
-from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.data.augment import augment_images, mirror_images
-from dance.gan.builtin.data.batches import Batches
-from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.steps.node import DNode, build_discriminator_optimizer
 
 Image = pytest.importorskip("PIL.Image")
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -89,39 +84,17 @@ class Watching(nn.Module):
 
 def test_real_and_generated_images_are_changed_alike() -> None:
     config = replace(BASE, augment=("cutout",), batch_size=6, r1=0.0)
-    net = FlatModule(Watching())
-    batches = Batches(images=torch.ones(6, 1, 8, 8), size=6, seed=0, node=1)
-    d = DNode(1, net, build_discriminator_optimizer(config, "adam", net), batches, config)
-    fakes = -torch.ones(6, 1, 8, 8)
-    d.local_update(0, fakes)
-    gradient = d.feedback(fakes)
-    both, answered = net.module.seen  # type: ignore[misc]
+    d = d_node_of(config, torch.ones(6, 1, 8, 8))
+    d.discriminator = Watching()
+    fakes, inputs = -torch.ones(6, 1, 8, 8), d.draw_inputs(0)
+    d.train(0, fakes, inputs)
+    gradient = d.compute_feedback(fakes, inputs)
+    both, answered = d.discriminator.seen
     for shown in (both, answered):
         assert all((image == 0).sum() >= 4 for image in shown)
     assert both[:6].max() == 1
     assert both[6:].min() == -1
     assert torch.equal(gradient == 0, answered == 0)  # nothing is learnt where nothing was seen
-
-
-@pytest.mark.parametrize("algorithm", ["ac-gan", "standalone"])
-def test_changes_follow_from_the_seed_also_after_a_resume(algorithm: str) -> None:
-    config = replace(BASE, algorithm=algorithm, augment=("colour", "shift"), mirror=True, local_steps=2)  # type: ignore[arg-type]
-
-    def nodes() -> tuple[object, ...]:
-        return build(config, SimulatedExchange(config.num_nodes), parts(config))  # type: ignore[return-value]
-
-    whole, first, second = nodes(), nodes(), nodes()
-    for r in range(6):
-        whole.round(r)  # type: ignore[attr-defined]
-    for r in range(3):
-        first.round(r)  # type: ignore[attr-defined]
-    for node in range(config.num_nodes):
-        second.restore(node, *first.state(node))  # type: ignore[attr-defined]
-    for r in range(3, 6):
-        second.round(r)  # type: ignore[attr-defined]
-    for node in range(config.num_nodes):
-        expected, found = whole.state(node)[0], second.state(node)[0]  # type: ignore[attr-defined]
-        assert all(torch.equal(expected[name], found[name]) for name in expected)
 
 
 def test_mirroring_turns_about_half() -> None:

@@ -6,43 +6,21 @@ from dataclasses import replace
 
 import pytest
 import torch
-from tiny_gan import BASE, SHAPE, parts
+from tiny_gan import BASE, SHAPE
 from torch import nn
 
-from dance.distributed.exchange import SimulatedExchange
-from dance.gan.builtin.algorithms.base import build
-from dance.gan.builtin.config import ALGORITHMS
+from dance.gan.builtin.flat_state import pack_generator
 from dance.gan.builtin.models.from_noise import Choice
 from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.output.finished import FinishedGenerator
-from dance.gan.builtin.steps.node import build_generator
+from dance.gan.builtin.step import GNode
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 
 
-@pytest.mark.parametrize(
-    "algorithm", sorted({*ALGORITHMS} - {"experts", "gaussians", "moments"})
-)  # with tests of their own
-def test_a_module_keeps_the_averaged_or_the_raw_generator(algorithm: str) -> None:
-    config = replace(BASE, algorithm=algorithm)  # type: ignore[arg-type]
-    nodes = build(config, SimulatedExchange(config.num_nodes), parts(config))
-    for r in range(5):
-        nodes.round(r)
-    averaged, raw = nodes.generator.module(), nodes.generator.module(raw=True)
-    noise = torch.randn(7, averaged.noise_size, generator=torch.Generator().manual_seed(0))
-    before = averaged(noise)
-    assert before.shape == (7, *SHAPE)
-    assert before.abs().max() <= 1
-    assert not torch.equal(before, raw(noise))
-    with torch.no_grad():
-        assert torch.equal(raw(noise), nodes.generators[0].net.module(noise))
-    nodes.generators[0].net.theta.zero_()
-    assert torch.equal(averaged(noise), before)
-
-
 def test_a_column_of_noise_chooses_the_class() -> None:
     config = replace(BASE, conditional=True, num_classes=3, label_shares=(1.0, 0.0, 3.0))
-    module = FinishedGenerator(config, SHAPE, build_generator(config, SHAPE, 0).state_dict()).module()
+    module = FinishedGenerator(config, SHAPE, pack_generator(GNode(config, SHAPE))).module()
     assert module.noise_size == config.latent + 1
     noise = torch.randn(50, module.noise_size, generator=torch.Generator().manual_seed(0))
     labels = torch.where(noise[:, -1] < torch.special.ndtri(torch.tensor(0.25)), 0, 2)

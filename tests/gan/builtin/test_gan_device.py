@@ -16,64 +16,93 @@ pytest.importorskip("torch")
 import simulated_gpu
 import tiny_resnet
 import torch
-from short_training import CONVOLUTIONS, CUSTOM, PAINTERS, RUNS, devices_of, found, states_of, trained
+from dance.gan.builtin.process import node_device
+from dance.gan.builtin.run import train
+from own_networks import LATENT
+from processes import run_ranks
+from short_runs import RUNS as SHORT
 from torch._subclasses import FakeTensorMode
+from torch.utils.data import TensorDataset
 
-from dance.gan import RunConfig
-from dance.gan.builtin.config.process import node_device
+from dance.gan import AcganConfig, RunConfig, load_generator
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.augment import augment_images
-from dance.gan.builtin.launch.engine import train
-from dance.gan.builtin.models.build import discriminator, generator
+from dance.gan.builtin.models.build import build_discriminator, build_generator
 from dance.gan.builtin.output import checkpoint
 
 pytestmark = pytest.mark.processes
 
 GPU = "cuda:1"  # not the one that is current
 WHOLE = "a run with files and evaluations"
+CONVOLUTIONS = "convolutions, few photos"
+RUNS = {
+    **SHORT,
+    CONVOLUTIONS: replace(
+        SHORT["hub"],
+        codec="none",
+        model="dcgan",
+        channels=4,
+        d_norm="spectral",
+        attention=True,
+        mirror=True,
+        augment=("colour", "shift", "cutout"),
+    ),
+    "sectors": replace(SHORT["ring"], topology=None, acgan=AcganConfig(sectors=True)),
+    "weighted by shares": replace(SHORT["hub"], acgan=AcganConfig(feedback_weights="ua")),
+    "gradient penalty": replace(SHORT["md-gan"], loss="wgan-gp"),
+    "several generators": replace(SHORT["md-gan"], mixture=3),
+    "two discriminators": replace(SHORT["md-gan"], loss="d2gan"),
+}
+PAINTERS = {
+    f"painter, {algorithm}": RunConfig(
+        algorithm=algorithm, model="painter", d_nodes=2, simulate=True, mirror=True, **more
+    )
+    for algorithm, more in (("ac-gan", {"conditional": True}), ("experts", {"codecs": {"model": "none"}}))
+}
+_OWN = {
+    "latent": LATENT,
+    "generator": "own_networks:generator",
+    "discriminator": "own_networks:discriminator",
+}
+CUSTOM = {f"custom networks, {name}": replace(SHORT[name], **_OWN) for name in ("hub", "experts")}
+ROUNDS = 4
 
 
-def differences(name: str) -> list[str]:
-    """What differs between the devices after some rounds, and after more from the other's checkpoint."""
-    on_cpu, on_gpu = trained(name, "cpu"), trained(name, GPU)
-    assert devices_of(on_gpu) == {torch.device(GPU)}
-    before, expected = found(on_cpu), found(trained(name, "cpu", states_of(on_cpu)))
-    after = {
-        "trained on a GPU": (before, found(on_gpu)),
-        "resumed on the CPU": (expected, found(trained(name, "cpu", states_of(on_gpu)))),
-        "resumed on a GPU": (expected, found(trained(name, GPU, states_of(on_cpu)))),
-    }
-    assert all(one.keys() == other.keys() for one, other in after.values())
-    # Convolutions take another algorithm on GPUs. An Adam step is as long as the learning rate, 2e-4: other
-    # noise or another batch would show.
-    most = 1e-5 if name == CONVOLUTIONS else 0.0
+def train_on(config: RunConfig, folder: Path, *devices: str) -> dict[str, torch.Tensor]:
+    """Trains some rounds on each device in turn, and returns the generator's tensors and images."""
+    shape = (3, 28, 28) if config.paints else (1, 8, 8)
+    images = torch.rand(120, *shape, generator=torch.Generator().manual_seed(0)) * 2 - 1
+    data = TensorDataset(images, torch.arange(120) % 2)
+    config = replace(
+        config, partition="iid", batch_size=5, evaluate_images=16, out=str(folder), resume="auto"
+    )
+    for turn, device in enumerate(devices, 1):
+        train(replace(config, device=device, rounds=turn * ROUNDS), data=data)
+    tensors = checkpoint.load(checkpoint.find(folder), 0).tensors
+    return {**tensors, "images": load_generator(folder).sample(8, seed=0)}
+
+
+def differences(
+    config: RunConfig, first: tuple[str, ...], second: tuple[str, ...], most: float = 0.0
+) -> list[str]:
+    with TemporaryDirectory() as folder:
+        one, other = (
+            train_on(config, Path(folder, "one"), *first),
+            train_on(config, Path(folder, "other"), *second),
+        )
+    assert one.keys() == other.keys()
     return [
-        f"{when}: {key}"
-        for when, (one, other) in after.items()
-        for key in one
-        if not torch.allclose(one[key].double(), other[key].double(), rtol=0, atol=most)
+        key for key in one if not torch.allclose(one[key].double(), other[key].double(), rtol=0, atol=most)
     ]
 
 
-def painted(name: str) -> list[str]:
-    """What is wrong with a painter's images. A CPU may train it in bfloat16, so that its bits differ."""
+def painted(config: RunConfig) -> list[str]:
+    """What is not finite in a painter. A CPU may train it in bfloat16, so that its bits differ."""
     with TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         tiny_resnet.write(Path(folder), width=64)
         patch.setenv("DANCE_PRETRAINED", folder)
-        on_gpu = trained(name, GPU, states_of(trained(name, "cpu")))
-        assert devices_of(on_gpu) == {torch.device(GPU)}
-        on_cpu = trained(name, "cpu", states_of(on_gpu), rounds=0)
-        return (
-            []
-            if torch.allclose(on_gpu.generator.sample(8), on_cpu.generator.sample(8), atol=1e-3)
-            else ["images"]
-        )
-
-
-def repeated(name: str) -> list[str]:
-    """What differs between two runs on a GPU that resume the CPU's, with dropout and buffers."""
-    one, other = (found(trained(name, GPU, states_of(trained(name, "cpu")))) for _ in range(2))
-    return [key for key in one if not torch.equal(one[key], other[key])]
+        tensors = train_on(config, Path(folder, "run"), "cpu", GPU, "cpu")
+    return [key for key, tensor in tensors.items() if not tensor.isfinite().all()]
 
 
 def whole_run() -> list[str]:
@@ -121,7 +150,7 @@ def fakes() -> list[str]:
     images, wrong = (3, 128, 128), []
     for config in NETWORKS:
         with torch.device("meta"):
-            nets = generator(config, images), discriminator(config, images)
+            nets = build_generator(config, images), build_discriminator(config, images)
         with FakeTensorMode():
             given = torch.empty(5, config.latent, device=GPU)
             labelled = config.conditional or config.mixture > 1
@@ -143,10 +172,16 @@ def fakes() -> list[str]:
 def work(library: str) -> dict[str, list[str]]:
     torch.set_num_threads(1)
     simulated_gpu.start(Path(library))
-    results = {name: differences(name) for name in RUNS} | {name: painted(name) for name in PAINTERS}
+    # Convolutions take another algorithm on GPUs. An Adam step is as long as the learning rate, 2e-4: other
+    # noise or another batch would show.
+    devices_in_turn = (GPU, "cpu", GPU)
     return {
-        **results,
-        **{name: repeated(name) for name in CUSTOM},
+        **{
+            name: differences(config, ("cpu",) * 3, devices_in_turn, 1e-5 * (name == CONVOLUTIONS))
+            for name, config in RUNS.items()
+        },
+        **{name: painted(config) for name, config in PAINTERS.items()},
+        **{name: differences(config, ("cpu", GPU), ("cpu", GPU)) for name, config in CUSTOM.items()},
         WHOLE: whole_run(),
         "fakes": fakes(),
         "devices": devices(),
@@ -178,13 +213,30 @@ def test_a_gpu_repeats_the_training_of_custom_networks(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PAINTERS)
-def test_a_painter_resumes_on_a_gpu_and_draws_there_what_it_draws_on_the_cpu(name: str) -> None:
+def test_a_painter_resumes_on_a_gpu_and_back(name: str) -> None:
     assert ran()[name] == []
 
 
 @pytest.mark.slow
 def test_processes_take_the_gpus_in_turn() -> None:
     assert ran()["devices"] == ["cpu", "cuda:0", "cuda:0", "cuda:1", "cuda:1", "cuda:0"]
+
+
+def train_at_rank(_rank: int, config: RunConfig, folder: Path) -> list[str]:
+    simulated_gpu.start(simulated_gpu.build())
+    for device in ("cpu", GPU):
+        train(replace(config, device=device, out=str(folder / device[:3])))
+    return simulated_gpu.faults()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["hub", "adaptive, switches"])
+def test_the_engine_trains_on_gpus_with_the_bits_of_the_cpu(name: str, tmp_path: Path) -> None:
+    simulated_gpu.require()
+    config = replace(RUNS[name], d_nodes=2, partition="iid", simulate=False, links=None, compute=None)
+    assert run_ranks(train_at_rank, 3, config, tmp_path) == [[]] * 3
+    on_cpu, on_gpu = (checkpoint.load(checkpoint.find(tmp_path / each), 0).tensors for each in ("cpu", "cud"))
+    torch.testing.assert_close(on_gpu, on_cpu, rtol=0, atol=0)
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")

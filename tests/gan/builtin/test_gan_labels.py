@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 import torch
-from tiny_gan import gradient_of
+from tiny_gan import gradient_of, last_gradient
 from torch import Tensor
 from torch.nn.functional import softplus
 
 from dance.data import ImageData
-from dance.distributed.exchange import SimulatedExchange
-from dance.gan.builtin.algorithms.base import build
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.settings import AcganConfig
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.data.labels import cycle_labels, draw_labels
-from dance.gan.builtin.data.node_data import NodeData, adopt_num_classes, divide_into_parts, run_data
+from dance.gan.builtin.data.node_data import NodeData, adopt_num_classes, run_data
 from dance.gan.builtin.models.losses import r1_penalty
-from dance.gan.builtin.steps.node import build_discriminator, build_generator
+from dance.gan.builtin.step import GNode, build_d_node
 
 CONFIG = RunConfig(
     layout="model-parallel",
@@ -96,77 +92,28 @@ def test_batches_keep_images_and_labels_together() -> None:
 def test_a_conditional_step_is_that_of_autograd() -> None:
     """D's gradient with R1 and its feedback, with the labels that G used."""
     config = replace(CONFIG, r1=1.0, r1_every=1)
-    g = build_generator(config, (1, 3, 3), 0)
-    d = build_discriminator(config, "sgd", Batches(images=part(), size=6, seed=0, node=1))
-    fakes = g.generate(5, [1])[1]
-    labels = draw_labels(CONFIG, 5, 6)
-    torch.testing.assert_close(fakes, g.net.module(g._draw_noise(5, 1, 6), labels).detach())
+    g, d = GNode(config, (1, 3, 3)), build_d_node(config, part(), 1)
+    noise, labels = inputs = d.draw_inputs(5)
+    fakes, net = g.generate(inputs).detach(), d.discriminator
+    assert torch.equal(labels, draw_labels(CONFIG, 5, 6))
+    torch.testing.assert_close(fakes, g.generator(noise, labels))
     reals, told = d.batches.batch(5), d.batches.labels(5)
-    loss = softplus(-d.net.module(reals, told)).mean() + softplus(d.net.module(fakes, labels)).mean()
-    loss = loss + r1_penalty(lambda images: d.net.module(images, told), reals)
-    expected = gradient_of(loss, d.net)
-    d.differentiate(5, 0, fakes)
-    torch.testing.assert_close(d.net.gradient, expected)
+    loss = softplus(-net(reals, told)).mean() + softplus(net(fakes, labels)).mean()
+    expected = gradient_of(loss + r1_penalty(lambda images: net(images, told), reals), net)
+    d.train(5, fakes, inputs)
+    torch.testing.assert_close(last_gradient(net), expected)
     points = fakes.clone().requires_grad_()
-    (expected,) = torch.autograd.grad(softplus(-d.net.module(points, labels)).sum(), points)
-    torch.testing.assert_close(d.feedback(fakes), expected)
-    config = replace(CONFIG, loss="wgan-gp")
-    d = build_discriminator(config, "sgd", Batches(images=part(), size=6, seed=0, node=1))
-    d.local_update(0, fakes)
-    assert bool(torch.isfinite(d.net.gradient).all())
+    (expected,) = torch.autograd.grad(softplus(-net(points, labels)).mean(), points)
+    torch.testing.assert_close(d.compute_feedback(fakes, inputs), expected)
+    d = build_d_node(replace(CONFIG, loss="wgan-gp"), part(), 1)
+    d.train(5, fakes, inputs)
+    assert bool(last_gradient(d.discriminator).isfinite().all())
 
 
-# After its third round, whatever it measures.
-SWITCHING = AcganConfig(sync_period=1, switch_above=-1e9, switch_after=0)
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"algorithm": "standalone"},
-        {"algorithm": "fl-gan"},
-        {"algorithm": "md-gan"},
-        {"layout": "model-parallel", "g_nodes": 2},
-        {"layout": "data-parallel"},
-        {"layout": "adaptive", "g_nodes": 2, "acgan": SWITCHING},
-    ],
-)
-def test_every_algorithm_gives_the_same_labels_to_both_sides(
-    changes: dict[str, object], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """What a D-Node is told of an image is what its G-Node made it from, with several batches and G-Nodes."""
-    config = replace(CONFIG, codec="none", model="mlp", **changes)  # type: ignore[arg-type]
-    made: dict[bytes, int] = {}
-    told: list[tuple[bytes, int]] = []
-
-    def watched(forward: Callable[..., Tensor], note: Callable[[Tensor, Tensor, Tensor], None]) -> object:
-        def call(self: object, given: Tensor, labels: Tensor) -> Tensor:
-            out = forward(self, given, labels)
-            note(given, labels, out)
-            return out
-
-        return call
-
-    def note_made(_: Tensor, labels: Tensor, images: Tensor) -> None:
-        made.update({x.detach().numpy().tobytes(): int(y) for x, y in zip(images, labels, strict=True)})
-
-    def note_told(images: Tensor, labels: Tensor, _: Tensor) -> None:
-        told.extend((x.detach().numpy().tobytes(), int(y)) for x, y in zip(images, labels, strict=True))
-
-    from dance.gan.builtin.models import manual_backward, mlp
-
-    for net, name in ((mlp, "forward"), (manual_backward, "__call__")):  # with autograd, and without
-        for kind, note in ((net.Generator, note_made), (net.Discriminator, note_told)):
-            monkeypatch.setattr(kind, name, watched(getattr(kind, name), note))
-    algorithm = build(
-        config, SimulatedExchange(config.num_nodes), divide_into_parts(config, labelled(part(24)))
-    )
-    for number in range(2):
-        algorithm.round(number)
-    known = [(made[image], label) for image, label in told if image in made]
-    assert len(known) >= 2 * 2 * config.batch_size / 2
-    assert all(here == there for here, there in known)
-    assert algorithm.generator.sample(5).shape == (5, 1, 3, 3)
+def test_each_of_several_generators_gets_the_labels_of_its_rows() -> None:
+    config = replace(CONFIG, g_nodes=2)  # they begin with equal weights
+    g, inputs = GNode(config, (1, 3, 3)), build_d_node(config, part(), 1).draw_inputs(0)
+    torch.testing.assert_close(g.generate(inputs), g.generator(*inputs))
 
 
 def test_data_without_labels_is_refused() -> None:

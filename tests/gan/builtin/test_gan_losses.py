@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
-from typing import get_args
 
 import numpy as np
 import pytest
 import torch
+from tiny_gan import d_node_of, gradient_of, last_gradient
 from torch import Tensor, nn
 
-from dance.gan.builtin.config import Loss, RunConfig
-from dance.gan.builtin.data.batches import Batches
-from dance.gan.builtin.models.losses import LOSSES, gradient_penalty, loss_named, r1_penalty
-from dance.gan.builtin.steps.node import build_discriminator
+from dance.gan import Loss
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.losses import LOSSES, gradient_penalty, r1_penalty
+from dance.gan.common.torch_defaults import rng
 
 # Those of one discriminator; test_two_discriminators.py has the other.
-ALONE = [name for name, loss in LOSSES.items() if loss.discriminators == 1]
+ALONE = [name for name in LOSSES if name != "d2gan"]
 REAL = torch.tensor([[-3.0], [0.0], [0.25], [2.0]])
 FAKE = torch.tensor([[-2.0], [-0.5], [1.0], [4.0]])
 
@@ -61,34 +61,32 @@ SLOPES = {
 
 
 def test_every_loss_has_its_name_and_its_oracle() -> None:
-    assert tuple(LOSSES) == get_args(Loss)
+    for name in LOSSES:
+        validate(RunConfig(loss=name))  # type: ignore[arg-type]
     assert set(PAPERS) == set(SLOPES) == set(ALONE)
     with pytest.raises(ValueError, match=r"'wasserstein'.*wgan-gp"):
-        loss_named("wasserstein")
+        validate(RunConfig(loss="wasserstein"))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("name", ALONE)
 def test_values_are_those_of_the_paper(name: str) -> None:
-    loss, paper = loss_named(name), PAPERS[name]
-    for ours, theirs, logits in zip(
-        (loss.real, loss.fake, loss.generator), paper, (REAL, FAKE, FAKE), strict=True
-    ):
-        assert ours(logits).item() == pytest.approx(float(theirs(logits.double().numpy())), rel=1e-6)
+    real, fake, generator = PAPERS[name]
+    expected = real(REAL.double().numpy()) + fake(FAKE.double().numpy())
+    assert LOSSES[name].discriminator(REAL, FAKE).item() == pytest.approx(expected, rel=1e-6)
+    assert 4 * LOSSES[name].generator(FAKE).item() == pytest.approx(
+        generator(FAKE.double().numpy()), rel=1e-6
+    )
 
 
 @pytest.mark.parametrize("name", ALONE)
-def test_feedback_of_an_image_does_not_depend_on_its_batch(name: str) -> None:
-    """With D(x) = w.x the gradient at an image is its slope times w, whatever stands beside it."""
-    config = RunConfig(batch_size=4, loss=name, d_widths=())  # type: ignore[arg-type]
+def test_feedback_is_the_slope_of_the_mean_loss(name: str) -> None:
+    """With D(x) = w.x the gradient at an image is its slope times w, divided by the number of images."""
     images = torch.randn(9, 1, 3, 5, generator=torch.Generator().manual_seed(0))
-    d = build_discriminator(config, "sgd", Batches(images=images, size=4, seed=0, node=1))
-    (weight,) = (p for p in d.net.module.parameters() if p.numel() == 15)
-    alone, all_nine = d.feedback(images[2:3]), d.feedback(images)
-    torch.testing.assert_close(all_nine[2:3], alone)
-    with torch.no_grad():
-        logits = d.net.module(images).double().numpy()
-    expected = torch.from_numpy(SLOPES[name](logits)).float() @ weight.detach()
-    torch.testing.assert_close(all_nine.flatten(1), expected, rtol=1e-5, atol=1e-7)
+    d = d_node_of(RunConfig(batch_size=4, loss=name, d_widths=()), images)  # type: ignore[arg-type]
+    (weight,) = (p for p in d.discriminator.parameters() if p.numel() == 15)
+    logits = d.discriminator(images).detach().double().numpy()
+    expected = torch.from_numpy(SLOPES[name](logits)).float() @ weight.detach() / 9
+    torch.testing.assert_close(d.compute_feedback(images, ()).flatten(1), expected, rtol=1e-5, atol=1e-7)
 
 
 def quadratic(images: Tensor) -> Tensor:
@@ -137,44 +135,28 @@ def test_gradient_penalty_of_a_dead_discriminator_can_be_differentiated() -> Non
     assert bool(torch.isfinite(by_weight).all())
 
 
-@pytest.mark.parametrize("name", LOSSES)
-def test_local_update_follows_the_loss_and_its_penalty(name: str) -> None:
+RELATIVISTIC = Loss(lambda real, fake: (fake.mean() - real).exp().mean(), lambda fake: -fake.mean())
+
+
+@pytest.mark.parametrize("name", [*LOSSES, "own"])
+def test_a_step_follows_the_loss_and_its_penalty(name: str) -> None:
     """The gradient of a D step with twice as many generated images as real ones, against plain autograd."""
-    config = RunConfig(batch_size=4, loss=name, r1_every=1, r1=0.3, d_widths=(6,))  # type: ignore[arg-type]
+    loss = LOSSES.get(name, RELATIVISTIC)
+    setting = loss if name == "own" else name
+    config = RunConfig(batch_size=4, g_nodes=2, loss=setting, r1_every=1, r1=0.3, d_widths=(6,))  # type: ignore[arg-type]
     random = torch.Generator().manual_seed(3)
     images, fakes = torch.randn(12, 1, 3, 5, generator=random), torch.randn(8, 1, 3, 5, generator=random)
-    d = build_discriminator(config, "sgd", Batches(images=images, size=4, seed=0, node=1))
-    loss, module = loss_named(name), d.net.module
-    reals = d.batches.batch(0)
-    total = loss.real(module(reals)) + loss.fake(module(fakes))
+    d = d_node_of(config, images, node=2)
+    net, reals = d.discriminator, d.batches.batch(7)
+    total = loss.discriminator(net(reals), net(fakes))
     if name == "wgan-gp":
-        points = (
-            d.draw_mix_weights(0, 8) * torch.cat([reals, reals]) + (1 - d.draw_mix_weights(0, 8)) * fakes
-        ).requires_grad_()
-        (slope,) = torch.autograd.grad(module(points).sum(), points, create_graph=True)
+        mix = torch.rand(8, 1, 1, 1, generator=rng(config.seed, 7, 2, "mix", "data"))
+        points = (mix * torch.cat([reals, reals]) + (1 - mix) * fakes).requires_grad_()
+        (slope,) = torch.autograd.grad(net(points).sum(), points, create_graph=True)
         total = total + 10 * (slope.flatten(1).norm(dim=1) - 1).square().mean()
     else:
-        total = total + 0.3 * r1_penalty(module, reals)
-    named = sorted(module.named_parameters())
-    expected = torch.autograd.grad(total, [p for _, p in named], allow_unused=True)
-    flat = torch.cat(
-        [
-            torch.zeros(p.numel()) if g is None else g.reshape(-1)
-            for g, (_, p) in zip(expected, named, strict=True)
-        ]
-    )
-    d.local_update(0, fakes)
-    torch.testing.assert_close(d.net.gradient, flat, rtol=1e-4, atol=1e-6)
+        total = total + 0.3 * r1_penalty(net, reals)
+    expected = gradient_of(total, net)
+    d.train(7, fakes, d.draw_inputs(7))
+    torch.testing.assert_close(last_gradient(net), expected, rtol=1e-4, atol=1e-6)
     assert math.isfinite(d.d_loss)
-
-
-def test_places_of_the_penalty_differ_by_step_and_node() -> None:
-    config = replace(RunConfig(batch_size=4, loss="wgan-gp"), d_widths=(3,))
-    images = torch.zeros(8, 1, 2, 2)
-    one, two = (
-        build_discriminator(config, "sgd", Batches(images=images, size=4, seed=0, node=node))
-        for node in (1, 2)
-    )
-    assert torch.equal(one.draw_mix_weights(3, 5), one.draw_mix_weights(3, 5))
-    assert not torch.equal(one.draw_mix_weights(3, 5), one.draw_mix_weights(4, 5))
-    assert not torch.equal(one.draw_mix_weights(3, 5), two.draw_mix_weights(3, 5))

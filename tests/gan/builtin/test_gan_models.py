@@ -1,4 +1,4 @@
-"""Networks: shapes for any image, flat parameters, spectral norms against the SVD, labels, own modules."""
+"""Networks: shapes for any image, stored weights, spectral norms against the SVD, labels, own modules."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import softplus
 
 from dance.gan.builtin.config import MODELS, RunConfig
-from dance.gan.builtin.models import FlatModule, Models, NetShape
-from dance.gan.builtin.models.build import discriminator, generator
+from dance.gan.builtin.models import Models, NetShape
+from dance.gan.builtin.models.build import build_discriminator, build_generator
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.custom import factory_named, registered
 from dance.gan.builtin.models.layers import SpectralConv2d, SpectralLinear, one_hot
+from dance.gan.builtin.models.weights import load_weights, read_weights
 
 CONFIG = RunConfig(latent=5, g_widths=(7,), d_widths=(6, 5), channels=4)
 CASES = [
@@ -40,16 +40,16 @@ def images(shape: tuple[int, ...], count: int = 3) -> Tensor:
 def test_networks_take_images_of_any_size(model: str, shape: tuple[int, int, int], classes: int) -> None:
     config = replace(CONFIG, model=model, conditional=classes > 0, num_classes=classes)
     labels = [torch.tensor([0, 2, 1])] if classes else []
-    made = generator(config, shape)(torch.zeros(3, 5), *labels)
+    made = build_generator(config, shape)(torch.zeros(3, 5), *labels)
     assert made.shape == (3, *shape)
     assert made.abs().max() <= 1
-    assert discriminator(config, shape)(made, *labels).shape == (3, 1)
+    assert build_discriminator(config, shape)(made, *labels).shape == (3, 1)
     check_models(config, shape)
 
 
 @pytest.mark.parametrize("model", ["dcgan", "sngan"])
 def test_images_too_small_for_convolutions_are_named(model: str) -> None:
-    for make in (generator, discriminator):
+    for make in (build_generator, build_discriminator):
         with pytest.raises(ValueError, match=r"7 x 20 are too small.*8 x 8.*mlp"):
             make(replace(CONFIG, model=model), (1, 7, 20))
 
@@ -59,35 +59,20 @@ def test_images_too_small_for_convolutions_are_named(model: str) -> None:
 def test_all_state_is_parameters_and_no_image_sees_another(model: str, norm: str) -> None:
     config = replace(CONFIG, model=model, d_norm=norm)  # type: ignore[arg-type]
     shape = (1, 12, 12)
-    for net in (generator(config, shape), discriminator(config, shape)):
+    for net in (build_generator(config, shape), build_discriminator(config, shape)):
         assert set(net.state_dict()) == {name for name, _ in net.named_parameters()}
-    d = discriminator(config, shape)
+    d = build_discriminator(config, shape)
     torch.testing.assert_close(d(images(shape))[1:2], d(images(shape)[1:2]), rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_flat_module_shares_memory_in_name_order(model: str) -> None:
-    module = discriminator(replace(CONFIG, model=model), (1, 8, 8))
-    named = {name: parameter.detach().clone() for name, parameter in module.named_parameters()}
-    flat = FlatModule(module)
-    expected = torch.cat([named[name].reshape(-1) for name in sorted(named)])
-    assert torch.equal(flat.theta, expected)
-    assert sum(flat.sizes) == len(flat.theta)
-    flat.theta.zero_()
-    assert all(bool((parameter == 0).all()) for parameter in module.parameters())
-
-
-@pytest.mark.parametrize("norm", ["none", "spectral", "layer"])
-@pytest.mark.parametrize("model", MODELS)
-def test_flat_gradient_is_that_of_autograd_and_replaces_the_last_one(model: str, norm: str) -> None:
-    config = replace(CONFIG, model=model, d_norm=norm)  # type: ignore[arg-type]
-    flat = FlatModule(discriminator(config, (1, 8, 8)))
-    for _ in range(2):
-        loss = softplus(flat.module(images((1, 8, 8)))).mean()
-        parameters = [parameter for _, parameter in sorted(flat.module.named_parameters())]
-        expected = torch.autograd.grad(loss, parameters, retain_graph=True)
-        flat.backward(loss)
-        assert torch.equal(flat.gradient, torch.cat([g.reshape(-1) for g in expected]))
+def test_stored_weights_are_in_the_order_of_their_names(model: str) -> None:
+    module = build_discriminator(replace(CONFIG, model=model), (1, 8, 8))
+    named = dict(module.named_parameters())
+    vector = torch.arange(sum(parameter.numel() for parameter in named.values())).float()
+    load_weights(module, vector)
+    assert torch.equal(torch.cat([named[name].flatten() for name in sorted(named)]), vector)
+    assert torch.equal(read_weights(module), vector)
 
 
 def weights(steps: int = 0) -> list[nn.Module]:
@@ -152,7 +137,7 @@ def test_spectral_layers_are_functions_of_their_parameters_alone() -> None:
 @pytest.mark.parametrize("model", MODELS)
 def test_labels_change_what_is_made_and_what_is_thought_of_it(model: str) -> None:
     config = replace(CONFIG, model=model, conditional=True, num_classes=3)
-    g, d = generator(config, (1, 8, 8)), discriminator(config, (1, 8, 8))
+    g, d = build_generator(config, (1, 8, 8)), build_discriminator(config, (1, 8, 8))
     noise, given = torch.zeros(1, 5), images((1, 8, 8), 1)
     seen_g = {tuple(g(noise, torch.tensor([k])).flatten().tolist()) for k in range(3)}
     seen_d = {d(given, torch.tensor([k])).item() for k in range(3)}
@@ -161,7 +146,7 @@ def test_labels_change_what_is_made_and_what_is_thought_of_it(model: str) -> Non
 
 def test_projection_is_the_inner_product_with_the_labels_embedding() -> None:
     config = replace(CONFIG, conditional=True, num_classes=3)
-    d = discriminator(config, (1, 3, 3))
+    d = build_discriminator(config, (1, 3, 3))
     given, labels = images((1, 3, 3)), torch.tensor([2, 0, 2])
     features = d.layers(given)  # type: ignore[operator]
     embedding = dict(d.named_parameters())["logit.embedding.weight"]

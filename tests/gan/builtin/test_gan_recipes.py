@@ -1,223 +1,188 @@
-"""The table of recipes, what `dance calibrate gan` computes for it, and the controller that looks it up."""
+"""The rows of `dance train`: what they ask of the engine, and runs of them in real processes."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
-from tiny_gan import BASE, parts
+import torch
+from dance.gan.builtin.run import train
+from processes import run_ranks
+from tiny_gan import BASE, SHAPE, gradient_of, noise_images
+from torch import Tensor, nn
+from torch.nn.functional import softplus
+from torch.utils.data import TensorDataset
 
-from dance import cli
-from dance.bandwidth import Link, Links, Trace
-from dance.cli import calibrate_gan
-from dance.cli.calibrate_gan import CalibrateGanConfig, Load, mean_round_s
-from dance.codecs.speed import CodecSpeed
-from dance.distributed.exchange import SimulatedExchange
-from dance.gan import AcganConfig
-from dance.gan.builtin.algorithms.acgan import ModelParallel
-from dance.gan.builtin.algorithms.acgan.controller import DWELL
-from dance.gan.builtin.algorithms.acgan.recipes import ROUNDS, Recipe, RecipeTable, read_recipes
-from dance.gan.builtin.config import RunConfig
+from dance.bandwidth import LinkEstimate
+from dance.data import ImageData
+from dance.gan import AcganConfig, FlganConfig, MdganConfig, RunConfig, load_generator
 from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.data.node_data import NodeData, run_data
+from dance.gan.builtin.models import Models
+from dance.gan.builtin.models.build import build_discriminator, build_generator
+from dance.gan.builtin.models.weights import load_weights, read_weights
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.recipes import NEVER, choose_codec, choose_recipe, weigh_sites
+from dance.gan.builtin.step import build_d_node
+from dance.policy import Send
 
-pytestmark = pytest.mark.usefixtures("one_thread")
-PLAIN = Recipe(gossip="none", period=1, image="none", feedback="none")
-COARSE = Recipe(gossip="sign", period=3, image="int8", feedback="sign:block=image")
-
-
-def table(seconds: object = None) -> RecipeTable:
-    """At 1 Mbit/s the coarse recipe is best, at 100 Mbit/s the plain one."""
-    given = [[[100.0, 1.0]] * 2, [[1.0, 2.0]] * 2] if seconds is None else seconds
-    return RecipeTable(
-        mbps=(1.0, 100.0), deviations=(0.0, 1.0), recipes=(PLAIN, COARSE), seconds=np.array(given)
-    )
-
-
-# ---- the table ---------------------------------------------------------------------------------------------
-
-
-def test_a_table_is_linear_in_logarithms_between_its_rates_and_flat_beyond() -> None:
-    found = table()
-    np.testing.assert_allclose(found.at(10.0, 0.0), [10.0, np.sqrt(2.0)])
-    np.testing.assert_allclose(found.at(0.01, 0.5), [100.0, 1.0])
-    np.testing.assert_allclose(found.at(1e6, 9.0), [1.0, 2.0])
-    varied = table([[[1.0, 1.0], [4.0, 1.0]]] * 2)
-    np.testing.assert_allclose(varied.at(3.0, 0.5), [2.0, 1.0])
-
-
-def test_a_table_survives_its_file(tmp_path: Path) -> None:
-    path = tmp_path / "table.json"
-    path.write_text(table().to_json())
-    found = read_recipes(path)
-    assert found.to_json() == table().to_json()
-    assert found.recipes == (PLAIN, COARSE)
-    assert found.digest == table().digest != table([[[100.0, 1.0]] * 2, [[1.0, 3.0]] * 2]).digest
-    assert found.digest < 1 << 24
+QUIET = replace(BASE, d_nodes=2, partition="folders", evaluate_every=0, evaluate_images=16)
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("changes", "every"),
     [
-        ({"format": "song"}, "format"),
-        ({"colour": 1}, "colour"),
-        ({"mbps": [2.0, 1.0]}, "rising mbps"),
-        ({"seconds": [[[1.0]]]}, "shape"),
-        ({"seconds": [[[100.0, -1.0]] * 2, [[1.0, 2.0]] * 2]}, "positive seconds"),
-        ({"recipes": [{"gossip": "zip", "image": "none", "feedback": "none", "period": 1}] * 2}, "zip"),
-        ({"recipes": [{"gossip": "none", "image": "none", "feedback": "none", "period": 0}] * 2}, "period"),
-        ({"recipes": [{"gossip": "none"}]}, "missing"),
+        ({"algorithm": "md-gan", "mdgan": MdganConfig(swap_epochs=2)}, 12),
+        ({"algorithm": "md-gan", "mdgan": MdganConfig(swap_epochs=0)}, NEVER),
+        ({"algorithm": "fl-gan", "local_steps": 2}, 3),
+        ({"algorithm": "fl-gan", "flgan": FlganConfig(period=7)}, 7),
+        ({"algorithm": "gossip-gan", "batch_size": 99}, 1),
     ],
 )
-def test_a_damaged_table_says_what_is_wrong_and_how_to_make_one(
-    change: dict[str, object], words: str, tmp_path: Path
+def test_periods_count_in_epochs_of_the_average_node(changes: dict[str, Any], every: int) -> None:
+    assert choose_recipe(replace(BASE, **changes), [10, 30, 50]).every == every
+
+
+def test_fegans_weights_are_the_exponential_of_each_nodes_share_of_skew() -> None:
+    counts = np.array([[10, 10, 0, 0], [0, 0, 0, 20], [30, 20, 0, 10]])
+    union = counts.sum(0) / counts.sum()
+    scores = []
+    for row in counts:
+        skew = sum(p * np.log(p / q) for p, q in zip(row / row.sum(), union, strict=True) if p > 0)
+        scores.append(np.exp(row.sum() / counts.sum() * skew))
+    labels = [torch.arange(4).repeat_interleave(torch.tensor(row)) for row in counts]
+    parts = [NodeData(images=torch.zeros(len(own), *SHAPE), labels=own) for own in labels]
+    config = replace(BASE, algorithm="fl-gan", flgan=FlganConfig(weights="fegan"))
+    np.testing.assert_allclose(weigh_sites(config, parts), np.array(scores) / sum(scores), rtol=1e-12)
+
+
+def test_fegan_without_labels_is_refused() -> None:
+    config = replace(BASE, algorithm="fl-gan", flgan=FlganConfig(weights="fegan"))
+    images = torch.zeros(60, *SHAPE)
+    data = ImageData(
+        name="mine", images=images, labels=None, test_images=images, test_labels=None, num_classes=0
+    )
+    with pytest.raises(ValueError, match=r"fegan needs labelled data, mine has none.*--flgan.weights images"):
+        run_data(config, data)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "changes", "words"),
+    [
+        ("ua", {"r1": 0.0}, "ua without R1 .*--r1"),
+        ("f2a", {"loss": "hinge"}, "f2a reads logits as odds.*hinge.*f2u"),
+        ("ua", {"loss": "hinge"}, "ua reads logits as odds.*hinge.*f2u"),
+    ],
+)
+def test_weights_that_cannot_work_are_refused(scheme: Any, changes: dict[str, Any], words: str) -> None:
+    validate(replace(BASE, acgan=AcganConfig(feedback_weights="f2u"), **changes))
+    with pytest.raises(ValueError, match=words):
+        validate(replace(BASE, acgan=AcganConfig(feedback_weights=scheme), **changes))
+
+
+@pytest.mark.parametrize(("round_ms", "codec"), [(1.0, "eden:bits=3"), (1000.0, "int8")])
+def test_auto_takes_the_finest_codec_that_fits_into_the_round(round_ms: float, codec: str) -> None:
+    """At 1 Mbit/s, 10,000 weights take 30 ms with 3 bits, and 80 ms with 8."""
+    config = replace(BASE, algorithm="fl-gan", codec="auto", round_ms=round_ms, flgan=FlganConfig(period=2))
+    policy: Any = choose_codec(config, choose_recipe(config, [20] * 3))
+    link = LinkEstimate(rate_mbps=1.0, latency_s=0.0)
+    choices = [policy.choose(Send(kind="model", round=r, numel=10_000, links=[link])) for r in range(1, 30)]
+    assert str(choices[-1]).startswith(codec)
+
+
+def train_at_rank(_rank: int, configs: list[RunConfig], images: list[Tensor], models: Models | None) -> None:
+    for config in configs:
+        train(config, data=[TensorDataset(own) for own in images], models=models)
+
+
+def train_in_processes(*configs: RunConfig, images: list[Tensor], models: Models | None = None) -> None:
+    run_ranks(train_at_rank, configs[0].num_nodes, list(configs), images, models)
+
+
+def read_raw_weights(folder: Path) -> Tensor:
+    return checkpoint.load(checkpoint.find(folder), 0).tensors["w"]
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_fl_gan_that_averages_each_round_steps_along_the_mean_weighted_by_images(tmp_path: Path) -> None:
+    images = noise_images([10, 30])
+    config = replace(
+        QUIET, algorithm="fl-gan", flgan=FlganConfig(period=1), rounds=3, out=str(tmp_path), r1=0.0
+    )
+    config = replace(config, g_optimizer="sgd", d_optimizer="sgd", g_learning_rate=0.2, d_learning_rate=0.1)
+    train_in_processes(config, images=images)
+    g, d = build_generator(config, SHAPE), build_discriminator(config, SHAPE)
+    sources = [build_d_node(config, NodeData(images=own), node) for node, own in enumerate(images, 1)]
+    for r in range(3):
+        w, theta = read_weights(g), read_weights(d)
+        results = []
+        for source in sources:
+            fakes = g(*source.draw_inputs(r))
+            load_weights(d, theta)
+            loss = softplus(-d(source.batches.batch(r))).mean() + softplus(d(fakes.detach())).mean()
+            load_weights(d, theta - 0.1 * gradient_of(loss, d))
+            results.append((w - 0.2 * gradient_of(softplus(-d(fakes)).mean(), g), read_weights(d)))
+        for net, first, second in zip((g, d), *results, strict=True):
+            load_weights(net, 0.25 * first + 0.75 * second)
+    torch.testing.assert_close(read_raw_weights(tmp_path), read_weights(g))
+
+
+SWITCHES = AcganConfig(sync_period=2, switch_after=6, switch_above=-1e9)
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("changes", "switched"),
+    [
+        ({"layout": "adaptive", "acgan": SWITCHES}, 6),
+        ({"layout": "adaptive", "acgan": replace(SWITCHES, switch_above=1e9)}, None),
+        ({}, None),
+        ({"g_nodes": 2, "acgan": AcganConfig(feedback_weights="f2a")}, None),
+        ({"topology": "ring", "mixture": 2}, None),
+        ({"algorithm": "md-gan", "loss": "d2gan"}, None),
+        ({"algorithm": "gossip-gan", "augment": ("shift",)}, None),
+    ],
+    ids=str,
+)
+def test_a_run_in_parts_has_the_bits_of_a_whole_one(
+    changes: dict[str, Any], switched: int | None, tmp_path: Path
 ) -> None:
-    path = tmp_path / "table.json"
-    path.write_text(json.dumps(json.loads(table().to_json()) | change))
-    with pytest.raises(ValueError, match=rf"{words}.*dance calibrate gan"):
-        read_recipes(path)
-    with pytest.raises(ValueError, match="cannot be read"):
-        read_recipes(tmp_path / "none.json")
+    whole = replace(QUIET, rounds=12, checkpoint_every=4, out=str(tmp_path / "whole"), **changes)
+    part = replace(whole, out=str(tmp_path / "parts"), resume="auto")
+    train_in_processes(whole, *(replace(part, rounds=r) for r in (4, 8, 12)), images=noise_images([20, 20]))
+    assert torch.equal(read_raw_weights(part.folder), read_raw_weights(whole.folder))
+    assert not torch.equal(read_raw_weights(whole.folder), read_weights(build_generator(whole, SHAPE)))
+    assert torch.equal(*(load_generator(config.folder).sample(4) for config in (part, whole)))
+    summary = json.loads((part.folder / "summary.json").read_text())
+    assert (summary["rounds"], summary.get("switched")) == (12, switched)
 
 
-# ---- what is computed --------------------------------------------------------------------------------------
+class Exploding(nn.Linear):
+    """Its weights grow a millionfold in the fifth round at the node whose images are white."""
+
+    rounds = 0
+
+    def forward(self, images: Tensor) -> Tensor:
+        self.rounds += bool((images == 1).all(-1).any())
+        if self.rounds == 5:
+            self.rounds += 1
+            self.weight.data.mul_(1e6)
+        return super().forward(images)
 
 
-def test_a_round_takes_its_computing_its_codecs_its_bytes_and_its_latencies() -> None:
-    loads = {
-        "image": Load(num_bytes=1000, code_s=0.01),
-        "feedback": Load(num_bytes=500, code_s=0.02),
-        "gossip": Load(num_bytes=4000, code_s=0.04),
-    }
-    steady = Trace(times_s=np.zeros(1), mbps=np.array([8.0]))  # a megabyte a second
-    found = mean_round_s(3, loads, steady, compute_s=0.1, latency_s=0.005, d_nodes=2)
-    once = 0.1 + 2 * (1000 + 500) / 1e6 + 2 * 0.005 + 0.01 + 0.02
-    gossip = 2 * (2 * 4000 / 1e6 + 0.005 + 0.04)
-    assert found == pytest.approx(once + gossip / 3, rel=1e-9)
-    # A hub that is faster than each of its two D-Nodes, but not than both: 1.6 times the bytes of one.
-    found = mean_round_s(3, loads, steady, compute_s=0.1, latency_s=0.005, d_nodes=2, hub_mbps=10.0)
-    saved = 0.4 * ((1000 + 500) / 1e6 + 2 * 4000 / 1e6 / 3)
-    assert found == pytest.approx(once + gossip / 3 - saved, rel=1e-9)
-    fast = mean_round_s(3, loads, steady, compute_s=0.1, latency_s=0.005, d_nodes=2, hub_mbps=1e3)
-    assert fast == pytest.approx(found - 0.6 * ((1000 + 500) / 1e6 + 2 * 4000 / 1e6 / 3), rel=1e-9)
-
-
-def test_slow_links_want_coarser_and_rarer_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        calibrate_gan, "measure_speed", lambda *_, **__: CodecSpeed(encode_s=1e-9, decode_s=1e-9)
-    )
-    monkeypatch.setattr("dance.gan.builtin.algorithms.acgan.recipes.ROUNDS", {PLAIN: 1.0, COARSE: 2.0})
-    run = RunConfig(layout="model-parallel", d_nodes=4)
-    config = CalibrateGanConfig(mbps=(1.0, 1e6), deviation=(0.0, 0.5), compute_ms=10.0, run=run)
-    found = calibrate_gan.calibrate_gan(config)
-    assert found.seconds.argmin(2).tolist() == [[1, 1], [0, 0]]
-    assert (np.diff(found.seconds, axis=0) < 0).all()
-    assert (np.diff(found.seconds, axis=1) >= 0).all()
-    again = calibrate_gan.calibrate_gan(config)
-    np.testing.assert_array_equal(again.seconds, found.seconds)
-
-
-@pytest.mark.parametrize(
-    ("change", "words"),
-    [
-        ({"mbps": (0.0,)}, "--mbps"),
-        ({"deviation": (4.0,)}, "--deviation"),
-        ({"latency_ms": -1.0}, "--latency-ms"),
-        ({"hub_mbps": 0.0}, "--hub-mbps"),
-        ({"compute_ms": -1.0}, "--compute-ms"),
-    ],
-)
-def test_refusals(change: dict[str, object], words: str) -> None:
-    with pytest.raises(ValueError, match=words):
-        calibrate_gan.calibrate_gan(CalibrateGanConfig(**change))  # type: ignore[arg-type]
-
-
-def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    path = tmp_path / "gan.json"
-    arguments = ["calibrate", "gan", "--d-nodes", "2", "--mbps", "1", "1000", "--deviation", "0"]
-    assert cli.main([*arguments, "--compute-ms", "5", "--to", str(path)]) == 0
-    assert "dance train --layout model-parallel --codec auto --table" in capsys.readouterr().out
-    assert read_recipes(path).recipes == tuple(ROUNDS)
-    assert read_recipes(path).about["d_nodes"] == 2
-
-
-# ---- the controller ----------------------------------------------------------------------------------------
-
-TINY = replace(BASE, d_nodes=2, codec="auto", simulate=True)
-
-
-def nodes_over(links: Links, path: Path, config: RunConfig = TINY) -> ModelParallel:
-    path.write_text(table().to_json())
-    config = replace(config, table=str(path))
-    validate(config)
-    return ModelParallel(config, SimulatedExchange(config.num_nodes, links), parts(config))
-
-
-def test_all_nodes_follow_the_recipe_of_the_slowest_link(tmp_path: Path) -> None:
-    fast, slow = Link(rate_mbps=1000.0), Link(rate_mbps=1000.0, down_mbps=0.5)
-    for links, recipe in ((Links(default=fast), PLAIN), (Links(default=fast, nodes={2: slow}), COARSE)):
-        nodes = nodes_over(links, tmp_path / "table.json")
-        assert nodes.controller is not None
-        assert nodes.controller.recipe == COARSE, "the first is that of the slowest link of the table"
-        for r in range(3 * DWELL):
-            nodes.round(r)
-        assert nodes.controller.recipe == recipe
-        assert nodes.team.gossip is not None
-        assert nodes.team.gossip.period == recipe.period
-        kinds = {kind: text for node in range(3) for kind, text in nodes.codecs(node).items()}
-        assert {kind: text.partition(":")[0] for kind, text in kinds.items()} == {
-            **{kind: getattr(recipe, kind).partition(":")[0] for kind in ("gossip", "image", "feedback")},
-            "period": str(recipe.period),
-        }
-        assert len({gossip.step_size for gossip in nodes.team.gossip.nodes.values()}) == 1
-        # Two turns so far: a report up and a number down for each of two D-Nodes.
-        assert nodes.network.exchange.counts.of(kind="link").sent_bytes == 2 * 2 * 96
-        assert nodes.network.exchange.counts.of(kind="recipe").sent_bytes == 2 * 2 * 72
-
-
-def test_a_link_that_changes_is_followed(tmp_path: Path) -> None:
-    steps = Trace(times_s=np.array([0.0, 20.0, 1e6]), mbps=np.array([1000.0, 0.02, 0.02]))
-    nodes = nodes_over(Links(default=Link(trace=steps)), tmp_path / "table.json")
-    assert nodes.controller is not None
-    recipes = []
-    for r in range(200):
-        nodes.network.exchange.compute(0, 0.2)
-        nodes.round(r)
-        recipes.append(nodes.controller.recipe)
-    changes = [r for r in range(1, 200) if recipes[r] != recipes[r - 1]]
-    assert [recipes[r] for r in changes] == [PLAIN, COARSE]
-    assert all(r % DWELL == 0 for r in changes)
-
-
-def test_a_controller_goes_on_where_it_was_and_refuses_another_table(tmp_path: Path) -> None:
-    nodes = nodes_over(Links(default=Link(rate_mbps=1000.0)), tmp_path / "table.json")
-    for r in range(2 * DWELL):
-        nodes.round(r)
-    again = nodes_over(Links(default=Link(rate_mbps=1000.0)), tmp_path / "table.json")
-    for node in range(3):
-        again.restore(node, *nodes.state(node))
-    assert again.controller is not None
-    assert again.controller.recipe == PLAIN
-    assert again.team.gossip is not None
-    assert again.team.gossip.period == 1
-    tensors, meta = nodes.state(0)
-    meta = meta | {"controller": {"recipe": 0, "digest": 1}}
-    with pytest.raises(ValueError, match="--table"):
-        again.restore(0, tensors, meta)
-
-
-@pytest.mark.parametrize(
-    ("change", "words"),
-    [
-        ({"topology": "ring"}, "hub"),
-        ({"algorithm": "md-gan"}, "ac-gan"),
-        ({"codec": "sign"}, "gossip is sign.*--codecs gossip=auto"),
-        ({"round_ms": 50.0}, "round-ms: 50.0 has no effect"),
-        ({"acgan": AcganConfig(period=3)}, "acgan.period: 3, .*chosen too; drop it$"),
-    ],
-)
-def test_a_table_that_nobody_would_follow_is_refused(change: dict[str, object], words: str) -> None:
-    with pytest.raises(ValueError, match=words):
-        validate(replace(TINY, table="t.json", **change))  # type: ignore[arg-type]
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize("outlier", [1000.0, None])
+def test_an_outlier_does_not_reach_the_other_nodes(outlier: float | None, tmp_path: Path) -> None:
+    config = replace(QUIET, rounds=12, r1=0.0, outlier=outlier, codec="none", out=str(tmp_path))
+    images = [torch.ones(20, *SHAPE), *noise_images([20])]
+    train_in_processes(config, images=images, models=Models(discriminator=Exploding(32, 1)))
+    last_line = json.loads((tmp_path / "metrics.jsonl").read_text().splitlines()[-1])
+    assert (last_line["d_loss"] + last_line["g_loss"] < 10) == (outlier is not None)

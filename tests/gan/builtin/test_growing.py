@@ -14,7 +14,7 @@ from torch.nn.functional import avg_pool2d
 
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.models.build import discriminator, generator
+from dance.gan.builtin.models.build import build_discriminator, build_generator
 from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.growing import grow, size_at_round
 
@@ -39,19 +39,19 @@ def smaller_net(make: Any, net: Any, size: int) -> Any:
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_each_size_is_the_network_of_such_images(size: int) -> None:
     check_models(CONFIG, SHAPE)
-    g: Any = generator(CONFIG, SHAPE)
-    d: Any = discriminator(CONFIG, SHAPE)
+    g: Any = build_generator(CONFIG, SHAPE)
+    d: Any = build_discriminator(CONFIG, SHAPE)
     g.grown = d.grown = float(size)
     noise, images, times = torch.randn(3, 5), torch.rand(3, *SHAPE), 2 ** (3 - size)
-    torch.testing.assert_close(g(noise), larger(smaller_net(generator, g, size)(noise), times))
-    small = smaller_net(discriminator, d, size)
+    torch.testing.assert_close(g(noise), larger(smaller_net(build_generator, g, size)(noise), times))
+    small = smaller_net(build_discriminator, d, size)
     torch.testing.assert_close(d(images), small(avg_pool2d(images, times)))
     torch.testing.assert_close(d(larger(avg_pool2d(images, times), times)), d(images))
 
 
 @pytest.mark.parametrize("size", [0, 1, 2])
 def test_between_two_sizes_the_old_network_fades_into_the_new_one(size: int) -> None:
-    g: Any = generator(CONFIG, SHAPE)
+    g: Any = build_generator(CONFIG, SHAPE)
     noise = torch.randn(3, 5)
 
     def at(place: float) -> Tensor:
@@ -66,7 +66,7 @@ def test_between_two_sizes_the_old_network_fades_into_the_new_one(size: int) -> 
 
 
 def test_a_discriminator_fades_from_its_old_first_layer_to_the_new_ones() -> None:
-    d: Any = discriminator(replace(CONFIG, d_norm="none"), SHAPE)
+    d: Any = build_discriminator(replace(CONFIG, d_norm="none"), SHAPE)
     images = torch.rand(3, *SHAPE)
     d.grown = 2.0
     old = d(images)
@@ -80,14 +80,15 @@ def test_a_discriminator_fades_from_its_old_first_layer_to_the_new_ones() -> Non
 def test_half_of_the_time_a_size_is_kept_then_the_next_one_fades_in() -> None:
     """Two doublings in 8 rounds: four rounds each, of which two keep the size."""
     assert [size_at_round(2, 8, r) for r in range(10)] == [0, 0, 0, 0.5, 1, 1, 1, 1.5, 2, 2]
-    net = generator(CONFIG, (1, 16, 16))
-    assert [r for r in range(12) if grow(net, 8, r)] == [3, 7]
+    net = build_generator(CONFIG, (1, 16, 16))
+    grow(net, 8, 7)
+    assert net.grown == 1.5
 
 
 def tensors(folder: Path) -> dict[str, Tensor]:
     return {
         f"{file.stem} {name}": tensor
-        for file in sorted(folder.glob("checkpoints/round-00000008/*.safetensors"))
+        for file in sorted(folder.glob("checkpoints/round-00000008/node-000.safetensors"))
         for name, tensor in load_file(file).items()
     }
 

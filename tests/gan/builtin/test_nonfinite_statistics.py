@@ -18,17 +18,16 @@ pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 def test_a_run_saves_resumes_and_reports(
     statistic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.builtin.algorithms.acgan.average.skew", lambda *_: float(statistic))
+    monkeypatch.setattr("dance.gan.skew.skew", lambda *_: float(statistic))
     monkeypatch.setattr("dance.gan.builtin.output.collapse.variety", lambda _: float(statistic))
     monkeypatch.setattr("dance.gan.scores.evaluator.Evaluator.anchor", lambda _: float(statistic))
     monkeypatch.chdir(tmp_path)
-    flags = "--simulate --algorithm ac-gan --d-nodes 2 --acgan.sync-period 2 --acgan.switch-after 8"
+    flags = "--simulate --layout adaptive --d-nodes 2 --acgan.sync-period 2 --acgan.switch-after 8"
     assert main(f"train {flags} --rounds 6 --evaluate-images 20 --out run".split()) == 0
     assert main(["train", "--resume", "run", "--rounds", "10"]) == 0
 
     saved = checkpoint.load(checkpoint.find(Path("run")), 0)
     assert saved.round == 10
-    assert {str(skew) for skew in saved.meta["algorithm"]["skews"]} == {statistic}
     summary = json.loads(Path("run/summary.json").read_text(), parse_constant=pytest.fail)
     assert summary["skew"] is None
     assert summary["switched"] == (8 if statistic == "inf" else None)

@@ -15,7 +15,10 @@ import numpy as np
 import pytest
 import tiny_resnet
 import torch
+from dance.gan.builtin.run import train
+from dance.gan.builtin.stopping import Stop
 from PIL import Image
+from tiny_gan import d_node_of
 
 import dance
 from dance.cli import main
@@ -24,15 +27,13 @@ from dance.errors import DanceError, UnavailableError
 from dance.gan import RunConfig, by_hand, load_generator, run
 from dance.gan.builtin.config import AcganConfig, ExpertsConfig
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.data.batches import Batches
-from dance.gan.builtin.launch.engine import train
 from dance.gan.builtin.launch.resolving import Images, resolve
-from dance.gan.builtin.models import FlatModule, NetShape, gaussians, painter
+from dance.gan.builtin.models import NetShape, gaussians, painter
 from dance.gan.builtin.models.build import net_shape
 from dance.gan.builtin.models.checks import check_models
+from dance.gan.builtin.models.weights import load_weights, read_weights
 from dance.gan.builtin.output.finished import FinishedGenerator
-from dance.gan.builtin.session.stopping import Stop
-from dance.gan.builtin.steps.node import build_discriminator
+from dance.gan.builtin.painting import decode_fit, encode_fit
 from dance.gan.one_shot.experts.rounding import quantize_delta
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -93,7 +94,7 @@ SWITCHES = AcganConfig(sync_period=1, switch_after=0, switch_above=-1e9)
 RUNS: dict[str, dict[str, Any]] = {
     "experts": {"mirror": True},
     "standalone": {"algorithm": "standalone", "augment": ("colour",), "local_steps": 2},
-    "adaptive": {"algorithm": "ac-gan", "acgan": SWITCHES, "rounds": 4},
+    "adaptive": {"algorithm": "ac-gan", "layout": "adaptive", "acgan": SWITCHES, "rounds": 4},
     "model parallel": {"algorithm": "ac-gan", "conditional": True, "acgan": AcganConfig(period=2)},
     "md-gan": {"algorithm": "md-gan", "conditional": True},
     "fl-gan": {"algorithm": "fl-gan"},
@@ -249,15 +250,15 @@ def test_a_stopped_offline_painter_resumes_to_the_same_file(
 @pytest.mark.parametrize("image", [(1, 28, 28), (3, 33, 47), (1, 128, 29), (3, 128, 128)])
 def test_any_size_is_painted_and_judged(image: tuple[int, int, int]) -> None:
     shape, images = NetShape(latent=64, image=image), torch.rand(10, *image)
-    d = build_discriminator(PAINTER, "adam", Batches(images=images, size=1, seed=0, node=1))
-    net = painter.Sketched(shape, [painter.Generator(shape)], [d.sketch_fit])  # type: ignore[attr-defined]
-    painted = net(torch.randn(1, 64)).detach()
+    d: Any = d_node_of(replace(PAINTER, batch_size=1), images)
+    net = painter.Sketched(shape, [painter.Generator(shape)], [d.fit])
+    inputs = d.draw_inputs(0)
+    painted = net(inputs[0]).detach()
     assert painted.shape == (1, *image)
-    d.local_update(0, painted)
-    once = d.feedback(painted)  # from the pass that the step has made
-    assert once.abs().amax() > 0
-    d._last_fake_pass = None  # type: ignore[attr-defined]
-    assert torch.equal(once, d.feedback(painted))
+    d.train(0, painted, inputs)
+    assert d.compute_feedback(painted, inputs).abs().amax() > 0
+    arrived = decode_fit(encode_fit(d.fit), shape)
+    torch.testing.assert_close(arrived, dict(d.fit))
 
 
 def test_a_head_is_divided_by_its_largest_singular_value() -> None:
@@ -335,7 +336,7 @@ def test_without_the_backbone_the_default_says_so_and_a_named_painter_is_refused
 ) -> None:
     (tmp_path / "resnet18.a1_in1k").mkdir()
     monkeypatch.setenv("DANCE_PRETRAINED", str(tmp_path))
-    monkeypatch.setattr("dance.gan.builtin.launch.engine.export_run", lambda *_: None)  # it takes seconds
+    monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)  # it takes seconds
     with pytest.raises(UnavailableError, match="lacks model"):
         run(on(photos, tmp_path / "named"))
     run(on(photos, tmp_path / "chosen", model="mlp"), choose=True)
@@ -356,13 +357,13 @@ def test_what_the_painter_cannot_do_is_refused() -> None:
 def test_a_painter_is_rounded_so_that_its_paintings_stay() -> None:
     shape, codec = net_shape(PAINTER, (3, 32, 32)), dance.codec("int4")
     torch.manual_seed(0)
-    net = FlatModule(painter.Generator(shape))
-    size, wanted = painter.layout(shape), net.theta.clone()
-    paint = painter.painting(shape, net.module, [gaussians.fit(torch.rand(60, *size.shape) - 0.5, size, 0)])
+    net = painter.Generator(shape)
+    size, wanted = painter.layout(shape), read_weights(net)
+    paint = painter.painting(shape, net, [gaussians.fit(torch.rand(60, *size.shape) - 0.5, size, 0)])
     noise, errors = torch.randn(64, shape.latent), []
     with torch.no_grad():
         expected = paint(noise)
         for change in quantize_delta(net, torch.zeros_like(wanted), codec, shape.latent, 1, paint), wanted:
-            dance.decode(dance.encode(change, codec), out=net.theta)
+            load_weights(net, dance.decode(dance.encode(change, codec)))
             errors.append((paint(noise) - expected).square().mean().item())
     assert errors[0] < 0.7 * errors[1]  # equal if columns did not make up for each other

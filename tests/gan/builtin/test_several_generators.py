@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from tiny_gan import d_node_of, gradient_of, last_gradient
 from torch.nn.functional import cross_entropy, softplus
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.data.labels import draw_labels
-from dance.gan.builtin.models.build import generator
+from dance.gan.builtin.models.build import build_generator
 from dance.gan.builtin.models.checks import check_models
-from dance.gan.builtin.models.losses import loss_named, r1_penalty, with_generator_classifier
-from dance.gan.builtin.steps.node import build_discriminator
+from dance.gan.builtin.models.losses import choose_loss, r1_penalty
 
 pytestmark = [pytest.mark.slow]
 
@@ -27,7 +27,8 @@ CONFIG = RunConfig(mixture=3, latent=5, g_widths=(7,), d_widths=(6,), channels=4
 def test_best_classifier_gives_each_generator_its_share_of_an_image() -> None:
     """C_k(x) = p_k(x) / sum_j p_j(x); G's term there is log K less K-fold Jensen-Shannon divergence."""
     counts = torch.tensor([[4, 1, 0, 3], [2, 2, 2, 2], [1, 5, 1, 1]])  # of four images, by generator
-    game = with_generator_classifier(loss_named("hinge"), 0.5)
+    game = choose_loss(replace(CONFIG, loss="hinge", mixture_weight=0.5))
+    d_loss = partial(game.discriminator, torch.zeros(1, 2))
     p = counts.double() / 8
     best = (p / p.sum(0)).clamp_min(1e-300)
     scores = best.log().T.contiguous().requires_grad_()  # (image, generator)
@@ -39,13 +40,13 @@ def test_best_classifier_gives_each_generator_its_share_of_an_image() -> None:
 
     outputs = judged(scores)
     for _ in range(20):
-        assert game.fake(judged(scores + 0.1 * torch.randn(4, 3))) > game.fake(outputs)
-    (slope,) = torch.autograd.grad(game.fake(outputs), scores, retain_graph=True)
+        assert d_loss(judged(scores + 0.1 * torch.randn(4, 3))) > d_loss(outputs)
+    (slope,) = torch.autograd.grad(d_loss(outputs), scores, retain_graph=True)
     torch.testing.assert_close(slope, torch.zeros_like(slope), rtol=0, atol=1e-12)
     entropy = -torch.special.xlogy(p, p).sum(1).mean()
     mean = p.mean(0)
     divergence = -torch.special.xlogy(mean, mean).sum() - entropy
-    term = game.generator(outputs) / len(outputs) / 0.5
+    term = game.generator(outputs) / 0.5
     torch.testing.assert_close(term, torch.tensor(3.0).double().log() - divergence)
 
 
@@ -53,8 +54,8 @@ def test_a_discriminator_learns_who_drew_and_judges_as_before() -> None:
     config = replace(CONFIG, r1_every=1, r1=0.3)
     random = torch.Generator().manual_seed(0)
     images, fakes = torch.randn(12, 1, 3, 5, generator=random), torch.randn(6, 1, 3, 5, generator=random)
-    d = build_discriminator(config, "sgd", Batches(images=images, size=6, seed=0, node=1))
-    net: Any = d.net.module
+    d = d_node_of(config, images)
+    net: Any = d.discriminator
     reals, who = d.batches.batch(0), draw_labels(config, 0, 6)
     assert who.bincount().tolist() == [2, 2, 2]
 
@@ -65,12 +66,9 @@ def test_a_discriminator_learns_who_drew_and_judges_as_before() -> None:
     total = softplus(-logits(reals)).mean() + softplus(logits(fakes)).mean()
     total = total + cross_entropy(net.logit.generators(net.layers(fakes)), who)
     total = total + 0.3 * r1_penalty(logits, reals)
-    named = sorted(net.named_parameters())
-    expected = torch.autograd.grad(total, [p for _, p in named], allow_unused=True, materialize_grads=True)
-    d.local_update(0, fakes)
-    torch.testing.assert_close(
-        d.net.gradient, torch.cat([g.reshape(-1) for g in expected]), rtol=1e-4, atol=1e-6
-    )
+    expected = gradient_of(total, net)
+    d.train(0, fakes, d.draw_inputs(0))
+    torch.testing.assert_close(last_gradient(net), expected, rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize("model", ["mlp", "dcgan", "sngan"])
@@ -78,7 +76,7 @@ def test_generators_share_all_but_their_first_layer(model: str) -> None:
     config = replace(CONFIG, model=model)
     check_models(config, (1, 8, 8))
     torch.manual_seed(0)
-    g = generator(config, (1, 8, 8))
+    g = build_generator(config, (1, 8, 8))
     noise, who = torch.randn(6, 5), torch.arange(6) % 3
     before = g(noise, who)
     first = next(p for p in g.parameters() if p.shape[1:] == (18,))
@@ -96,7 +94,7 @@ def test_generators_share_all_but_their_first_layer(model: str) -> None:
     "config",
     [
         RunConfig(layout="model-parallel", g_nodes=2),
-        RunConfig(acgan=AcganConfig(sync_period=2, switch_after=4, switch_above=-1.0)),
+        RunConfig(layout="adaptive", acgan=AcganConfig(sync_period=2, switch_after=4, switch_above=-1.0)),
         RunConfig(algorithm="md-gan"),
         RunConfig(algorithm="fl-gan"),
         RunConfig(algorithm="standalone"),

@@ -11,21 +11,21 @@ from torch import Tensor, nn
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.models.build import discriminator
+from dance.gan.builtin.models.build import build_discriminator
 from dance.gan.builtin.models.checks import check_models
-from dance.gan.builtin.models.losses import loss_named, r1_penalty
+from dance.gan.builtin.models.losses import LOSSES, r1_penalty
 
 pytestmark = [pytest.mark.slow]
 
 # How often each of four images is there among real and among generated ones.
 REAL, FAKE = torch.tensor([1, 4, 2, 3]), torch.tensor([6, 1, 2, 1])
-LOSS = loss_named("d2gan")
+LOSS = LOSSES["d2gan"]
 
 
 def losses(logits: Tensor) -> tuple[Tensor, Tensor]:
     """The losses of D and of G, means over images, for logits (4, 2) at the four images."""
     real, fake = (logits.repeat_interleave(counts, 0) for counts in (REAL, FAKE))
-    return LOSS.real(real) + LOSS.fake(fake), LOSS.generator(fake) / len(fake)
+    return LOSS.discriminator(real, fake), LOSS.generator(fake)
 
 
 def test_best_discriminators_are_the_ratios_of_the_papers_proposition() -> None:
@@ -57,7 +57,7 @@ def test_the_generator_moves_towards_what_it_draws_too_seldom() -> None:
 
 def test_far_logits_keep_a_loss_and_a_gradient() -> None:
     logits = torch.tensor([[-500.0, -500.0], [500.0, 500.0]], requires_grad=True)
-    total = LOSS.real(logits) + LOSS.fake(logits)
+    total = LOSS.discriminator(logits, logits)
     (slope,) = torch.autograd.grad(total, logits)
     assert total.item() == pytest.approx((500 + 500 + 500 + 500) / 2, rel=0.01)
     assert bool(torch.isfinite(slope).all())
@@ -67,8 +67,8 @@ def test_far_logits_keep_a_loss_and_a_gradient() -> None:
 def test_the_two_share_nothing_and_are_both_penalised(classes: int) -> None:
     config = RunConfig(loss="d2gan", d_widths=(5,), conditional=classes > 0, num_classes=classes)
     check_models(config, (1, 3, 3))
-    both = discriminator(config, (1, 3, 3))
-    one = discriminator(replace(config, loss="hinge"), (1, 3, 3))
+    both = build_discriminator(config, (1, 3, 3))
+    one = build_discriminator(replace(config, loss="hinge"), (1, 3, 3))
     assert sum(p.numel() for p in both.parameters()) == 2 * sum(p.numel() for p in one.parameters())
     if classes:
         return
