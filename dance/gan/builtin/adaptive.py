@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from dance.gan import skew
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.models.weights import read_weights
+from dance.gan.builtin.models.weights import flatten, list_trained
 
 SECOND_ROWS = ("model-parallel", "data-parallel")
 _NUM_PERIODS = 3
@@ -37,7 +37,6 @@ class Decision:
     """What one node knows of the decision.
 
     Attributes:
-        sketches: Of this node's steps, with a row for each measured period.
         skew: The result, once the hub has decided, and if there are several nodes.
         switched: The round after which the run has become model parallel, if it has.
     """
@@ -45,8 +44,9 @@ class Decision:
     def __init__(self, config: RunConfig) -> None:
         self._config = config
         self._switch_round = find_switch_round(config) or 0
-        self._sketcher: skew.Sketcher | None = None
-        self.sketches = torch.zeros(_NUM_PERIODS, skew.SIZE)
+        self._period = 0
+        self._change: list[Tensor] = []  # that is not sketched yet
+        self._sketches = torch.zeros(_NUM_PERIODS, skew.SIZE)
         self.skew: float | None = None
         self.switched: int | None = None
 
@@ -57,17 +57,35 @@ class Decision:
         if not 0 <= period < _NUM_PERIODS:
             yield
             return
-        before = torch.cat([read_weights(network) for network in networks])
+        weights = [weight.detach() for network in networks for weight in list_trained(network).values()]
+        if period != self._period:
+            self._add_change()
+            self._period = period
+        self._change = self._change or [torch.zeros_like(weight) for weight in weights]
+        torch._foreach_sub_(self._change, weights)
         yield
-        change = torch.cat([read_weights(network) for network in networks]) - before
-        self._sketcher = self._sketcher or skew.Sketcher(len(change), seed=0, device=change.device)
-        self.sketches[period] += self._sketcher(change).cpu().nan_to_num(0.0, 0.0, 0.0)
+        torch._foreach_add_(self._change, weights)
+
+    def _add_change(self) -> None:
+        if self._change:
+            change = flatten(self._change)
+            sketch = skew.Sketcher(len(change), seed=0, device=change.device)(change)
+            self._sketches[self._period] += sketch.cpu().nan_to_num(0.0, 0.0, 0.0)
+            self._change = []
+
+    @property
+    def sketches(self) -> Tensor:
+        """The sketches of this node's steps, with a row for each measured period."""
+        self._add_change()
+        return self._sketches
 
     def decide(self, sketches: Sequence[Tensor]) -> None:
-        """At the hub, takes the `sketches` of all nodes."""
-        if len(sketches) > 1:
-            self.skew = fmean(skew.skew(*pair) for pair in pairwise(torch.stack(list(sketches), 1)))
-            self.switched = self._switch_round if self.skew > self._config.acgan.switch_above else None
+        """At the hub, takes the `sketches` of all nodes. Periods that no node has watched do not count."""
+        periods = [rows for rows in torch.stack(list(sketches), 1) if rows.any()] if sketches else []
+        if len(sketches) > 1 and len(periods) > 1:
+            self.skew = fmean(skew.skew(*pair) for pair in pairwise(periods))
+        is_skewed = self.skew is not None and self.skew > self._config.acgan.switch_above
+        self.switched = self._switch_round if is_skewed else None
 
     @property
     def row(self) -> str:
@@ -82,6 +100,6 @@ class Decision:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads the entries that ``state`` has; it may be the result of `metrics`."""
-        self.sketches = state.get("sketches", self.sketches)
+        self._sketches = state.get("sketches", self.sketches).clone()
         self.skew = state.get("skew")
         self.switched = state.get("switched")

@@ -40,13 +40,13 @@ def _ac_gan(config: RunConfig, _epoch: int) -> Recipe:
     """
     adapts = "auto" in (config.codec, *config.codecs.values()) or config.extra_steps > 0
     takes_lag = adapts and config.acgan.feedback_weights == "mean"
-    shares_with_hub = not config.acgan.sectors and not config.extra_steps
+    topology = config.graph() or (None if config.acgan.sectors or config.extra_steps else "hub")
     return Recipe(
         method="ac-gan",
         layout="model-parallel",
-        pipeline="auto" if takes_lag else 0,
+        pipeline="auto" if takes_lag else 0 if config.topology is None else None,  # None: the paper's order
         every=NEVER if config.acgan.sectors else config.acgan.period,
-        topology=config.graph() or ("hub" if shares_with_hub else None),
+        topology=topology,
     )
 
 
