@@ -18,8 +18,8 @@ from processes import HANGS_S, wait_for
 import dance
 from dance import cli
 from dance.base import launch
+from dance.cli.help import MOST_USED
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.flag_groups import MOST_USED
 from dance.gan.builtin.config.settings import (
     AcganConfig,
     ExpertsConfig,

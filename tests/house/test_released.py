@@ -1,4 +1,7 @@
-"""The files of every release open whole; test_released_training.py has those in the archives."""
+"""The files of every release open whole; test_released_training.py has those in the archives.
+
+test_released_runs.py has the adversarial runs of `dance train`.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,6 @@ def each_holder(*patterns: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("release", list_holders(*patterns), ids=name_case)
 
 
-RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("runs/*/config.json"))]
 GENERATORS = list_holders("generators/**/*")
 TRAINERS = list_holders("attached/**/*")
 ATTACHED_GANS = [
@@ -90,21 +92,6 @@ def test_tables_open(release: Path) -> None:
     assert json.loads(table.calibration.to_json()) == json.loads((release / "codecs.json").read_text())
     recipes = read_recipes(release / "recipes.json")
     assert json.loads(recipes.to_json()) == json.loads((release / "recipes.json").read_text())
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("one_thread")
-@pytest.mark.parametrize("run", RUNS, ids=name_case)
-def test_runs_open_whole_and_go_on(run: Path, tmp_path: Path) -> None:
-    copy = shutil.copytree(run, tmp_path / "run")
-    assert runs.find_losses(copy, tmp_path / "again") == []
-    assert cli.main(["train", "--resume", str(copy), "--rounds", "9"]) == 0
-    rows = (copy / "metrics.jsonl").read_text().splitlines()
-    assert rows[:-1] == (run / "metrics.jsonl").read_text().splitlines()
-    before, after = (json.loads(row) for row in rows)
-    assert (before["round"], after["round"]) == (8, 9)
-    assert after["bytes_sent"] >= before["bytes_sent"]
-    assert after.get("switched") == before.get("switched")
 
 
 @each_holder("generator.pickle")

@@ -13,11 +13,11 @@ import pytest
 
 import dance
 from dance.errors import DanceError
-from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig, run
-from dance.gan.builtin.config.image_blocks import codec_text, image_block
+from dance.gan import AcganConfig, FlganConfig, GossipganConfig, Loss, RunConfig, run
 from dance.gan.builtin.config.named_settings import parse_setting, read_config_file
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.launch.engine import train
+from dance.policy import Fixed
 
 
 @pytest.mark.parametrize(
@@ -34,30 +34,19 @@ from dance.gan.builtin.launch.engine import train
         ({"codec": "int8:block=7"}, ["codec", "7"]),
         ({"codecs": {"image": "zip"}}, ["--codecs image", "zip"]),
         ({"codecs": {"average": "int8"}}, ["--codecs", "ac-gan", "average", "gossip, model"]),
-        ({"codecs": {"gossip": "int8"}, "acgan": AcganConfig(aggregation="gradient")}, ["--codecs gossip"]),
         ({"algorithm": "md-gan", "codecs": {"image": "zip"}}, ["--codecs image", "zip"]),
-        ({"topology": "tree"}, ["topology", "tree", "hub"]),
+        ({"topology": "tree"}, ["topology", "tree", "ring"]),
         ({"topology": "one_peer_exponential", "d_nodes": 3}, ["3", "power of two"]),
         ({"layout": "rows"}, ["layout", "rows", "model-parallel"]),
         ({"layout": "data-parallel", "g_nodes": 2}, ["--g-nodes", "2", "model-parallel"]),
-        (
-            {"layout": "adaptive", "acgan": AcganConfig(g_sync="exact")},
-            ["acgan.g-sync", "exact", "data-parallel"],
-        ),
-        ({"layout": "data-parallel", "acgan": AcganConfig(aggregation="gradient")}, ["delta", "gradient"]),
-        # What nobody would read is refused, by default too, where D-Nodes average low-rank gradients.
-        ({"acgan": AcganConfig(period=5)}, ["acgan.period: 5", "low-rank", "--acgan.aggregation parameters"]),
-        ({"acgan": AcganConfig(step_size=0.3)}, ["--acgan.step-size: 0.3", "low-rank"]),
-        (
-            {"codecs": {"gossip": "sign"}, "acgan": AcganConfig(aggregation="gradient")},
-            ["--codecs gossip: sign", "gradient"],
-        ),
-        ({"topology": "ring", "acgan": AcganConfig(aggregation="low-rank")}, ["topology: ring", "low-rank"]),
+        ({"layout": "adaptive", "g_nodes": 2}, ["--g-nodes", "model-parallel"]),
+        ({"layout": "data-parallel", "topology": "ring"}, ["--topology", "gossip-gan"]),
         (
             {"layout": "data-parallel", "acgan": AcganConfig(feedback_weights="f2a")},
             ["--acgan.feedback-weights: f2a", "--layout model-parallel"],
         ),
-        ({"d_optimizer": "lion"}, ["--d-optimizer", "lion", "block-adam"]),
+        ({"d_optimizer": "lion"}, ["--d-optimizer", "lion", "adam, sgd"]),
+        ({"d_optimizer": "block-adam"}, ["--d-optimizer", "block-adam", "adam, sgd"]),
         ({"rounds": 0}, ["rounds", "0"]),
         ({"batch_size": 0}, ["--batch-size", "0"]),
         ({"d_learning_rate": -1.0}, ["--d-learning-rate", "-1.0", "> 0"]),
@@ -65,10 +54,10 @@ from dance.gan.builtin.launch.engine import train
         ({"evaluate_images": 1}, ["--evaluate-images", "2", "1"]),
         ({"ema": 1.0}, ["ema", "1.0"]),
         ({"beta1": 1.5}, ["beta1", "1.5"]),
-        ({"links": "10mbit"}, ["links", "10mbit", "--simulate"]),
+        ({"compute": "20ms"}, ["--compute", "20ms", "--simulate"]),
+        ({"algorithm": "experts", "links": "10mbit"}, ["links", "10mbit", "--simulate"]),
         ({"links": "fast", "simulate": True}, ["fast", "10mbit"]),
         ({"acgan": AcganConfig(period=0)}, ["acgan.period", "0"]),
-        ({"acgan": AcganConfig(step_size=2.0)}, ["--acgan.step-size", "2.0"]),
         ({"acgan": AcganConfig(switch_above=float("nan"))}, ["--acgan.switch-above", "nan"]),
         ({"d_decay_rounds": -1}, ["--d-decay-rounds", "-1"]),
         ({"device": "cuda"}, ["device", "cuda", "cpu"]),
@@ -116,16 +105,6 @@ def test_a_world_of_another_size_is_refused(monkeypatch: pytest.MonkeyPatch) -> 
         validate(RunConfig(simulate=True))
 
 
-def test_settings_of_a_gossip_go_with_one() -> None:
-    for config in (
-        RunConfig(codecs={"gossip": "sign"}, acgan=AcganConfig(period=5, step_size=0.3)),
-        RunConfig(topology="ring", acgan=AcganConfig(period=5)),
-        RunConfig(layout="model-parallel", acgan=AcganConfig(feedback_weights="f2a")),
-    ):
-        assert config.aggregation == "parameters"
-        validate(config)
-
-
 def test_a_config_survives_json() -> None:
     config = RunConfig(g_widths=(7, 5), acgan=AcganConfig(period=3), codecs={"image": "int8"}, resume="there")
     assert RunConfig.from_json(config.to_json()) == config
@@ -137,47 +116,14 @@ def test_a_config_survives_json() -> None:
         validate(RunConfig.from_json({"codecs": "int8"}))
 
 
-KINDS = {
-    "ac-gan": [
-        "image",
-        "feedback",
-        "gossip",
-        "delta",
-        "d-gradient",
-        "g-gradient",
-        "d-factor-p",
-        "d-factor-q",
-    ],
-    "md-gan": ["image", "feedback", "model"],
-    "fl-gan": ["model", "average", "delta", "step"],
-    "gossip-gan": ["model"],
-}
-
-
-def codecs_of(config: RunConfig) -> list[str]:
-    return [config.codec_of(kind) for kind in KINDS[config.algorithm]]
-
-
-def test_every_kind_of_message_has_a_codec() -> None:
-    """The defaults, in the order of KINDS."""
-    assert codecs_of(RunConfig()) == [
-        "int4",
-        "sign:block=image",
-        "sign",
-        "sign",
-        *["int4"] * 2,
-        *["int8"] * 2,
-    ]
+def test_the_baselines_lose_nothing_unless_a_codec_is_named() -> None:
     for algorithm in ("md-gan", "fl-gan", "gossip-gan"):
-        config = RunConfig(algorithm=algorithm)  # type: ignore[arg-type]
-        assert codecs_of(config) == [
-            "none" if k in ("image", "feedback") else "lossless" for k in KINDS[algorithm]
-        ]
-        assert set(codecs_of(replace(config, codec="auto", codecs={"model": "int8"}))) == {"auto"}
-    assert [RunConfig().codec_of("image", numel) for numel in (2, 3)] == ["int8", "int4"]
-    assert RunConfig(codecs={"image": "int2"}).codec_of("image", 2) == "int2"
-    exact = RunConfig(codec="int8", acgan=AcganConfig(g_sync="exact"))
-    assert (exact.codec_of("g-gradient"), exact.codec_of("d-gradient")) == ("none", "int8")
+        config = RunConfig(algorithm=algorithm)
+        codecs = config.attach_codec()
+        del codecs["input"]  # the noise is drawn in the precision of that codec
+        assert set(codecs.values()) <= {"none", "lossless"}
+        assert replace(config, codecs={"model": "int8"}).attach_codec()["model"] == "int8"
+        assert replace(config, codec="auto", codecs={"model": "int8"}).attach_codec() == "auto"
 
 
 @pytest.mark.parametrize(
@@ -187,20 +133,18 @@ def test_every_kind_of_message_has_a_codec() -> None:
         ({"feedback_codec": "int8"}, "ac-gan", {"feedback": "int8"}),
         ({"gossip_codec": "int8"}, "ac-gan", {"gossip": "int8"}),
         ({"acgan": {"sync_codec": "int8"}}, "ac-gan", {"model": "int8"}),
-        ({"acgan": {"gradient_codec": "int8"}}, "ac-gan", {"gradient": "int8"}),
-        ({"acgan": {"factor_codec": "int4"}}, "ac-gan", {"factor": "int4"}),
+        ({"feedback_codec": "int8:block=image"}, "ac-gan", {"feedback": "int8"}),
         ({"mdgan": {"image_codec": "int8"}}, "md-gan", {"image": "int8"}),
         ({"mdgan": {"feedback_codec": "int8"}}, "md-gan", {"feedback": "int8"}),
         ({"mdgan": {"swap_codec": "int8"}}, "md-gan", {"model": "int8"}),
         ({"flgan": {"up_codec": "int8"}}, "fl-gan", {"model": "int8"}),
-        ({"flgan": {"down_codec": "int8"}}, "fl-gan", {"average": "int8"}),
         ({"gossipgan": {"codec": "int8"}}, "gossip-gan", {"model": "int8"}),
     ],
 )
 def test_saved_settings_of_single_codecs_become_codecs(
     earlier: dict[str, Any], algorithm: str, codecs: dict[str, str], tmp_path: Path
 ) -> None:
-    for reader in KINDS:
+    for reader in ("ac-gan", "md-gan", "fl-gan", "gossip-gan"):
         saved = {**RunConfig(algorithm=reader).to_json(), **earlier}
         expected = RunConfig(algorithm=reader, codecs=codecs if reader == algorithm else {})
         assert RunConfig.from_json(saved) == expected
@@ -211,53 +155,26 @@ def test_saved_settings_of_single_codecs_become_codecs(
 def test_saved_codecs_take_precedence_and_saved_defaults_add_none() -> None:
     saved = {"codecs": {"image": "int2"}, "image_codec": "int8", "feedback_codec": "sign:block=image"}
     assert RunConfig.from_json(saved).codecs == {"image": "int2"}
-    # Naming the default codec of gossip has made the adaptive layout gossip.
-    assert RunConfig.from_json({"gossip_codec": "sign"}).aggregation == "parameters"
-    assert RunConfig(algorithm="md-gan").codec_of("image", 2) == "none"
 
 
 def test_a_pickled_config_keeps_its_single_codecs() -> None:
     old = RunConfig(acgan=AcganConfig(period=3))
     vars(old).update(gossip_codec="int8", image_codec=None)
-    vars(old.acgan).update(sync_codec="int4")
+    vars(old.acgan).update(sync_codec="int4", g_sync="delta")
     expected = RunConfig(acgan=AcganConfig(period=3), codecs={"gossip": "int8", "model": "int4"})
     assert pickle.loads(pickle.dumps(old)) == expected
 
 
-def test_discriminators_have_one_optimizer_setting() -> None:
+def test_the_saved_optimizer_of_a_baseline_becomes_that_of_the_run() -> None:
     for algorithm, group in (("md-gan", "mdgan"), ("fl-gan", "flgan"), ("gossip-gan", "gossipgan")):
         plain = RunConfig(algorithm=algorithm)
-        assert plain.choose_d_optimizer() == "adam"
-        assert RunConfig.from_json({**plain.to_json(), group: {"d_optimizer": "adam"}}) == plain
-        assert RunConfig.from_json({**plain.to_json(), group: {"d_optimizer": "sgd"}}).d_optimizer == "sgd"
-        saved = {**plain.to_json(), "d_optimizer": "sgd", group: {"d_optimizer": "adam"}}
-        assert RunConfig.from_json(saved).choose_d_optimizer() == "sgd"
+        saved = {**plain.to_json(), "d_optimizer": None}
+        assert RunConfig.from_json({**saved, group: {"d_optimizer": "block-adam"}}) == plain
+        assert RunConfig.from_json({**saved, group: {"d_optimizer": "sgd"}}).d_optimizer == "sgd"
+        saved = {**saved, "d_optimizer": "sgd", group: {"d_optimizer": "adam"}}
+        assert RunConfig.from_json(saved).d_optimizer == "sgd"
         del saved["codecs"]  # Version 0.1 read only the group's setting.
-        assert RunConfig.from_json(saved).choose_d_optimizer() == "adam"
-    assert [RunConfig().choose_d_optimizer(averages=averages) for averages in (False, True)] == [
-        "block-adam",
-        "adam",
-    ]
-
-
-@pytest.mark.parametrize(
-    ("numel", "block"),
-    [(64, 64), (784, 784), (3072, 3072), (2, 32), (6, 36), (3 * 64 * 64, 4096), (4099, 4096)],
-)
-def test_block_of_an_image(numel: int, block: int) -> None:
-    assert image_block(numel) == block
-    assert codec_text("sign:block=image", numel) == f"sign:block={block}"
-
-
-def test_one_image_one_scale() -> None:
-    import torch
-
-    import dance
-
-    images = torch.randn(3, 1, 8, 8) * torch.tensor([1.0, 10.0, 100.0]).view(3, 1, 1, 1)
-    decoded = dance.decode(dance.encode(images, codec_text("sign:block=image", 64)))
-    for image, back in zip(images, decoded, strict=True):
-        torch.testing.assert_close(back.abs(), image.abs().mean().expand(1, 8, 8))
+        assert RunConfig.from_json(saved).d_optimizer == "adam"
 
 
 @pytest.mark.parametrize(
@@ -271,7 +188,7 @@ def test_one_image_one_scale() -> None:
         ("image_range", "-160 240", [-160.0, 240.0]),
         ("g_widths", 8, [8]),
         ("experts.plan", "thumbnails", "kinds"),
-        ("table", "caf\udce9.json", "caf\udce9.json"),
+        ("out", "caf\udce9.json", "caf\udce9.json"),
         ("data", "None", "None"),
     ],
 )
@@ -327,7 +244,9 @@ def test_objects_become_the_text_that_names_them() -> None:
     ("settings", "message"),
     [
         ({"topology": dance.topology.ring(3)}, "topology: the graph has 3 nodes, and the run 4"),
-        ({"codec": dance.policy.Auto()}, "codec: expected text or a Codec, got a Auto"),
+        ({"codec": dance.topology.ring(3)}, "codec: expected text or a Codec, got a Topology"),
+        ({"codec": Fixed("int8"), "algorithm": "experts"}, "codec: experts sends once, and takes no policy"),
+        ({"loss": abs}, "loss: expected a name or a Loss"),
         ({"codecs": {"image": 8}}, "codecs: expected text or a Codec"),
         ({"links": dance.bandwidth.Link()}, "links: expected text or a Trace"),
     ],
@@ -344,3 +263,33 @@ def test_saved_settings_that_are_gone_are_ignored_with_a_warning() -> None:
     with pytest.warns(UserWarning, match="acgan.order = overlap no longer exists") as warnings:
         assert RunConfig.from_json(saved) == RunConfig(acgan=AcganConfig(period=2))
     assert len(warnings) == 1
+
+
+def test_a_new_run_refuses_a_setting_that_is_gone_by_its_name(tmp_path: Path) -> None:
+    (tmp_path / "run.toml").write_text('[acgan]\naggregation = "low-rank"')
+    with pytest.raises(ValueError, match=r"'acgan\.aggregation' no longer exists"):
+        read_config_file(tmp_path / "run.toml")
+    with pytest.raises(TypeError, match="table"):
+        RunConfig(table="recipes.json")
+
+
+HINGE = Loss(
+    discriminator=lambda real, fake: (1 - real).relu().mean() + (1 + fake).relu().mean(),
+    generator=lambda fake: -fake.mean(),
+)
+
+
+@pytest.mark.medium
+def test_a_run_takes_a_loss_and_a_policy_and_needs_them_again_to_resume(tmp_path: Path) -> None:
+    small = {"d_nodes": 2, "rounds": 2, "g_widths": (4,), "d_widths": (4,), "evaluate_images": 50}
+    own = {"loss": HINGE, "codecs": {"image": Fixed("int4")}}
+    named = {"loss": "hinge", "codecs": {"image": "int4"}}
+    samples = []
+    for name, settings in (("own", own), ("named", named)):
+        folder = str(tmp_path / name)
+        train(RunConfig(simulate=True, out=folder, **small, **settings))
+        assert train(RunConfig(resume=folder, rounds=3, **settings)).summary["codecs"]["image"] == "int4"
+        samples.append(dance.gan.load_generator(folder).sample(4, seed=1))
+    np.testing.assert_allclose(*samples, atol=1e-6)
+    with pytest.raises(ValueError, match="loss was given from Python; pass it again"):
+        train(RunConfig(resume=str(tmp_path / "own"), rounds=4))

@@ -94,6 +94,8 @@ def _check_types(config: RunConfig) -> None:
     if config.loss == FROM_PYTHON:
         raise refusal("loss", "the run's loss was given from Python; pass it again, as RunConfig(loss=...)")
     values = to_plain_json(config)
+    if not isinstance(config.codecs, Mapping):
+        raise refusal("codecs", f"expected an object, got {config.codecs!r}")
     for name, hint in setting_types().items():
         group, _, member = name.rpartition(".")
         if group == "codecs" or (name == "loss" and config.own_loss()):

@@ -1,0 +1,174 @@
+"""The adversarial runs of every release resume with their weights, averages, moments and rounds.
+
+variant_runs.tar.xz has further runs in the format of version 0.13, with settings that no release has frozen.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from released import archives, repeats
+from released.run_states import State, read_earlier, read_present
+from torch import Tensor
+
+from dance import cli
+from dance.gan import RunConfig, load_generator
+from dance.gan.builtin.migration import migrate_run
+
+pytestmark = [
+    pytest.mark.released,
+    pytest.mark.usefixtures("one_thread"),
+    pytest.mark.filterwarnings("ignore:the saved setting"),
+]
+
+ROOT = Path(__file__).parents[1] / "released"
+RELEASED = [
+    str(path.parent.relative_to(ROOT))
+    for release in repeats.list_releases(ROOT)
+    for path in sorted(release.glob("runs/*/config.json"))
+]
+EARLIER = [name for name in RELEASED if not any((ROOT / name).rglob("gan-step-*"))]
+VARIANTS = [
+    *("block-adam", "d2gan", "gradients", "growing", "low-rank", "mixture", "muon", "ring-without-hub"),
+    *("sectors", "sgd", "stayed", "two-generators", "undecided"),
+]
+SHAPE = (1, 8, 8)
+STILL = ("--g-learning-rate", "1e-30", "--d-learning-rate", "1e-30")  # no step then changes a weight
+
+
+@pytest.fixture(scope="module")
+def variants(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("variants")
+    archives.unpack(ROOT / "variant_runs.tar.xz", folder)
+    return folder
+
+
+@pytest.fixture
+def run(request: pytest.FixtureRequest, variants: Path, tmp_path: Path) -> Path:
+    """A copy of a stored run."""
+    source = variants if request.param in VARIANTS else ROOT
+    return shutil.copytree(source / request.param, tmp_path / "run")
+
+
+def read_json(path: Path) -> dict:
+    return json.loads(path.read_text())
+
+
+def read_by_rank(run: Path) -> dict[int, State]:
+    """The nodes of several generators are all in rank 0, which averages only the first."""
+    nodes = list(read_earlier(run).values())
+    hubs = nodes[: read_json(run / "config.json")["g_nodes"]]
+    hub = dict(hubs[0])
+    for name in hub.keys() & {"w", "g_solver.m", "g_solver.v"}:
+        hub[name] = torch.cat([each[name] for each in hubs])
+    return dict(enumerate([hub, *nodes[len(hubs) :]]))
+
+
+def compare_optimizer(old: State, new: State, prefix: str, beta2: float) -> Iterator[str]:
+    """Yields the names that it has compared. Block Adam's steps are divided by the root of v / (1 - b^rounds)."""
+    if f"{prefix}counts" not in old:
+        return
+    steps, rounds, _ = old[f"{prefix}counts"].tolist()
+    assert new[f"{prefix}count"] == steps
+    by_tensor = new[f"{prefix}v"].unique_consecutive() / (1 - beta2**steps)
+    torch.testing.assert_close(
+        by_tensor, old[f"{prefix}v"].unique_consecutive() / (1 - beta2**rounds), rtol=1e-6, atol=0
+    )
+    assert not old[f"{prefix}squares"].any()
+    yield from (f"{prefix}{name}" for name in ("counts", "v", "squares"))
+
+
+@pytest.mark.parametrize("run", [*EARLIER, *VARIANTS], indirect=True)
+def test_the_migration_keeps_all_that_was_trained_and_the_old_files(run: Path, tmp_path: Path) -> None:
+    config = RunConfig.from_json(read_json(run / "config.json"))
+    folder = max(run.glob("checkpoints/round-*"))
+    files = {path: path.read_bytes() for path in folder.iterdir()}
+    migrate_run(folder, config, range(config.num_nodes), tmp_path / "new", SHAPE)
+    assert {path: path.read_bytes() for path in folder.iterdir()} == files
+
+    stored, migrated = read_by_rank(run), read_present(tmp_path / "new")
+    assert stored.keys() == migrated.keys()
+    for rank, old in stored.items():
+        new = migrated[rank]
+        compared = {*compare_optimizer(old, new, "g_solver.", config.beta2)}
+        compared |= {*compare_optimizer(old, new, "d_solver.", config.beta2)}
+        if "theta" in new and "theta" not in old:  # a data parallel hub takes the optimizer of a worker
+            compared |= {name for name in old if "_solver." in name}
+        for name in old.keys() - compared:
+            candidates = new.values() if "_state." in name else [new[name]]
+            assert any(torch.equal(old[name], tensor) for tensor in candidates), (rank, name)
+
+
+def resume(run: Path, *flags: str) -> tuple[dict[int, State], dict[int, State]]:
+    """Trains one more round, checks the metrics, and returns the ranks' states before and after."""
+    before = read_present(run) or read_by_rank(run)
+    lines = (run / "metrics.jsonl").read_text().splitlines()
+    last = json.loads(lines[-1])
+    assert load_generator(run).round == last["round"]
+    assert cli.main(["train", "--resume", str(run), "--rounds", str(last["round"] + 1), *STILL, *flags]) == 0
+    *earlier_lines, line = (run / "metrics.jsonl").read_text().splitlines()
+    assert earlier_lines == lines
+    row = json.loads(line)
+    assert row["round"] == load_generator(run).round == last["round"] + 1
+    assert row["bytes_sent"] >= last["bytes_sent"]
+    assert row.get("switched") == last.get("switched")
+    return before, read_present(run)
+
+
+def count_steps(state: State, prefix: str) -> int:
+    return int(state.get(f"{prefix}count", state.get(f"{prefix}counts", torch.zeros(1)))[0])
+
+
+def assert_within_hull(now: Tensor, then: list[Tensor]) -> None:
+    """Nodes may have averaged, swapped or gossiped. Codecs err by less than the nodes differ."""
+    stacked = torch.stack(then)
+    low, high = stacked.amin(0), stacked.amax(0)
+    margin = float((high - low).max()) + 1e-6
+    assert (now >= low - margin).all()
+    assert (now <= high + margin).all()
+
+
+def check_resumed(before: dict[int, State], after: dict[int, State], local_steps: int) -> None:
+    for name in ("w", "theta"):
+        then = [state[name] for state in before.values() if name in state]
+        for rank, state in before.items():
+            if name in state:
+                assert_within_hull(after[rank][name], then)
+    for rank, state in before.items():
+        if count_steps(state, "d_solver."):
+            assert count_steps(after[rank], "d_solver.") == count_steps(state, "d_solver.") + local_steps
+    assert after[0]["ema.rounds"] >= before[0]["ema.rounds"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run", [*RELEASED, *VARIANTS], indirect=True)
+def test_a_run_resumes_in_a_simulation(run: Path) -> None:
+    local_steps = read_json(run / "config.json")["local_steps"]
+    check_resumed(*resume(run, "--simulate"), local_steps)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "run",
+    ["0.1.0/runs/gossip-gan", "0.13.0/runs/md-gan", "0.13.0/runs/adaptive", "sectors", "two-generators"],
+    indirect=True,
+)
+def test_a_run_resumes_in_processes(run: Path) -> None:
+    check_resumed(*resume(run, "--no-simulate"), local_steps=1)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("run", ["undecided"], indirect=True)
+def test_workers_that_were_saved_between_two_means_all_count_in_the_next(run: Path) -> None:
+    """The mean of the changes is rounded twice to three bits, which leaves less than half of their size."""
+    before, after = resume(run, "--no-simulate")
+    first, second = before[1]["theta"], before[2]["theta"]
+    error = after[1]["theta"] - (first + second) / 2
+    assert error.norm() < 0.5 * ((second - first) / 2).norm()
