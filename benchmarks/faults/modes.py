@@ -71,7 +71,7 @@ def gan(
     told: called after each round for what else to say. settings: others of the run.
     """
     from dance.gan import RunConfig, run
-    from dance.gan.builtin.session.reports import Reports
+    from dance.gan.builtin.output.reports import Reports
 
     os.environ |= {
         "RANK": str(node),

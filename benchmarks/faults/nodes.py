@@ -55,7 +55,7 @@ class Run:
                 "torch._dynamo",
                 "dance.elastic",
                 "dance.gossip",
-                "dance.gan.builtin.launch.engine",
+                "dance.gan.builtin.run",
                 "benchmarks.faults.scripts",
                 *preloaded,
             ]

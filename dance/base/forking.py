@@ -75,11 +75,12 @@ def run_forks(report: Path, restarts: int, module: str, arguments: Sequence[str]
         forks[rank] = _Fork(pid)
 
     def start(rank: int) -> Process:
-        """A rank that has crashed returns as a new interpreter."""
+        """A rank that has crashed returns as a new interpreter, with the launcher's files."""
         if rank in forks:
             return forks.pop(rank)
         command = make_child_command(module, arguments)
-        return subprocess.Popen(command, env=os.environ | _make_rank_env(rank), start_new_session=True)
+        environment = os.environ | _make_rank_env(rank)
+        return subprocess.Popen(command, env=environment, close_fds=False, start_new_session=True)
 
     exit_codes, _ = supervise(start, count, lambda: None, restarts)
     if report.parent.exists():  # unless the launcher has gone

@@ -31,6 +31,7 @@ _REPORT_S = 5.0  # time for the other processes to report, after the first has f
 _END_S = 10.0  # time between SIGTERM and SIGKILL
 _PARENT_POLL_S = 0.25
 _POLL_S = 0.05
+_MEMORY_ADVICE = "; use fewer --d-nodes, a smaller network or --simulate"
 # torch's store does a reverse DNS lookup for each client, and serves no other meanwhile. Without a DNS server
 # it would stall for 10 s; glibc reads its timeouts from this variable.
 SHORT_DNS_TIMEOUT_ENV = {"RES_OPTIONS": os.environ.get("RES_OPTIONS", "timeout:1 attempts:2")}
@@ -77,7 +78,7 @@ def launch(
     environment: Mapping[str, str] | None = None,
     poll: Callable[[], None] = lambda: None,
     restarts: int = 0,
-    memory_advice: str = "; use fewer --d-nodes, a smaller network or --simulate",
+    memory_advice: str = _MEMORY_ADVICE,
 ) -> bool:
     """Runs `python -m module arguments` in local processes; returns whether Ctrl-C or a signal ended them.
 
@@ -108,19 +109,31 @@ def launch(
 
 
 def launch_forks(
-    module: str, arguments: Sequence[str], *, num_processes: int, restarts: int, memory_advice: str
+    module: str,
+    arguments: Sequence[str],
+    *,
+    num_processes: int,
+    threads: int = 1,
+    files: Sequence[int] = (),
+    environment: Mapping[str, str] | None = None,
+    poll: Callable[[], None] = lambda: None,
+    restarts: int = 0,
+    memory_advice: str = _MEMORY_ADVICE,
 ) -> bool:
     """Like `launch`, for processes without a GPU, which share one start: see `dance.base.forking`."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         store = serve_store(server)
-    environment = os.environ | make_torchrun_env(store.port, num_processes, num_processes)
-    environment.update(RANK="0", LOCAL_RANK="0")
+    variables = os.environ | make_torchrun_env(store.port, num_processes, num_processes, threads)
+    variables.update(environment or {}, RANK="0", LOCAL_RANK="0")
     oom_kills_at_start = read_oom_kills()
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "exit_codes.json")
         command = make_child_command("dance.base.forking", [str(report), str(restarts), module, *arguments])
         exit_codes, received_signals = supervise(
-            lambda _: subprocess.Popen(command, env=environment, start_new_session=True), 1, lambda: None, 0
+            lambda _: subprocess.Popen(command, env=variables, pass_fds=files, start_new_session=True),
+            1,
+            poll,
+            0,
         )
         if report.exists():
             exit_codes = dict(enumerate(json.loads(report.read_text())))

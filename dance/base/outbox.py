@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import threading
 from typing import NamedTuple
 
@@ -14,19 +15,20 @@ class Route(NamedTuple):
 class Amount(NamedTuple):
     messages: int = 0
     nbytes: int = 0
+    raw_nbytes: int = 0  # without compression
 
     def add(self, other: Amount) -> Amount:
-        return Amount(self.messages + other.messages, self.nbytes + other.nbytes)
+        return Amount(*map(operator.add, self, other))
 
 
 _lock = threading.Lock()
 _amounts: dict[Route, Amount] = {}
 
 
-def note_sent(kind: str, node: int, nbytes: int) -> None:
+def note_sent(kind: str, node: int, nbytes: int, raw_nbytes: int | None = None) -> None:
     route = Route(kind, node)
     with _lock:
-        _amounts[route] = _amounts.get(route, Amount()).add(Amount(1, nbytes))
+        _amounts[route] = _amounts.get(route, Amount()).add(Amount(1, nbytes, raw_nbytes or nbytes))
 
 
 def take_sent() -> dict[Route, Amount]:

@@ -74,7 +74,7 @@ def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judg
     """Trains on this machine or under torchrun, prints the results, and returns the exit code."""
     from dance.base.transcript import mute
     from dance.cli.run_summary import print_interruption, print_summary
-    from dance.gan.builtin.launch.engine import run
+    from dance.gan.builtin.run import run
 
     if not config.simulate:
         slurm.export_unless_sweep()

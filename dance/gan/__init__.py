@@ -37,9 +37,9 @@ if TYPE_CHECKING:
         Loss,
         MdganConfig,
     )
-    from dance.gan.builtin.launch.engine import run
+    from dance.gan.builtin.run import run
     from dance.gan.builtin.output.judging import evaluate
-    from dance.gan.builtin.session.reports import Result
+    from dance.gan.builtin.output.reports import Result
     from dance.gan.clearing.applying import clear
     from dance.gan.clearing.checking import check
     from dance.gan.clearing.config import CheckConfig
@@ -70,8 +70,8 @@ else:
                 "MdganConfig",
             ],
             "builtin.output.judging": ["evaluate"],
-            "builtin.launch.engine": ["run"],
-            "builtin.session.reports": ["Result"],
+            "builtin.run": ["run"],
+            "builtin.output.reports": ["Result"],
             "clearing.applying": ["clear"],
             "clearing.checking": ["check"],
             "clearing.config": ["CheckConfig"],

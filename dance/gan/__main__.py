@@ -1,45 +1,31 @@
-"""One process of a run, under torchrun's variables: `python -m dance.gan CONFIG.json [DATA [MODELS]]`."""
+"""One of the processes that `dance.gan.run` starts: `python -m dance.gan SETTINGS DATA`."""
 
 from __future__ import annotations
 
-import json
-import os
 import sys
-from pathlib import Path
+from importlib import import_module
 
-from dance.base.launch import EXIT_DIVERGED, EXIT_INTERRUPTED, EXIT_PEERS_LOST
-from dance.base.write_text import escape_invisible, make_stdout_lenient
-from dance.errors import DanceError, NonFiniteError, PeerError
-from dance.gan.builtin.config import RunConfig
+from dance.base.write_text import make_stdout_lenient
 from dance.gan.builtin.config.named_settings import setting_types
-from dance.gan.builtin.launch.engine import train
-from dance.gan.builtin.launch.sharing import read_data_file, read_models_file
+from dance.gan.builtin.launch.sharing import read_data_file, read_settings_file
+from dance.gan.builtin.run import train
+from dance.gan.common.ranks import find_exit_code
 
 
-def main(arguments: list[str]) -> int:
-    """Trains this process's node from the files that the launcher wrote, and returns the exit code."""
-    make_stdout_lenient()
-    try:
-        config_text = Path(arguments[0]).read_text(encoding="utf-8")
-        config = RunConfig.from_json(json.loads(config_text))
-        data = read_data_file(arguments[1]) if len(arguments) > 1 else None
-        models = read_models_file(arguments[2]) if len(arguments) > 2 else None
-        # The launcher has resolved the config, so every setting counts as explicit.
-        result = train(config, data=data, models=models, named=setting_types())
-    except KeyboardInterrupt:
-        return EXIT_INTERRUPTED
-    except (DanceError, ValueError) as error:
-        # A peer that caused the error has already printed it in this terminal.
-        if not isinstance(error.__cause__, PeerError):
-            message = escape_invisible(error, lines=True)
-            print(f"dance: node {os.environ.get('RANK', '?')}: {message}", file=sys.stderr)
-        if isinstance(error, NonFiniteError):
-            return EXIT_DIVERGED
-        if isinstance(error, PeerError):
-            return EXIT_PEERS_LOST
-        return 1
-    return EXIT_INTERRUPTED if result.interrupted else 0
+def preload(*_: str) -> None:
+    """Does once for all ranks what each would do at its start."""
+    import_module("torch._dynamo")  # the first optimizer would
+    import_module("dance.gan.attached.saving.checkpoints")  # `attach` would
+    import_module("dance.gan.builtin.training")
+
+
+def _train_rank() -> None:
+    config, models = read_settings_file(sys.argv[1])
+    # The launcher has resolved the config, so every setting counts as explicit.
+    if train(config, data=read_data_file(sys.argv[2]), models=models, named=setting_types()).interrupted:
+        raise KeyboardInterrupt
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    make_stdout_lenient()
+    sys.exit(find_exit_code(_train_rank, explains_divergence=True))

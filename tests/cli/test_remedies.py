@@ -101,7 +101,7 @@ def prepared(tmp_path_factory: pytest.TempPathFactory) -> Path:
         save_file({"weight": image.astype(np.float32)}, folder / f"{name}.safetensors")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
-        patch.setattr("dance.gan.builtin.launch.engine.export_run", lambda *_: None)
+        patch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)
         patch.setattr("dance.gan.builtin.output.folder._evaluator", lambda *_: None)
         for line in (
             f"{TRAIN} --conditional --out run",
@@ -160,7 +160,7 @@ def test_every_remedy_leads_to_a_command_that_works(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr("dance.gan.builtin.launch.engine.export_run", lambda *_: None)  # these take seconds
+    monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)  # these take seconds
     monkeypatch.setattr("dance.gan.builtin.output.folder._evaluator", lambda *_: None)
     monkeypatch.setattr("dance.gan.builtin.output.folder.beside_png", lambda *_: b"")
     before, todo, count = contents(prepared), [[mistake.split()]], 0
@@ -213,7 +213,7 @@ IN_WORDS = [
 @pytest.mark.parametrize(("mistake", "says", "remedies"), IN_WORDS, ids=[each[0] for each in IN_WORDS])
 @pytest.mark.slow
 def test_remedies_in_words_work(mistake, says, remedies, prepared, tmp_path, monkeypatch, capsys) -> None:
-    monkeypatch.setattr("dance.gan.builtin.launch.engine.export_run", lambda *_: None)
+    monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)
     monkeypatch.setattr("dance.gan.builtin.output.folder._evaluator", lambda *_: None)
     for number, remedy in enumerate(remedies):
         monkeypatch.chdir(folder := shutil.copytree(prepared, tmp_path / str(number)))

@@ -20,7 +20,7 @@ from dance.errors import DanceError
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.builtin.launch.rank import _all_gather
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.session.agreement import agree_on_settings, check_data
+from dance.gan.builtin.launch.agreement import agree_on_settings, check_data
 from dance.gan.builtin.session.resuming import find_common_checkpoint
 from dance.local_sgd import LocalSGD
 

@@ -34,7 +34,7 @@ from dance.distributed.members import Members
 from dance.distributed.recovery import Recovery
 from dance.gan import AcganConfig, RunConfig, load_generator
 from dance.gan.builtin.config.specs import SPECS
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.launch.resolving import resolve
 from dance.gan.builtin.runner.replica import GanReplica
 from dance.gan.one_shot.runs import OneShotRun

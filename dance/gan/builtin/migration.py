@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
+from dance.distributed.exchange.traffic import Traffic
 from dance.gan.attached.base.rules import Layout
 from dance.gan.attached.saving.outside import Players, Progress, save_rank
 from dance.gan.builtin.adaptive import find_switch_round
@@ -22,6 +23,7 @@ from dance.gan.builtin.models.state import D_STATE, G_STATE, add_prefix, strip_p
 from dance.gan.builtin.models.weights import list_trained, load_weights
 from dance.gan.builtin.optimizers import make_optimizer
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
 from dance.gan.builtin.step import GNode
 
@@ -56,7 +58,7 @@ def _migrate_rank(
         _load_generators(g_node, folder, tensors, config)
     if "theta" in tensors:
         load_weights(discriminator, tensors["theta"], strip_prefix(D_STATE, tensors))
-        load_optimizer(d_optimizer, discriminator, _read_moments("d_solver.", tensors, discriminator, config))
+        load_optimizer(d_optimizer, discriminator, read_moments("d_solver.", tensors, discriminator, config))
 
     decision = saved.meta["algorithm"]
     switch_round = find_switch_round(config)
@@ -69,7 +71,7 @@ def _migrate_rank(
     if not is_served and "theta" not in tensors:
         g_node.optimizer.state.clear()  # without steps the hub takes a worker's networks, and not the reverse
     step = saved.round
-    objects = {"g_node": g_node.state_dict(), "decision": {}}
+    objects = {"g_node": g_node.state_dict(), "decision": {}, "usage": _convert_usage(saved).state_dict()}
     if switch_round is not None:
         skews = decision["skews"]
         skew = sum(skews) / len(skews) if skews else None
@@ -82,8 +84,18 @@ def _migrate_rank(
     save_rank(target, rank, layout, players, progress)
 
 
+def _convert_usage(saved: checkpoint.Checkpoint) -> Usage:
+    usage = Usage()
+    usage.seconds = saved.meta["seconds"]
+    traffic = Traffic()
+    traffic.load_state_dict(saved.meta["traffic"])
+    for (_, kind), count in traffic.items():
+        usage.add(kind, count)
+    return usage
+
+
 def _load_generators(g_node: GNode, folder: Path, tensors: Mapping[str, Tensor], config: RunConfig) -> None:
-    moments = _read_moments("g_solver.", tensors, g_node.generator, config)
+    moments = read_moments("g_solver.", tensors, g_node.generator, config)
     load_generator(g_node, {**tensors, **add_prefix("g_solver.", moments)})
     fits = {node - config.g_nodes + 1: fit for node, fit in g_node.fits.items()}
     g_node.fits.clear()
@@ -95,10 +107,10 @@ def _load_generators(g_node: GNode, folder: Path, tensors: Mapping[str, Tensor],
         elif "theta" not in tensors:
             say(f"{folder} has no file of node {node}; its generator continues as a copy of the first")
         load_weights(generator, own["w"], strip_prefix(G_STATE, own))
-        load_optimizer(g_node.optimizer, generator, _read_moments("g_solver.", own, generator, config))
+        load_optimizer(g_node.optimizer, generator, read_moments("g_solver.", own, generator, config))
 
 
-def _read_moments(
+def read_moments(
     prefix: str, tensors: Mapping[str, Tensor], network: nn.Module, config: RunConfig
 ) -> dict[str, Tensor]:
     """Returns the state of an optimizer; that of block Adam as the Adam with the same next step.

@@ -12,10 +12,11 @@ from dance.base.files import lock_folder, make_folder
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.transcript import say
 from dance.errors import DanceError
+from dance.gan.common.ranks import MAX_RESTARTS
 from dance.gan.fitting.config import HUB_SETTINGS, FitConfig, name_flag
 from dance.gan.fitting.consents import Consents
 from dance.gan.fitting.folders import read_folders
-from dance.gan.fitting.preparing import MAX_RESTARTS, RANK_MODULE, Work, find_earlier_run, prepare_machine
+from dance.gan.fitting.preparing import RANK_MODULE, Work, find_earlier_run, prepare_machine
 from dance.gan.fitting.preview import view_site, write_page
 from dance.gan.fitting.sent import locate_record
 from dance.gan.styled.runs import RunInfo

@@ -10,14 +10,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from dance.base.files import lock_folder
-from dance.base.launch import launch, launch_forks
 from dance.base.transcript import say
 from dance.data.common.reading import read_memory_limit
-from dance.gan.common.devices import choose_device
+from dance.gan.common.ranks import MAX_RESTARTS, choose_launcher
 from dance.gan.fitting.config import PRIVATE, FitConfig
 from dance.gan.fitting.folders import SiteFolder, name_sites, read_folders
 from dance.gan.fitting.preparing import (
-    MAX_RESTARTS,
     RANK_MODULE,
     Work,
     find_earlier_run,
@@ -55,13 +53,11 @@ def run_locally(config: FitConfig, open_log: Callable[[], None]) -> bool:
     networks = prepare_machine(config)
     indexes = {folder.name: folder.index for folder in folders}
     work = Work(config, run_names, indexes, config.evaluate, config.masks, networks)
-    # A fork cannot use CUDA if an import has asked for a GPU.
-    start = launch_forks if choose_device(config.device, 0).type == "cpu" else launch
     with lock_folder(Path(config.out), uuid.uuid4().hex), tempfile.TemporaryDirectory() as work_folder:
         open_log()
         page = write_page(config, [view_site(config, folder) for folder in shown_folders])
         say(f"how the folders were read, and what leaves each site: {page}")
-        return start(
+        return choose_launcher(config.device)(
             RANK_MODULE,
             [work.write(Path(work_folder))],
             num_processes=len(names) + 1,

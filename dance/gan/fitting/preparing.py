@@ -25,7 +25,6 @@ from dance.gan.styled.legend import adopt_numbers
 from dance.gan.styled.runs import WEIGHTS, RunInfo, check_num_classes, read_info
 
 RANK_MODULE = "dance.gan.fitting.rank"
-MAX_RESTARTS = 3
 
 
 @dataclass(frozen=True)

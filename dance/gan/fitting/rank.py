@@ -12,16 +12,16 @@ from pathlib import Path
 
 import torch
 
-from dance.base.launch import EXIT_INTERRUPTED, EXIT_PEERS_LOST, interrupt_on_stop_signals
+from dance.base.launch import interrupt_on_stop_signals
 from dance.base.threads import count_usable_cores, limit_torch_threads, use_torch_threads
 from dance.base.transcript import say
 from dance.data.common.class_names import sort_classes
 from dance.data.sites.held_out import Split, hold_out
 from dance.data.sites.layout import Layout, copy_layout
 from dance.distributed.members import Members
-from dance.errors import DanceError, PeerError
 from dance.gan.common.devices import choose_device
 from dance.gan.common.pretrained import resnet18
+from dance.gan.common.ranks import find_exit_code
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.logs import route_messages
 from dance.gan.fitting.meeting import describe_run, join_run
@@ -117,19 +117,10 @@ def _open_site(work: Work, info: RunInfo, name: str, device: torch.device, recor
     return Site(work, info, name, index, split, device, record)
 
 
-def main() -> int:
-    try:
-        with interrupt_on_stop_signals():
-            run_rank(_read_work(sys.argv[1]))
-    except KeyboardInterrupt:
-        return EXIT_INTERRUPTED
-    except (DanceError, ValueError) as error:
-        if os.environ.get("DANCE_TRACEBACK", "") not in ("", "0"):
-            raise
-        say(f"dance: node {os.environ['RANK']}: {error}")
-        return EXIT_PEERS_LOST if isinstance(error, PeerError) else 1
-    return 0
+def _train_rank() -> None:
+    with interrupt_on_stop_signals():
+        run_rank(_read_work(sys.argv[1]))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(find_exit_code(_train_rank))

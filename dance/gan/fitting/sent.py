@@ -55,7 +55,7 @@ class SentRecord:
         self.collect()
         rows = [
             {"kind": kind, "to": self._node_names[node], "messages": messages, "bytes": nbytes}
-            for (kind, node), (messages, nbytes) in sorted(self._amounts.items())
+            for (kind, node), (messages, nbytes, _) in sorted(self._amounts.items())
         ]
         part = {"from": self._began, "until": _read_clock(), "flags": self._flags, "sent": rows}
         record = {

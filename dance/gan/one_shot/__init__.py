@@ -1,12 +1,12 @@
 """Methods that send a few messages once: planned experts, Gaussians, and private sums.
 
-Each step of a method makes or reads a message. Offline a message travels in a file, with a description of the
-run. Over a network, or in a simulation, the nodes have agreed on that description, and send only the packets.
+Each step of a method makes or reads a message, and every message is a file of one format. Offline, a person
+carries it, and it describes its run. Otherwise the `Post` does, and the nodes have agreed on the run before.
 
-    messages                     what a message consists of
-    experts, gaussians, private  the steps of each method
-    offline                      the steps as files: `dance by-hand`
-    method, post, runs           the steps over a network: their order, their delivery, and the whole run
+    messages, container          what a message consists of, and its file
+    experts, gaussians, private  the steps of each method, and `train`, which takes them in a `Session`
+    post                         carries files through the run's store, or over simulated links
+    offline                      the steps as commands: `dance by-hand`
 
 Settings, networks, data and the run's folder are those of `dance.gan.builtin`.
 """

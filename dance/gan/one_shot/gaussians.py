@@ -8,15 +8,13 @@ and "directions" (the principal directions; their number is the rank). A `Layout
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from dance.codecs.packet import derive_seed
-from dance.distributed.exchange import Exchange
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.simulation import WHOLE
@@ -29,10 +27,11 @@ from dance.gan.builtin.models.gaussians import (
     is_valid_fit,
 )
 from dance.gan.builtin.models.painter import Fit
-from dance.gan.builtin.models.state import FITS, State, flatten_fits, unflatten_fits
+from dance.gan.builtin.models.state import FITS, flatten_fits, unflatten_fits
 from dance.gan.builtin.output.finished import FinishedGenerator
+from dance.gan.builtin.session import Session
 from dance.gan.one_shot.messages import decode, encode_fit, fit_form
-from dance.gan.one_shot.method import Method
+from dance.gan.one_shot.post import open_post
 
 MEGABYTES = 0.248  # the default size of a fit
 RANK = 11  # the maximum number of directions per cluster
@@ -102,51 +101,25 @@ def merge(
     return FinishedGenerator(config, shape, flatten_fits(FITS, fits))
 
 
-class SentOnce(Method):
-    """Sends the fits to the hub at the beginning, and again after nodes have joined or left."""
-
-    def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
-        super().__init__(config, exchange, parts)
-        self._forms = {
-            node: fit_form(layout_of(config, self.shape, len(part))) for node, part in self.parts.items()
-        }
-        self._fits: dict[int, Fit] = {}  # at the hub
-        self._has_sent = False
-
-    def begin(self) -> None:
-        post = self.post
-        messages = {}
-        for node in post.local_nodes:
-            with post.charge_time(node, share=WHOLE):
-                messages[node] = encode_fit(fit_node(self.config, self.parts[node], node))
-        for node, message in post.to_hub(messages, {node: self._forms[node] for node in post.nodes}).items():
-            self._fits[node] = decode(message)
-        if post.has_hub:
-            merge(self.config, self.shape, self._fits, self.parts[1].class_names)  # which checks them
-        self._has_sent = True
-
-    def collect(self, rounds_done: int, *, is_preview: bool = False) -> bool:
-        if not self._has_sent:
-            self.begin()
-        return True
-
-    def admit(self, nodes: Collection[int]) -> None:
-        self._has_sent = False  # an interrupted delivery may have completed at some nodes only
-
-    @property
-    def generator(self) -> FinishedGenerator:
-        return FinishedGenerator(self.config, self.shape, flatten_fits(FITS, self._fits))
-
-    def state(self, node: int) -> State:
-        tensors, meta = super().state(node)
-        if node == HUB:
-            tensors |= self.generator.tensors
-        tensors["sent"] = torch.tensor([float(self._has_sent)])
-        return tensors, meta
-
-    def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
-        super().restore(node, tensors, meta)
-        self._has_sent = bool(tensors["sent"])
-        for sender, node_fit in unflatten_fits(FITS, tensors).items():
-            if sender in self.parts:  # a run may resume with fewer nodes
-                self._fits[sender] = node_fit
+def train(session: Session) -> None:
+    """Each node sends its fit. The hub of a resumed run keeps those of the nodes that are lost."""
+    config = session.config
+    parts = dict(enumerate(session.data.parts, start=1))
+    shape = tuple(parts[1].shape[1:])
+    post = open_post(session)
+    output = session.output
+    session.usage.start()
+    for node in post.local_nodes:
+        with post.charge_time(node, share=WHOLE):
+            packets = encode_fit(fit_node(config, parts[node], node))
+        post.send(node, HUB, "gaussians", packets)
+    if output is not None:
+        saved_fits = {} if output.saved is None else unflatten_fits(FITS, output.saved.tensors)
+        fits = {node: node_fit for node, node_fit in saved_fits.items() if node in parts}
+        for node, file in post.collect("gaussians").items():
+            fits[node] = decode(file.read_message(fit_form(layout_of(config, shape, len(parts[node])))))
+        generator = merge(config, shape, dict(sorted(fits.items())), parts[1].class_names)
+        output.begin(0 if output.saved is None else 1)
+        output.end(1, post.list_rows(), generator, **post.metrics())
+    session.rounds_done = 1
+    post.write_sent()

@@ -9,13 +9,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 import dance
-from dance.codecs import Codec
-from dance.codecs.packet import Packet
+from dance.codecs import Codec, Lossless
+from dance.codecs.packet import Packet, derive_seed
+from dance.distributed.device_packets import coding_device
+from dance.distributed.pcie import move_packet
 from dance.gan.builtin.models.gaussians import CODECS, Layout
-from dance.gan.builtin.steps.packets import decode_packet
+
+NONE = dance.codec("none")
+FP16 = dance.codec("fp16")
 
 
 class Slot(NamedTuple):
@@ -28,6 +33,25 @@ class Slot(NamedTuple):
 # Both by kind, in the order of a file.
 Packets = Mapping[str, Packet]
 Form = Mapping[str, Slot]
+
+
+def encode_packet(tensor: Tensor, codec: Codec, run_seed: int, step: int, source: int, key: str) -> Packet:
+    """Encodes a tensor of any device, with a seed derived from run, step, sender and key."""
+    tensor = tensor.to(coding_device(tensor.device))
+    if isinstance(codec, Lossless):  # it keeps NaN, for which other codecs raise
+        dance.encode(tensor, NONE).check_finite()
+    packet = dance.encode(tensor, codec, seed=derive_seed(run_seed, step, source, key, "packet"))
+    packet.sender = source
+    packet.round = step
+    return move_packet(packet, torch.device("cpu"))
+
+
+def decode_packet(packet: Packet) -> Tensor:
+    out = torch.empty(packet.shape)
+    dance.decode(packet, out=out)
+    if isinstance(packet.codec, Lossless) and not out.isfinite().all():
+        raise dance.FrameError(f"node {packet.sender} sent values that are not finite")
+    return out
 
 
 def decode(message: Packets) -> dict[str, Tensor]:

@@ -1,80 +1,263 @@
-"""Carries messages between the hub and the nodes, in processes or over simulated links."""
+"""Carries files between the hub and the nodes, and counts their packets.
+
+A *topic* is a kind of file, perhaps followed by "/" and a name. A later file of a topic replaces the earlier.
+"""
 
 from __future__ import annotations
 
+import hashlib
+import json
 import time
+from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
 
-from dance.codecs.packet import Packet
-from dance.distributed.exchange import Exchange, Expected, Message
+import torch
+
+from dance.base.records import convert
+from dance.distributed.exchange import Expected, Message, SimulatedExchange
+from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
+from dance.errors import PeerError
 from dance.gan.builtin.config import HUB
-from dance.gan.one_shot.messages import Form, Packets
+from dance.gan.builtin.config.simulation import parse_computing
+from dance.gan.builtin.meeting import SILENT_S, Meeting
+from dance.gan.builtin.output.rows import REPORT, Row, make_row, write_sent
+from dance.gan.builtin.session import Session
+from dance.gan.one_shot.container import File, decode_file, encode_file
+from dance.gan.one_shot.messages import Packets
 
-Edge = tuple[int, int]  # source and target
+_CHUNK_NBYTES = 1 << 16  # A request must end within the store's timeout, also on a slow link.
+_MAX_CHUNKS = 1 << 14
+_RETURN_S = 60.0  # for a lost node, before messages that are sent once
+
+Accepts = Callable[[File], bool]
 
 
-class Post:
-    """All processes make each call together, with the messages of their own nodes.
+def open_post(session: Session) -> Post:
+    return _SimulatedPost(session) if session.meeting is None else _StorePost(session, session.meeting)
 
-    Received packets are valid until the next ones of their kind. `codecs` has, by sender and kind, the codec
-    of the last packet.
+
+class Post(ABC):
+    """Each process sends and receives for its own nodes. Nobody waits for a file to be read.
+
+    Attributes:
+        nodes: All nodes, without the hub.
+        local_nodes: Those of this process.
+        losses: The last ones of D and G, by node, for its row.
     """
 
-    def __init__(self, exchange: Exchange) -> None:
-        self.exchange = exchange
-        self.codecs: dict[int, dict[str, str]] = defaultdict(dict)
+    def __init__(self, session: Session, nodes: Sequence[int], counts: Traffic, links: Meters) -> None:
+        self.nodes = [node for node in nodes if node != HUB]
+        self.local_nodes = [node for node in session.nodes if node != HUB]
+        self.counts = counts
+        self.links = links
+        self.losses: dict[int, tuple[float, float]] = {}
+        self._session = session
+        self._codecs: dict[int, dict[str, str]] = defaultdict(dict)  # the last, by sender and kind
 
-    @property
-    def has_hub(self) -> bool:
-        return HUB in self.exchange.nodes
+    def send(self, source: int, target: int, topic: str, packets: Packets, **metadata: Any) -> None:
+        self._codecs[source] |= {kind: str(packet.codec) for kind, packet in packets.items()}
+        self._put(source, target, topic, packets, metadata)
 
-    @property
-    def nodes(self) -> list[int]:
-        """All nodes that are not lost, without the hub."""
-        return [node for node in range(1, self.exchange.num_nodes) if node not in self.exchange.lost]
+    @abstractmethod
+    def _put(
+        self, source: int, target: int, topic: str, packets: Packets, metadata: dict[str, Any]
+    ) -> None: ...
 
-    @property
-    def local_nodes(self) -> list[int]:
-        """Those of `nodes` that live in this process."""
-        return sorted(set(self.exchange.nodes) - self.exchange.lost - {HUB})
+    @abstractmethod
+    def collect(self, topic: str, accepts: Accepts = bool, *, awaits_lost: bool = True) -> dict[int, File]:
+        """At the hub, waits for a file that it ``accepts`` from each node. Lost nodes are left out."""
 
-    def to_hub(self, messages: Mapping[int, Packets], forms: Mapping[int, Form]) -> dict[int, Packets]:
-        """Sends a message from each node in `forms`. Returns them at the hub, and nothing elsewhere."""
-        outbox = {(node, HUB): message for node, message in messages.items()}
-        inbox = self._deliver(outbox, {(node, HUB): form for node, form in forms.items()})
-        return {node: message for (node, _), message in inbox.items()}
+    @abstractmethod
+    def receive(self, node: int, topic: str, accepts: Accepts = bool) -> File:
+        """At a node, waits for a file of the hub. Raises PeerError if the hub does not return."""
 
-    def from_hub(self, messages: Mapping[int, Packets], forms: Mapping[int, Form]) -> dict[int, Packets]:
-        """Sends a message to each node in `forms`. Returns those of this process's nodes."""
-        outbox = {(HUB, node): message for node, message in messages.items()}
-        inbox = self._deliver(outbox, {(HUB, node): form for node, form in forms.items()})
-        return {node: message for (_, node), message in inbox.items()}
+    @abstractmethod
+    def list_rows(self) -> list[Row]:
+        """Returns the rows of this process's nodes, and of those in the hub's last `collect`."""
 
-    def _deliver(
-        self, messages: Mapping[Edge, Packets], forms: Mapping[Edge, Form]
-    ) -> dict[Edge, dict[str, Packet]]:
-        outbox = []
-        for (source, target), message in messages.items():
-            for kind, packet in message.items():
-                outbox.append(Message(source=source, target=target, kind=kind, packet=packet))
-                self.codecs[source][kind] = str(packet.codec)
-        expected = []
-        for (source, target), form in forms.items():
-            if target in self.exchange.nodes:
-                for kind, (codec, shape) in form.items():
-                    expected.append(
-                        Expected(source=source, target=target, kind=kind, shape=tuple(shape), codec=codec)
-                    )
-        inbox: dict[Edge, dict[str, Packet]] = defaultdict(dict)
-        for arrival in self.exchange.deliver(outbox, expected):
-            inbox[arrival.source, arrival.target][arrival.kind] = arrival.packet
-        return inbox
+    def wait_for_all(self) -> None:  # noqa: B027  # a simulation has only one process
+        """Returns when all processes have called it."""
+
+    def begin_round(self, round_index: int) -> None:  # noqa: B027
+        """Tells a simulation the round, on which its times of `--compute` depend."""
 
     @contextmanager
     def charge_time(self, node: int, share: float = 0.0) -> Iterator[None]:
         """Charges the block's time to a simulated clock, or else its `share` of `--compute`."""
+        yield
+
+    def metrics(self) -> dict[str, float]:
+        """Returns the simulated time, for metrics.jsonl."""
+        return {}
+
+    def make_row(self, node: int) -> Row:
+        return make_row(self, node, self.losses.get(node), self._codecs[node])
+
+    def write_sent(self) -> None:
+        """Writes what a process has sent. For a simulation the `Output` does."""
+        if self._session.meeting is not None:
+            with self._session.stop.saving():
+                write_sent([self.make_row(self._session.node)], self._session.config)
+
+    def describe(self, node: int) -> dict[str, Any]:
+        """Returns the entries for the metadata of a node's checkpoint."""
+        traffic = self.counts.state_dict()
+        traffic["rows"] = [row for row in traffic["rows"] if row[0] == node]
+        return {"traffic": traffic, "codecs": self._codecs[node], "links": self.links.state_dict(node)}
+
+    def restore(self, metas: Mapping[int, Mapping[str, Any]]) -> None:
+        """Takes what `describe` has returned, by node."""
+        rows = [row for meta in metas.values() for row in meta.get("traffic", {"rows": []})["rows"]]
+        self.counts.load_state_dict({**self.counts.state_dict(), "rows": rows})
+        for node, meta in metas.items():
+            self._codecs[node] = dict(meta.get("codecs", {}))
+            self.links.load_state_dict(meta.get("links", []))
+
+
+def _name_file(source: int, topic: str) -> Path:
+    return Path(f"the {topic.partition('/')[0]} of node {source}")
+
+
+class _SimulatedPost(Post):
+    """All files that were sent since the last one was read cross their links together."""
+
+    def __init__(self, session: Session) -> None:
+        config = session.config
+        computing = parse_computing(config.compute, config.stragglers, config.num_nodes, config.seed)
+        seconds = None if computing is None else computing.seconds
+        self._exchange = SimulatedExchange(config.num_nodes, config.node_links(), seconds)
+        super().__init__(session, session.nodes, self._exchange.counts, self._exchange.links)
+        self._files: dict[tuple[int, int, str], bytes] = {}
+        self._outbox: list[Message] = []
+
+    def _put(self, source: int, target: int, topic: str, packets: Packets, metadata: dict[str, Any]) -> None:
+        self._files[source, target, topic] = encode_file(topic.partition("/")[0], metadata, packets.values())
+        for kind, packet in packets.items():
+            self._outbox.append(Message(source=source, target=target, kind=kind, packet=packet))
+
+    def _take(self, source: int, target: int, topic: str) -> File:
+        expected = [
+            Expected(
+                source=sent.source, target=sent.target, kind=sent.kind, shape=sent.packet.shape, codec=None
+            )
+            for sent in self._outbox
+        ]
+        if expected:
+            self._exchange.deliver(self._outbox, expected)
+        self._outbox = []
+        return decode_file(self._files[source, target, topic], _name_file(source, topic))
+
+    def collect(self, topic: str, accepts: Accepts = bool, *, awaits_lost: bool = True) -> dict[int, File]:
+        return {node: self._take(node, HUB, topic) for node in self.nodes}
+
+    def receive(self, node: int, topic: str, accepts: Accepts = bool) -> File:
+        return self._take(HUB, node, topic)
+
+    def list_rows(self) -> list[Row]:
+        return [self.make_row(node) for node in self._session.nodes]
+
+    def begin_round(self, round_index: int) -> None:
+        self._exchange.round = round_index
+
+    @contextmanager
+    def charge_time(self, node: int, share: float = 0.0) -> Iterator[None]:
         start_s = time.perf_counter()
         yield
-        self.exchange.compute(node, time.perf_counter() - start_s, share)
+        self._exchange.compute(node, time.perf_counter() - start_s, share)
+
+    def metrics(self) -> dict[str, float]:
+        return {"virtual_s": max(map(self._exchange.elapsed_s, self._session.nodes))}
+
+    def describe(self, node: int) -> dict[str, Any]:
+        return super().describe(node) | ({"clock": self._exchange.state_dict()} if node == HUB else {})
+
+    def restore(self, metas: Mapping[int, Mapping[str, Any]]) -> None:
+        super().restore(metas)
+        clock = metas.get(HUB, {}).get("clock")
+        if clock is not None and len(clock["clock_s"]) == self._exchange.num_nodes:
+            self._exchange.load_state_dict(clock)
+
+
+class _StorePost(Post):
+    """Files wait in the run's store, so a process that returns finds them. Those of a node have its row."""
+
+    def __init__(self, session: Session, meeting: Meeting) -> None:
+        super().__init__(session, meeting.nodes, Traffic(), Meters())
+        self._meeting = meeting
+        self._latest: dict[str, tuple[bytes, File]] = {}  # by key, with its head
+        self._rows: dict[int, Row] = {}
+        self._return_s = min(_RETURN_S, session.config.timeout / 2)
+
+    def _put(self, source: int, target: int, topic: str, packets: Packets, metadata: dict[str, Any]) -> None:
+        for kind, packet in packets.items():
+            self.counts.sent(source, kind, packet.nbytes, raw_nbytes(packet.numel, packet.dtype))
+        if source != HUB:
+            metadata["row"] = self.make_row(source)
+        data = encode_file(topic.partition("/")[0], metadata, packets.values())
+        other_nbytes = len(data) - sum(packet.nbytes for packet in packets.values())
+        self.counts.sent(source, REPORT, other_nbytes, other_nbytes)
+        key = f"{topic}/{source}/{target}"
+        starts = range(0, len(data), _CHUNK_NBYTES)
+        for index, start in enumerate(starts):
+            self._meeting.post(f"{key}/{index}", data[start : start + _CHUNK_NBYTES])
+        self._meeting.post(key, json.dumps([len(starts), hashlib.sha256(data).hexdigest()]).encode())
+
+    def _read(self, source: int, target: int, topic: str) -> File | None:
+        """Returns the latest complete file. Its sender may be replacing it."""
+        key = f"{topic}/{source}/{target}"
+        head = self._meeting.read(key)
+        known_head, file = self._latest.get(key, (None, None))
+        if head is None or head == known_head:
+            return file
+        num_chunks, digest = convert(json.loads(head), tuple[int, str])
+        chunks = [
+            self._meeting.read(f"{key}/{index}") or b"" for index in range(min(num_chunks, _MAX_CHUNKS))
+        ]
+        data = b"".join(chunks)
+        if hashlib.sha256(data).hexdigest() == digest:
+            file = decode_file(data, _name_file(source, topic))
+            self._latest[key] = (head, file)
+            nbytes = sum(map(len, file.packets))
+            self.counts.received(target, "all", nbytes, nbytes)
+        return file
+
+    def collect(self, topic: str, accepts: Accepts = bool, *, awaits_lost: bool = True) -> dict[int, File]:
+        files: dict[int, File] = {}
+        for _ in self._meeting.poll():
+            is_patient = awaits_lost and not self._session.stop.is_requested
+            patience_s = self._return_s if is_patient else min(SILENT_S, self._return_s)
+            live_nodes = [node for node in self.nodes if self._meeting.measure_silence_s(node) < patience_s]
+            for node in set(self.nodes).difference(files):
+                file = self._read(node, HUB, topic)
+                if file is not None and accepts(file):
+                    files[node] = file
+            if files.keys() >= set(live_nodes):
+                break
+            if self._session.output is not None:
+                self._session.output.advance(min(map(self._meeting.get_rounds_done, live_nodes)))
+        self._rows = {
+            node: convert({**file.metadata["row"], "node": node}, Row) for node, file in files.items()
+        }
+        return dict(sorted(files.items()))
+
+    def receive(self, node: int, topic: str, accepts: Accepts = bool) -> File:
+        config = self._session.config
+        patience_s = self._return_s if config.is_private else config.timeout
+        for _ in self._meeting.poll():
+            is_lost = self._meeting.measure_silence_s(HUB) > patience_s
+            file = self._read(HUB, node, topic)
+            if file is not None and accepts(file):
+                return file
+            if is_lost:
+                break
+        raise PeerError(f"node {HUB} is lost, and has not returned within {patience_s:g} s")
+
+    def list_rows(self) -> list[Row]:
+        return [self.make_row(self._session.node), *self._rows.values()]
+
+    def wait_for_all(self) -> None:
+        self._meeting.gather(torch.zeros(1, dtype=torch.int64))

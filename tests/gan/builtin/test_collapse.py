@@ -15,7 +15,7 @@ from dance.cli import main
 from dance.data import ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.output import collapse
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.report import read_metrics
@@ -55,7 +55,7 @@ def test_the_rules(lines: list[dict[str, Any]], real: float | None, words: str |
 def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.builtin.launch.engine.export_run", lambda *_: None)  # which takes seconds
+    monkeypatch.setattr("dance.gan.builtin.run.export_run", lambda *_: None)  # which takes seconds
     real = load("digits").images
 
     def sample(generator: FinishedGenerator, num_images: int, *, raw: bool = False) -> torch.Tensor:

@@ -49,7 +49,7 @@ from dance.gan.builtin.compare.report import find_codec_spans
 from dance.gan.builtin.compare.running import Ended, execute, train_to_end
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.named_settings import flatten_settings
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.launch.resolving import resolve
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -16,7 +16,7 @@ from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, Loss, RunConfig, run
 from dance.gan.builtin.config.named_settings import parse_setting, read_config_file
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.policy import Fixed
 
 

@@ -23,7 +23,7 @@ from dance.base.launch import launch
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig, run
 from dance.gan.builtin.algorithms.acgan.recipes import Recipe, RecipeTable
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.report import RunWriter
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.errors import DanceError
 from dance.gan import RunConfig
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.models import NetShape
 from dance.gan.builtin.output import checkpoint
 

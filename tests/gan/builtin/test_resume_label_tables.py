@@ -7,7 +7,7 @@ import pytest
 from PIL import Image
 
 from dance.gan import RunConfig
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.output import checkpoint
 
 pytestmark = pytest.mark.medium

@@ -15,9 +15,9 @@ from dance.cli.gans import train as command
 from dance.data import load
 from dance.gan import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.session.reports import Result
+from dance.gan.builtin.output.reports import Result
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 

@@ -15,7 +15,7 @@ from PIL import Image
 from dance.cli import main
 from dance.gan import RunConfig, load_generator
 from dance.gan.builtin.config.named_settings import read_config_file
-from dance.gan.builtin.launch.engine import run, train
+from dance.gan.builtin.run import run, train
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 GREY = 77  # of all real pixels

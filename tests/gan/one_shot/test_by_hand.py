@@ -26,9 +26,9 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.data.node_data import run_data
-from dance.gan.builtin.launch.engine import train
-from dance.gan.one_shot.offline import container
-from dance.gan.one_shot.offline.container import read
+from dance.gan.builtin.run import train
+from dance.gan.one_shot import container
+from dance.gan.one_shot.container import read
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(
@@ -129,7 +129,7 @@ def test_the_hub_has_the_fid_of_a_run_over_a_network(tmp_path: Path) -> None:
 
 
 def test_training_goes_on_after_a_stop(house: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from dance.gan.builtin.session.stopping import Stop
+    from dance.gan.builtin.stopping import Stop
 
     def asked(self: Stop, done: int) -> bool:
         return done < 2

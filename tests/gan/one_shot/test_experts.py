@@ -24,14 +24,14 @@ from dance.gan.builtin.algorithms.whole_gans import Standalone
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.models import FlatModule, NetShape, mlp
 from dance.gan.builtin.models.build import seeded_generator
 from dance.gan.builtin.models.from_noise import FromNoise
 from dance.gan.builtin.models.mixture import Mixture, even_column
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.session.stopping import Stop
-from dance.gan.builtin.steps.packets import decode_packet
+from dance.gan.builtin.stopping import Stop
+from dance.gan.one_shot.messages import decode_packet
 from dance.gan.one_shot.experts import hub
 from dance.gan.one_shot.experts.hub import distill
 from dance.gan.one_shot.experts.method import Experts

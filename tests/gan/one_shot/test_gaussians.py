@@ -20,11 +20,11 @@ from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.config.specs import Algorithm
 from dance.gan.builtin.launch import engine
-from dance.gan.builtin.launch.engine import run, train
-from dance.gan.builtin.session.reports import Result
-from dance.gan.builtin.session.session import Session
+from dance.gan.builtin.run import run, train
+from dance.gan.builtin.output.reports import Result
+from dance.gan.builtin.session import Session
 from dance.gan.one_shot.gaussians import layout_of
-from dance.gan.one_shot.offline.container import read, write
+from dance.gan.one_shot.container import read, write
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 Capture = pytest.CaptureFixture[str]

@@ -14,7 +14,7 @@ import torch
 
 from dance import cli
 from dance.gan import ExpertsConfig, RunConfig, load_generator
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.output import checkpoint
 from dance.gan.one_shot.runs import OneShotRun
 

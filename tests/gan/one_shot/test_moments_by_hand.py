@@ -18,7 +18,7 @@ from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.builtin.output import trained
-from dance.gan.one_shot.offline import container
+from dance.gan.one_shot import container
 from dance.gan.one_shot.private.account import Account, set_limit
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]

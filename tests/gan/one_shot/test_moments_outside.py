@@ -17,7 +17,7 @@ from dance.distributed.exchange import Message, SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.output import folder as run_folder
 from dance.gan.one_shot.private import method as moments
 from dance.gan.one_shot.private.node import Node

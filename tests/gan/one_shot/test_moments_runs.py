@@ -24,7 +24,7 @@ from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.builtin.launch import rank as rank_module
-from dance.gan.builtin.launch.engine import train
+from dance.gan.builtin.run import train
 from dance.gan.builtin.output import folder as run_folder
 from dance.gan.builtin.output import report
 from dance.gan.one_shot.private.account import Account, set_limit

@@ -191,8 +191,9 @@ class Links:
             saved_tensor_nbytes = sum(leaf.tensor.nbytes for leaf in leaves[peer]) - sum(map(len, payloads))
             self._count.sent_messages += 1
             self._count.sent_bytes += len(message)
-            self._count.raw_sent_bytes += len(message) + saved_tensor_nbytes + saved_nbytes
-            note_sent("gossip" if is_gossip else "requests", peer, len(message))
+            raw_nbytes = len(message) + saved_tensor_nbytes + saved_nbytes
+            self._count.raw_sent_bytes += raw_nbytes
+            note_sent("gossip" if is_gossip else "requests", peer, len(message), raw_nbytes)
             tally = self.tallies[peer]
             tally.record(encodings, {leaf.kind: leaf.codec for leaf in leaves[peer] if leaf.codec})
             if not is_gossip:

@@ -29,7 +29,7 @@ from dance.gan.builtin.compare.folder import Finished, by_label, read_run, state
 from dance.gan.builtin.compare.plan import Method, PlannedRun, geometric_rounds, parse_methods, plan
 from dance.gan.builtin.compare.running import execute
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.config.process import say
+from dance.gan.builtin.process import say
 
 DESCRIPTION = """Train several methods over several seeds under one budget, and write report.html
 (self-contained), report.md and compare.json to --out. A method is an algorithm with optional settings and a

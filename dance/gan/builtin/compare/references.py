@@ -18,7 +18,7 @@ from torch import Tensor
 
 from dance.errors import DanceError
 from dance.gan.builtin.compare.folder import Finished
-from dance.gan.builtin.config.process import say
+from dance.gan.builtin.process import say
 from dance.gan.builtin.data.node_data import is_private, run_data
 from dance.gan.builtin.output.judging import evaluate
 from dance.gan.common.pictures import are_points

@@ -87,7 +87,7 @@ def execute(
 
 def train_to_end(config: RunConfig) -> State:
     """Starts or resumes the run of `config`. Returns "done", "diverged", or "begun" after Ctrl-C."""
-    from dance.gan.builtin.launch.engine import train  # it needs torch, which --help does not
+    from dance.gan.builtin.run import train  # it needs torch, which --help does not
 
     folder = config.folder
     try:

@@ -1,9 +1,8 @@
-"""From the settings of a run to its sessions, which `runner` or `dance.gan.one_shot` then trains.
+"""From the settings that were given to those of a run, and the processes of its nodes.
 
-The variable DANCE_RUN (`RUN`) is set in the processes that `dance.gan.run` itself has launched.
-
-    engine, resolving          `run`, and its settings
-    processes, sharing, rank   the nodes' processes, and the data that they get
-    starting                   the last checks, and the choice of the loop
-    invited, privacy           the settings of invited parties, and the limits of a private run
+resolving, resuming   the settings of a new run, and of a resumed one
+agreement, invited    how the nodes of other machines get the hub's settings
+processes, sharing    the local processes, and the data that they get
+privacy               the limits of a private run
+stored_data           the digests by which a resumed run knows its images
 """

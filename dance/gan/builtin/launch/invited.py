@@ -19,8 +19,7 @@ from typing import TYPE_CHECKING, Any
 from dance.base.files import write_atomic
 from dance.base.read_text import read_json
 from dance.errors import DanceError
-from dance.gan.builtin.config import AUTO, RunConfig
-from dance.gan.builtin.config.model_specs import MODEL_SPECS
+from dance.gan.builtin.config import AUTO, MODELS, RunConfig
 from dance.gan.builtin.config.named_settings import (
     flatten_settings,
     parse_setting,
@@ -28,8 +27,9 @@ from dance.gan.builtin.config.named_settings import (
     setting_types,
     to_plain_json,
 )
-from dance.gan.builtin.config.settings import refusal
+from dance.gan.builtin.config.settings import PAINTER, refusal
 from dance.gan.builtin.config.validation import validate
+from dance.gan.common.ranks import MAX_RESTARTS
 from dance.sites.invitation import HUB, Invitation
 from dance.sites.plan import FIT_SETTINGS, Job, Plan
 from dance.sites.tunnel import say
@@ -46,7 +46,7 @@ SHARED = (
     "attention", "grow_rounds", "mixture", "mixture_weight", "batch_size", "local_steps",
     "d_optimizer", "g_optimizer", "d_learning_rate", "g_learning_rate", "d_decay_rounds", "g_decay_rounds",
     "beta1", "beta2", "loss", "gradient_penalty", "r1", "r1_every", "ema",
-    "codec", "codecs", "round_ms",
+    "codec", "codecs", "round_ms", "virtual_seconds", "extra_steps", "sectors",
     "evaluate_every", "evaluate_at", "evaluate_images", "evaluate_accuracy",
     "layout", "topology", "acgan", "mdgan", "flgan", "gossipgan", "experts",
 )  # fmt: skip
@@ -55,7 +55,6 @@ _DEFAULT_EPSILON = 1.0
 _NETWORK_SETTINGS = ("model", "generator", "discriminator")  # which may name a function to import
 _CONVERSION_SETTINGS = ("image_size", "image_channels")  # in which a site may differ from the hub
 _SITES_FILE = "sites.json"  # in the hub's folder: the site of each node
-_MAX_RESTARTS = 3
 _TRAIN_FOLDER_NAME = re.compile(r"(?<![a-z])(?:train|training|trn)(?![a-z])", re.IGNORECASE)
 
 
@@ -92,12 +91,12 @@ class HubJob(Job):
             self._num_hub_ranks = self.earlier.count(HUB)
         else:
             self._num_hub_ranks = self._num_g_nodes + hub_d_nodes
-        if config.spec.pooled:
+        if config.algorithm == "standalone":
             raise refusal("algorithm", f"{config.algorithm} trains on one machine")
         if self._num_hub_ranks == 0:
             raise refusal("algorithm", f"{config.algorithm} has no hub, so node 0 needs --data")
-        self.grows = config.spec.resizable(config)
-        self.restarts = 0 if config.spec.private else _MAX_RESTARTS
+        self.grows = config.is_resizable
+        self.restarts = 0 if config.is_private else MAX_RESTARTS
         if resolution.reason:
             say(resolution.reason)
 
@@ -114,15 +113,15 @@ class HubJob(Job):
         else:
             assert config.resume is not None
             folder = Path(config.resume)
-        sites_file = _find_sites_file(folder)
-        if sites_file is None:
+        sites_file = folder / _SITES_FILE
+        if not sites_file.is_file():
             if config.resume == AUTO:
                 return new_run
             raise refusal(
                 "resume", f"{folder} has no {_SITES_FILE}; give the folder of a run with invitations"
             )
         site_by_node = read_json(sites_file)
-        # Resolve as rank 0 would, because only the hub's own checkpoints are on this machine.
+        # Resolve as rank 0 would, with the nodes of that run.
         os.environ.update(RANK="0", WORLD_SIZE=str(len(site_by_node)))
         try:
             resolution = resolve(replace(config, d_nodes=RunConfig().d_nodes), named, choose=True)
@@ -153,9 +152,6 @@ class HubJob(Job):
         config.folder.mkdir(parents=True, exist_ok=True)
         sites_json = json.dumps(plan.ranks, ensure_ascii=False) + "\n"
         write_atomic(config.folder / _SITES_FILE, sites_json.encode())
-        if config.resume is not None and Path(config.resume) == config.folder:
-            # With "auto" a site that has no checkpoint may take part.
-            config = replace(config, resume=AUTO)
         return _prepare_command(config, folder)
 
     def _make_config(self, ranks: Sequence[str]) -> RunConfig:
@@ -185,8 +181,8 @@ class SiteJob(Job):
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         """Returns the command line of the node. A private run is not restarted, as that would spend more."""
         config = self.config_for(plan)
-        self._has_spent_epsilon = config.spec.private
-        self.restarts = 0 if self._has_spent_epsilon else _MAX_RESTARTS
+        self._has_spent_epsilon = config.is_private
+        self.restarts = 0 if self._has_spent_epsilon else MAX_RESTARTS
         return _prepare_command(config, folder)
 
     def config_for(self, plan: Plan) -> RunConfig:
@@ -215,7 +211,7 @@ class SiteJob(Job):
         """Rejects a value that contradicts a flag of the site's owner, or that would import unknown code."""
         if name in self._named and hub_value != site_value and name not in _PRIVACY_LIMITS:
             raise refusal(name, f"the hub's run has {hub_value}, not {site_value}; drop it to accept that")
-        if name in _NETWORK_SETTINGS and hub_value not in (None, *MODEL_SPECS, site_value):
+        if name in _NETWORK_SETTINGS and hub_value not in (None, *MODELS, PAINTER, site_value):
             raise refusal(
                 name, f"the hub's run uses the code {hub_value}; if you have it and trust it, add this flag"
             )
@@ -235,13 +231,13 @@ class SiteJob(Job):
         site_config = self._config
         wants_privacy = (
             site_config.epsilon is not None
-            or site_config.spec.private
+            or site_config.is_private
             or "delta" in self._named
             or "secure_sums" in self._named
         )
         if not wants_privacy:
             return
-        if not config.spec.private or config.epsilon is None:
+        if not config.is_private or config.epsilon is None:
             raise refusal("epsilon", f"the hub's run, {config.algorithm}, adds no noise; nothing was sent")
         max_epsilon = _DEFAULT_EPSILON if site_config.epsilon is None else site_config.epsilon
         _check_limit("epsilon", config.epsilon, max_epsilon)
@@ -272,14 +268,6 @@ def _resolve_new_run(config: RunConfig, named: Collection[str], d_nodes: int) ->
     if "data" not in named:  # Without images of its own the hub names a folder that does not exist.
         config = replace(config, data="sites")
     return resolve(config, named, choose=True)
-
-
-def _find_sites_file(folder: Path) -> Path | None:
-    """Finds the list of sites, given a run's folder, its "checkpoints" folder, or that of one round."""
-    for candidate in (folder, folder.parent, folder.parent.parent):
-        if (candidate / _SITES_FILE).is_file():
-            return candidate / _SITES_FILE
-    return None
 
 
 def _has_training_images(root: Path) -> bool:

@@ -1,7 +1,6 @@
 """The privacy side of a run: checks of ledgers before it starts, and what it may print, evaluate and show.
 
-A run is refused if it would exceed the limit in a ledger. An algorithm with `spec.private` adds noise, and
-one with `spec.pooled` sends nothing.
+A run is refused if it would exceed the limit in a ledger. A standalone run sends nothing, and so never does.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from dance.gan.one_shot.private.terms import describe_unprotected, params_of
 
 def rename_private_data(config: RunConfig, data: ImageData) -> ImageData:
     """Returns a caller's images, in a private run under a name that no public dataset has."""
-    if not config.spec.private:
+    if not config.is_private:
         return data
     if RUN in os.environ:  # the launching process has read them, and its config says whether they are public
         return replace(data, name=config.data)
@@ -33,7 +32,7 @@ def rename_private_data(config: RunConfig, data: ImageData) -> ImageData:
 
 def check_before_reading(config: RunConfig, node: int, user_data: ImageData | Folders | None = None) -> None:
     """Raises DanceError if a node with a limit is to run without noise, before it sends even a count."""
-    if config.spec.private or config.spec.pooled:
+    if config.is_private or config.algorithm == "standalone":
         return
     if isinstance(user_data, Folders):
         sources = [data.source for data in user_data.nodes.values()]
@@ -62,8 +61,8 @@ def _find_source(config: RunConfig, node: int) -> Path | None:
 def check_limits(config: RunConfig, data: RunData) -> None:
     """Raises DanceError if a run of any algorithm would exceed a privacy limit; nothing is spent."""
     sources = [part.source for part in data.parts]
-    if not config.spec.private:
-        if not config.spec.pooled:
+    if not config.is_private:
+        if config.algorithm != "standalone":
             account.check(sources, None)
         return
     if config.resume is not None:  # A resumed private run has nothing left to send.

@@ -3,47 +3,52 @@
 from __future__ import annotations
 
 import json
-import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
-from pathlib import Path
+from collections.abc import Sequence
 from typing import IO
 
-from dance.base.launch import launch
 from dance.errors import DanceError, NonFiniteError
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.commands import RUN, resume_command
 from dance.gan.builtin.output.following import Follower, OnEvaluation
-from dance.gan.builtin.session.reports import Result
-
-_MAX_RESTARTS = 3  # of a node that the system has killed
+from dance.gan.builtin.output.reports import Result
+from dance.gan.common.ranks import MAX_RESTARTS, choose_launcher
 
 
 def train_in_processes(
-    config: RunConfig, input_files: Sequence[IO[bytes]], session: str, on_evaluation: OnEvaluation | None
+    config: RunConfig, input_files: Sequence[IO[bytes]], lock_id: str, on_evaluation: OnEvaluation | None
 ) -> Result:
     """Starts the processes, waits for them, and reads the result from the run's folder.
 
     Args:
         config: The final settings.
-        input_files: Open files with the data and, optionally, custom networks. They are closed here.
-        session: An id that all processes of this launch share.
+        input_files: Open files with the settings and the data, which the processes inherit.
+        lock_id: That of the lock on the run's folder.
         on_evaluation: Is called in this process with each new line of metrics.jsonl.
     """
     rounds_done = 0
-    if config.resume is not None:  # Thus a damaged checkpoint is reported once, not by every process.
-        rounds_done = checkpoint.round_of(checkpoint.newest_readable(Path(config.resume)))
+    if config.resume is not None:
+        rounds_done = checkpoint.round_of(checkpoint.newest_readable(config.folder, HUB))
     metrics_path = config.folder / "metrics.jsonl"
     poll = (lambda: None) if on_evaluation is None else Follower(metrics_path, on_evaluation, rounds_done)
     summary_path = config.folder / "summary.json"
     old_mtime_ns = summary_path.stat().st_mtime_ns if summary_path.exists() else None
+    descriptors = [file.fileno() for file in input_files]
     try:
-        interrupted = _launch_nodes(config, input_files, session, poll)
+        choose_launcher(config.device)(
+            "dance.gan",
+            [f"/dev/fd/{descriptor}" for descriptor in descriptors],
+            num_processes=config.num_nodes,
+            threads=config.threads,
+            files=descriptors,
+            restarts=MAX_RESTARTS,
+            environment={RUN: lock_id},
+            poll=poll,
+        )
     except NonFiniteError:  # Its message already names a remedy.
         raise
     except DanceError as error:
-        checkpoint_path = checkpoint.latest(config.folder)
+        checkpoint_path = checkpoint.latest(config.folder, HUB)
         if checkpoint_path is None:
             raise
         saved_round = checkpoint.round_of(checkpoint_path)
@@ -54,32 +59,6 @@ def train_in_processes(
         # The nodes were stopped before the first round.
         return Result(folder=config.folder, rounds=0, interrupted=True)
     summary = json.loads(summary_path.read_text(encoding="utf-8"))
-    interrupted = interrupted or summary["interrupted"]
-    return Result(folder=config.folder, rounds=summary["rounds"], interrupted=interrupted, summary=summary)
-
-
-def _launch_nodes(
-    config: RunConfig, input_files: Sequence[IO[bytes]], session: str, poll: Callable[[], None]
-) -> bool:
-    """Runs the processes, which inherit the config and the inputs as open files.
-
-    Calls `poll` regularly while it waits, and returns whether a signal has interrupted them.
-    """
-    with ExitStack() as stack:
-        config_file = stack.enter_context(tempfile.TemporaryFile())
-        config_file.write(json.dumps(config.to_json()).encode())
-        config_file.flush()
-        descriptors = [config_file.fileno()]
-        for file in input_files:
-            stack.enter_context(file)
-            descriptors.append(file.fileno())
-        return launch(
-            "dance.gan",
-            [f"/dev/fd/{descriptor}" for descriptor in descriptors],
-            num_processes=config.num_nodes,
-            threads=config.threads,
-            files=descriptors,
-            restarts=_MAX_RESTARTS,
-            environment={RUN: session},
-            poll=poll,
-        )
+    return Result(
+        folder=config.folder, rounds=summary["rounds"], interrupted=summary["interrupted"], summary=summary
+    )

@@ -1,7 +1,7 @@
 """`resolve` turns the settings that were given into those of the run, with the reason for its algorithm.
 
-`named` holds the names of the settings that the user gave. Algorithms are tried in the order of `SPECS`, and
-`apply_implied_settings` fills in what follows from the algorithm or from `--epsilon`.
+`named` holds the names of the settings that the user gave. Algorithms are tried in the order of
+`OWN_SETTINGS`, and `apply_implied_settings` fills in what follows from the algorithm or from `--epsilon`.
 """
 
 from __future__ import annotations
@@ -11,22 +11,28 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from dance.errors import UnavailableError
-from dance.gan.builtin.config import AUTO, RunConfig
+from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.defaults import (
     NETWORK_SETTINGS,
     non_default_settings,
     with_learning_rates,
     with_model_defaults,
 )
-from dance.gan.builtin.config.model_specs import PAINTER, PAINTER_SPEC, model_of, network_argument_settings
-from dance.gan.builtin.config.settings import format_flag
-from dance.gan.builtin.config.specs import SPECS, Algorithm, AlgorithmSpec
-from dance.gan.builtin.session.resuming import find_restarted_job, load_resumed_config, resolve_auto_resume
+from dance.gan.builtin.config.settings import (
+    CODECS,
+    IGNORED,
+    OWN_SETTINGS,
+    PAINTER,
+    PAINTER_SIDES,
+    Algorithm,
+    format_flag,
+)
+from dance.gan.builtin.config.validation import find_unsupported_by_painter, list_refused_settings
+from dance.gan.builtin.launch.resuming import load_resumed_config, resolve_auto_resume
 from dance.gan.common.pretrained import resnet18
 from dance.gan.one_shot.private.terms import apply_implied_settings, check_private
 
-_DEFAULT_ALGORITHM = next(iter(SPECS))
-_GAUSSIANS = SPECS["gaussians"]
+_DEFAULT_ALGORITHM = next(iter(OWN_SETTINGS))
 _MAX_GAUSSIANS_SIDE = 32  # in pixels, of the images for which that algorithm is the default
 _POINTS_DATASET = "gaussians"  # the dataset of points in the plane
 # Settings by which a user asks for other networks than the painter's.
@@ -42,7 +48,11 @@ class _Prerequisite(NamedTuple):
 
 
 def _uses_auto_codec(config: RunConfig) -> bool:
-    return any(config.codec_of(kind) == "auto" for kind in config.spec.kinds(config))
+    return any(config.codec_of(kind) == "auto" for kind in CODECS[config.algorithm])
+
+
+def _has_network(config: RunConfig, *names: str) -> bool:
+    return config.network("generator") in names or config.network("discriminator") in names
 
 
 _PREREQUISITES: Mapping[str, _Prerequisite] = {
@@ -52,12 +62,12 @@ _PREREQUISITES: Mapping[str, _Prerequisite] = {
     "gradient_penalty": _Prerequisite("--loss wgan-gp", lambda config: config.loss == "wgan-gp"),
     "round_ms": _Prerequisite("--codec auto", _uses_auto_codec),
     "channels": _Prerequisite(
-        "--model dcgan or sngan", lambda config: "channels" in network_argument_settings(config)
+        "--model dcgan or sngan", lambda config: _has_network(config, "dcgan", "sngan")
     ),
-    "g_widths": _Prerequisite("--model mlp", lambda config: "g_widths" in network_argument_settings(config)),
-    "d_widths": _Prerequisite("--model mlp", lambda config: "d_widths" in network_argument_settings(config)),
-    "r1": _Prerequisite("--model mlp, dcgan or sngan", lambda config: not model_of(config).sketches),
-    "r1_every": _Prerequisite("--model mlp, dcgan or sngan", lambda config: not model_of(config).sketches),
+    "g_widths": _Prerequisite("--model mlp", lambda config: config.network("generator") == "mlp"),
+    "d_widths": _Prerequisite("--model mlp", lambda config: config.network("discriminator") == "mlp"),
+    "r1": _Prerequisite("--model mlp, dcgan or sngan", lambda config: not config.paints),
+    "r1_every": _Prerequisite("--model mlp, dcgan or sngan", lambda config: not config.paints),
 }
 
 
@@ -80,8 +90,6 @@ class Resolution:
     """Why it has its algorithm and model; empty if these were named, or are those of a resumed run."""
     warnings: tuple[str, ...] = ()
     """A sentence for each setting that has no effect."""
-    auto_resume: bool = False
-    """Whether the run resumes if it finds a checkpoint, and otherwise starts from scratch."""
 
 
 def resolve(
@@ -99,7 +107,6 @@ def resolve(
         ValueError: A setting contradicts the resumed run, or a promise of privacy.
         DanceError: There is no checkpoint to resume.
     """
-    auto_resume = config.resume == AUTO or find_restarted_job() is not None
     if choose and "algorithm" in named:
         check_private(config)
     reason = ""
@@ -110,14 +117,14 @@ def resolve(
         run_config = resolve_auto_resume(run_config)
     if run_config.resume is not None:
         run_config = load_resumed_config(run_config, named)
-        return Resolution(config=apply_implied_settings(run_config), auto_resume=auto_resume)
+        return Resolution(config=apply_implied_settings(run_config))
 
     run_config = apply_implied_settings(run_config)
     warnings = list(list_ineffective_settings(run_config))
-    if run_config.spec is _GAUSSIANS and config.rounds not in (run_config.rounds, RunConfig.rounds):
+    if run_config.algorithm == "gaussians" and config.rounds not in (run_config.rounds, RunConfig.rounds):
         warnings.append(f"--rounds has no effect in {run_config.algorithm}; drop it")
     run_config = with_model_defaults(run_config, named)
-    return Resolution(config=run_config, reason=reason, warnings=tuple(warnings), auto_resume=auto_resume)
+    return Resolution(config=run_config, reason=reason, warnings=tuple(warnings))
 
 
 def _choose_model_and_algorithm(
@@ -146,8 +153,7 @@ def _choose_model_and_algorithm(
         new_config = replace(new_config, algorithm=algorithm)
         lines.insert(0, reason)
         # Previews give pictures and scores during training. A painter is sent only once, so it has none.
-        is_painter = model_of(new_config).sketches
-        if algorithm == _DEFAULT_ALGORITHM and "experts.previews" not in named and not is_painter:
+        if algorithm == _DEFAULT_ALGORITHM and "experts.previews" not in named and not new_config.paints:
             new_config = replace(new_config, experts=replace(new_config.experts, previews=True))
     return with_learning_rates(new_config), "\n".join(lines)
 
@@ -157,7 +163,7 @@ def _should_use_gaussians(config: RunConfig, named: Collection[str], images: Ima
     user_settings = {*named, *non_default_settings(config)}
     if user_settings & {*NETWORK_SETTINGS, "algorithm", "epsilon"}:
         return False
-    if _find_conflicts(_GAUSSIANS, config, named):
+    if _find_conflicts("gaussians", config, named):
         return False
     channels, *sides = images.shape
     return images.fill_classes and channels == 1 and all(1 < side <= _MAX_GAUSSIANS_SIDE for side in sides)
@@ -165,8 +171,8 @@ def _should_use_gaussians(config: RunConfig, named: Collection[str], images: Ima
 
 def _are_photographs(shape: Sequence[int]) -> bool:
     """Returns whether images of this shape are not grey, and have a size that suits the painter."""
-    channels = shape[0]
-    return channels != 1 and PAINTER_SPEC.suits(shape)
+    channels, *sides = shape
+    return channels != 1 and all(side in PAINTER_SIDES for side in sides)
 
 
 def _flags_imply_photographs(config: RunConfig) -> bool:
@@ -181,7 +187,7 @@ def _choose_model(
     config: RunConfig, named: Collection[str], images: Images | None
 ) -> tuple[RunConfig, list[str]]:
     """Selects the painter for photographs, and mirrors those in colour. Also returns lines that say so."""
-    if "model" in config.spec.ignores or config.epsilon is not None:
+    if "model" in IGNORED.get(config.algorithm, ()) or config.epsilon is not None:
         return config, []
     user_settings = {*named, *non_default_settings(config)}
     are_photographs = _flags_imply_photographs(config)
@@ -189,9 +195,9 @@ def _choose_model(
     if images is not None:
         are_photographs = are_photographs or _are_photographs(images.shape)
         channels = images.shape[0]
-    allows_painter = user_settings.isdisjoint(
-        _NON_PAINTER_SETTINGS
-    ) and not PAINTER_SPEC.find_unsupported_flag(config)
+    allows_painter = user_settings.isdisjoint(_NON_PAINTER_SETTINGS) and not find_unsupported_by_painter(
+        config
+    )
     lines = []
     if are_photographs and allows_painter:
         try:
@@ -201,14 +207,14 @@ def _choose_model(
             return replace(config, model="dcgan"), [line]
         config = replace(config, model=PAINTER)
         lines.append("model: painter, the default for photographs")
-    if model_of(config).sketches and channels == 3 and "mirror" not in user_settings:
+    if config.paints and channels == 3 and "mirror" not in user_settings:
         config = replace(config, mirror=True)
         lines.append("photographs are also mirrored; for text, add --no-mirror")
     return config, lines
 
 
 def _choose_algorithm(config: RunConfig, named: Collection[str]) -> tuple[Algorithm, str]:
-    """Returns the first algorithm of `SPECS` that all given settings fit, and a line that says why."""
+    """Returns the first algorithm that all given settings fit, and a line that says why."""
     if config.epsilon is not None:
         return (
             config.algorithm,
@@ -216,48 +222,48 @@ def _choose_algorithm(config: RunConfig, named: Collection[str]) -> tuple[Algori
         )
     fallback = RunConfig().algorithm
     algorithm = fallback
-    for name, spec in SPECS.items():
-        if not spec.private and not _find_conflicts(spec, config, named):
+    for name in OWN_SETTINGS:
+        if name != "moments" and not _find_conflicts(name, config, named):
             algorithm = name
             break
     if algorithm == _DEFAULT_ALGORITHM:
         return algorithm, f"algorithm: {algorithm}, the default for networks"
-    conflicts = _find_conflicts(SPECS[_DEFAULT_ALGORITHM], config, named)
-    conflicts += _find_conflicts(SPECS[fallback], config, named)
+    conflicts = _find_conflicts(_DEFAULT_ALGORITHM, config, named)
+    conflicts += _find_conflicts(fallback, config, named)
     unique_flags = ", ".join(dict.fromkeys(conflicts))
     reason = f"{_DEFAULT_ALGORITHM}, the default for networks, does not fit {unique_flags}"
     return algorithm, f"algorithm: {algorithm}, because {reason}"
 
 
-def _find_conflicts(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> list[str]:
+def _find_conflicts(algorithm: Algorithm, config: RunConfig, named: Collection[str]) -> list[str]:
     """Returns the user's flags that do not fit an algorithm."""
     changed_settings = non_default_settings(config)
     user_settings = sorted({*named, *changed_settings})
-    flags = [format_flag(name) for name in user_settings if _belongs_to_other_algorithm(name, spec)]
+    flags = [format_flag(name) for name in user_settings if _belongs_to_other_algorithm(name, algorithm)]
 
-    refused_settings = set(spec.refusal_reasons(config))
-    if not spec.sends_while_training:
+    refused_settings = set(list_refused_settings(replace(config, algorithm=algorithm)))
+    if algorithm in ("experts", "gaussians", "standalone"):  # These send nothing while they train.
         refused_settings.update(_BUDGET_SETTINGS)
     flags += [format_flag(name) for name in changed_settings if name in refused_settings]
-    flags += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]
+    flags += [f"--codecs {kind}" for kind in config.codecs if kind not in CODECS[algorithm]]
 
     # An algorithm with a model per node divides clusters of images among several nodes, so it needs both.
     # A setting of its own group still selects it.
-    has_group_setting = any(name.partition(".")[0] in spec.settings for name in user_settings)
-    if spec.own_models and not has_group_setting:
-        if config.d_nodes == 1 and not model_of(config).sketches:
+    has_group_setting = any(name.partition(".")[0] in OWN_SETTINGS[algorithm] for name in user_settings)
+    if algorithm in ("experts", "gaussians") and not has_group_setting:
+        if config.d_nodes == 1 and not config.paints:
             flags.append("--d-nodes 1")
         if config.data == _POINTS_DATASET:
             flags.append("--data gaussians")
     return flags
 
 
-def _belongs_to_other_algorithm(name: str, spec: AlgorithmSpec) -> bool:
-    """Returns whether `spec` lacks a setting that is specific to another algorithm without privacy."""
+def _belongs_to_other_algorithm(name: str, algorithm: Algorithm) -> bool:
+    """Returns whether the algorithm lacks a setting that is specific to another algorithm without privacy."""
     group, _, _ = name.partition(".")
-    if group in spec.settings:
+    if group in OWN_SETTINGS[algorithm]:
         return False
-    return any(group in other_spec.settings and not other_spec.private for other_spec in SPECS.values())
+    return any(group in settings for other, settings in OWN_SETTINGS.items() if other != "moments")
 
 
 def list_ineffective_settings(config: RunConfig, among: Collection[str] | None = None) -> Iterator[str]:
@@ -267,14 +273,14 @@ def list_ineffective_settings(config: RunConfig, among: Collection[str] | None =
             continue
         flag = format_flag(name)
         group, _, member = name.partition(".")
-        owners = [algorithm for algorithm, spec in SPECS.items() if group in spec.settings]
+        owners = [algorithm for algorithm, settings in OWN_SETTINGS.items() if group in settings]
         prerequisite = _PREREQUISITES.get(name)
         if name == "stack":
             yield f"{flag} has no effect: simulated nodes compute one by one; drop it"
-        elif owners and group not in config.spec.settings:
+        elif owners and group not in OWN_SETTINGS[config.algorithm]:
             alternatives = " or ".join(owners)
             yield f"{flag} has no effect in {config.algorithm}; drop it, or use --algorithm {alternatives}"
-        elif name in config.spec.ignores:
+        elif name in IGNORED.get(config.algorithm, ()):
             yield f"{flag} has no effect in {config.algorithm}; drop it"
         elif prerequisite is not None and not prerequisite.is_met(config):
             yield f"{flag} has no effect without {prerequisite.flag}; add that, or drop it"

@@ -13,6 +13,7 @@ from torch.nn.utils import parametrize
 
 from dance.data import ImageData
 from dance.errors import DanceError
+from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.node_data import Folders, RunData
 from dance.gan.builtin.models import Models
 
@@ -46,8 +47,8 @@ def _allocate_module(module_class: type[nn.Module]) -> nn.Module:
     return module_class.__new__(module_class)
 
 
-def write_models_file(models: Models) -> IO[bytes]:
-    """Returns an open file, without a name, that holds custom networks and the path to import them from."""
+def write_settings_file(config: RunConfig, models: Models) -> IO[bytes]:
+    """Returns an open file, without a name, that holds settings and networks, and the path to import from."""
     import cloudpickle
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no type hints
@@ -62,7 +63,7 @@ def write_models_file(models: Models) -> IO[bytes]:
     file = tempfile.TemporaryFile()  # noqa: SIM115  # closed by the caller
     try:
         pickle.dump(sys.path, file)
-        Pickler(file).dump(models)
+        Pickler(file).dump((config, models))
         file.flush()
     except (pickle.PicklingError, TypeError, RuntimeError) as error:
         file.close()
@@ -73,10 +74,10 @@ def write_models_file(models: Models) -> IO[bytes]:
     return file
 
 
-def read_models_file(path: str) -> Models:
-    """Loads the networks that `write_models_file` wrote, after adding the launcher's import path."""
+def read_settings_file(path: str) -> tuple[RunConfig, Models]:
+    """Loads what `write_settings_file` wrote, after adding the launcher's import path."""
     with open(path, "rb") as file:  # It is trusted: our own launcher has written it.
         launcher_path = pickle.load(file)
         sys.path += [folder for folder in launcher_path if folder not in sys.path]
-        models: Models = pickle.load(file)
-    return models
+        config, models = pickle.load(file)
+    return config, models

@@ -189,8 +189,7 @@ def newest_readable(
         try:
             nodes = nodes_of(folder) if node_id is None else [node_id]
             for node in nodes:
-                if load(folder, node).meta.get(GENERATOR_ONLY):
-                    raise DanceError(f"resume: {path} holds only a generator; give the folder of its run")
+                load(folder, node)
             break
         except DanceError as error:
             if folder == folders[0]:

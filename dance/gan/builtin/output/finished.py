@@ -22,7 +22,6 @@ from torch import Tensor, nn
 
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB, RunConfig
-from dance.gan.builtin.config.process import node_device
 from dance.gan.builtin.data.labels import cycle_labels
 from dance.gan.builtin.models.build import build_generator, build_student, is_custom, net_shape
 from dance.gan.builtin.models.copies import for_inference
@@ -35,6 +34,7 @@ from dance.gan.builtin.models.painter import Sketched
 from dance.gan.builtin.models.smoothed import Smoothed
 from dance.gan.builtin.models.state import FITS, G_STATE, SKETCHES, strip_prefix, unflatten_fits
 from dance.gan.builtin.models.weights import load_weights
+from dance.gan.builtin.process import node_device
 from dance.gan.common.torch_defaults import rng, seeded
 
 _CPU = torch.device("cpu")

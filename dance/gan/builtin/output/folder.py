@@ -1,15 +1,14 @@
 """`RunFolder`: evaluates node 0's generator and writes the results, for network runs and offline ones.
 
 The raw generator is the one without the moving average of its weights. A request to stop arrives as
-KeyboardInterrupt inside `guard.allow_interruption()`.
+KeyboardInterrupt inside `stop.allow_interruption()`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +18,6 @@ from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.data_paths import PRIVATE, hide_data, make_placeholder
-from dance.gan.builtin.config.process import say
 from dance.gan.builtin.data.labels import cycle_labels
 from dance.gan.builtin.data.node_data import FOLDERS
 from dance.gan.builtin.output import collapse
@@ -28,6 +26,8 @@ from dance.gan.builtin.output.following import OnEvaluation
 from dance.gan.builtin.output.report import RunWriter
 from dance.gan.builtin.output.rows import scores
 from dance.gan.builtin.output.trained import describe_error
+from dance.gan.builtin.process import say
+from dance.gan.builtin.stopping import Stop
 from dance.gan.common.pictures import are_points, beside_png, column_names, columns_for, scatter_png
 from dance.gan.common.torch_defaults import rng, seeded
 from dance.gan.scores.classifier import BATCH
@@ -43,14 +43,6 @@ _NOT_SUMMARISED = {"round", "wall_s", "bytes_sent_by_node", "d_loss", "g_loss", 
 STEPS = 10  # from one image of an interpolation to the other
 
 
-class Guard(Protocol):
-    """Says how a request to stop affects a block: it waits for `saving`, and may interrupt the other."""
-
-    def saving(self) -> AbstractContextManager[None]: ...
-
-    def allow_interruption(self) -> AbstractContextManager[None]: ...
-
-
 class RunFolder(RunWriter):
     """The pictures, metrics and summary of a run; only the process of node 0 has one.
 
@@ -63,15 +55,15 @@ class RunFolder(RunWriter):
         self,
         config: RunConfig,
         images: Mapping[str, Any],
-        guard: Guard,
+        stop: Stop,
         *,
         scored: ImageData | None,
         shown: ImageData | None,
-        resume_round: int | None,
+        resumes: bool,
     ) -> None:
         self.config = config
         self.image_meta = images
-        self.guard = guard
+        self.stop = stop
         self.score_data = scored
         self.picture_data = shown
         self.evaluator = None if scored is None else _evaluator(config, scored)
@@ -81,8 +73,8 @@ class RunFolder(RunWriter):
         self.evaluated_round = -1
         self.stopped = False
         self.on_evaluation: OnEvaluation | None = None
-        with guard.saving():
-            super().__init__(config.folder, config.to_json(), resume_round)
+        with stop.saving():
+            super().__init__(config.folder, config.to_json(), resumes=resumes)
         if self.set_aside is not None:
             say(f"the earlier run in {self.out} is now in {self.set_aside}")
 
@@ -96,7 +88,7 @@ class RunFolder(RunWriter):
         rounds_done = line["round"]
         self.last_line = dict(line)
         if generator is not None:
-            with self.guard.saving():
+            with self.stop.saving():
                 samples = self._draw_latest(generator, rounds_done)
                 self.last_line["variety"] = collapse.variety(samples)
         try:
@@ -117,7 +109,7 @@ class RunFolder(RunWriter):
                 f"the evaluation after round {rounds_done} failed, the run continues: {describe_error(error)}"
             )
         if generator is not None and "evaluation_error" not in self.last_line:
-            with self.guard.saving():
+            with self.stop.saving():
                 self._check_collapse(generator, final=final)
         self.metrics(self.last_line)
         self.evaluated_round = rounds_done
@@ -137,7 +129,7 @@ class RunFolder(RunWriter):
         about: further fields of the summary, "interrupted" among them. reuse: the generator is unchanged, so
         an existing line of metrics for this round is kept.
         """
-        with self.guard.saving():
+        with self.stop.saving():
             self._draw_samples(generator)
         if reuse:
             history = self.lines()
@@ -169,7 +161,7 @@ class RunFolder(RunWriter):
         }
         if self.picture_data is not None and self.picture_data.class_names:
             summary["class_names"] = list(self.picture_data.class_names)
-        with self.guard.saving():
+        with self.stop.saving():
             self.summary(summary)
             is_offline = "missing" in extra_fields  # only an offline merge has this field
             if not is_offline:  # it has no rounds to plot
@@ -189,7 +181,7 @@ class RunFolder(RunWriter):
             if not final and not was_reported:
                 remedy = collapse.remedy(self.out)
                 say(f"the generator has collapsed after round {rounds_done}: {symptom}; {remedy}")
-        elif collapse.is_best(self.last_line, history) and not self.config.spec.private:  # which trains once
+        elif collapse.is_best(self.last_line, history) and not self.config.is_private:  # which trains once
             try:
                 meta = {"config": hide_data(self.config.to_json(), self.out), "images": self.image_meta}
                 collapse.keep(self.out, generator.tensors, meta, rounds_done)
@@ -198,7 +190,7 @@ class RunFolder(RunWriter):
 
     def _add_scores(self, evaluator: Evaluator, generator: FinishedGenerator) -> None:
         """Adds the scores of the generator and of its raw version to `last_line`, with any caveat."""
-        with self.guard.allow_interruption():
+        with self.stop.allow_interruption():
             evaluation = self._score(evaluator, generator, raw=False)
             raw_evaluation = self._score(evaluator, generator, raw=True) if generator.has_raw else evaluation
         self.evaluation = evaluation
@@ -218,12 +210,12 @@ class RunFolder(RunWriter):
         """Returns the test accuracy of a classifier trained on samples, and the membership test."""
         config = self.config
         real_data = self.score_data
-        is_trained = rounds_done >= _ACCURACY_ROUNDS or config.spec.one_round
+        is_trained = rounds_done >= _ACCURACY_ROUNDS or config.algorithm in ("gaussians", "moments")
         is_due = config.evaluate_accuracy == "auto" and is_trained
         if real_data is None or not (is_due or config.evaluate_accuracy == "on"):
             return {}
         try:
-            with self.guard.allow_interruption():
+            with self.stop.allow_interruption():
                 images = generator.sample(2 * MAX_TRAIN_IMAGES)  # of which some classes may be rare
                 labels = evaluator.labelled(images)
                 if labels is None:

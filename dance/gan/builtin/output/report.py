@@ -44,12 +44,11 @@ _WITH_REAL_IMAGES = ("latest.png", "real.png", "pictures", "tensorboard")  # in 
 class RunWriter:
     """Writes the folder of a run: only one process of the run holds one.
 
-    resume_round: None for a new run, whose folder is cleared of an earlier run's results: they are moved to
-    previous-1, previous-2 and so on inside it. Else later metrics and pictures are dropped, and the run
-    resumes. Every method raises DanceError with path and remedy where the disk is full or not writable.
+    Unless the run ``resumes``, an earlier run's results move to previous-1, previous-2 and so on inside the
+    folder. Every method raises DanceError with path and remedy where the disk is full or not writable.
     """
 
-    def __init__(self, out: Path, config: Mapping[str, Any], resume_round: int | None = None) -> None:
+    def __init__(self, out: Path, config: Mapping[str, Any], *, resumes: bool = False) -> None:
         for module, package in (("PIL", "pillow"), ("matplotlib", "matplotlib")):
             if find_spec(module) is None:  # found before hours of training
                 raise UnavailableError(f"the pictures of a run need {package}; pip install {package}")
@@ -61,13 +60,16 @@ class RunWriter:
             self.out.mkdir(parents=True, exist_ok=True)
             clear_leftovers(self.out)
             self._make_private()
-            if resume_round is None:
+            if not resumes:
                 self._set_aside()
-            else:
-                self._drop_rounds_after(resume_round)
-                self._keep_exports(resume_round)
             (self.out / EVALUATION).unlink(missing_ok=True)  # of a generator that is about to change
         self._write_json("config.json", hide_data(config, self.out) if "data" in config else config)
+
+    def continue_after(self, rounds_done: int) -> None:
+        """Prepares the folder for the rounds that follow."""
+        with explain_write_errors(self.out):
+            self._drop_rounds_after(rounds_done)
+            self._keep_exports(rounds_done)
 
     def _make_private(self) -> None:
         """Makes the subfolder `private`. The real images of a run of version 0.13 or earlier move there."""

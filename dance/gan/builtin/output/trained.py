@@ -14,7 +14,6 @@ from torch import nn
 
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.process import say
 from dance.gan.builtin.models import Models
 from dance.gan.builtin.models.custom import is_known, registered
 from dance.gan.builtin.models.from_noise import Choice
@@ -22,6 +21,7 @@ from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE, infer_shape
+from dance.gan.builtin.process import say
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import PROGRAM, TrainedGenerator, export
 

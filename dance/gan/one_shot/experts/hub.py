@@ -11,21 +11,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.gan.builtin.config import HUB, RunConfig
-from dance.gan.builtin.config.model_specs import model_of
-from dance.gan.builtin.config.process import node_device, say
-from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.models.build import (
-    build_generator_net,
-    build_student,
-    g_learning_rate,
-    net_shape,
-)
-from dance.gan.builtin.models.manual_backward import manual_generator
+from dance.gan.builtin.models.build import build_generator, build_student, net_shape
 from dance.gan.builtin.models.mixture import Mixture
 from dance.gan.builtin.models.painter import Fit, layout
 from dance.gan.builtin.models.state import (
@@ -36,8 +27,10 @@ from dance.gan.builtin.models.state import (
     strip_prefix,
     unflatten_fits,
 )
+from dance.gan.builtin.models.weights import list_trained, read_untrained, read_weights
+from dance.gan.builtin.optimizers import set_rate
 from dance.gan.builtin.output.finished import FinishedGenerator, read_experts
-from dance.gan.builtin.steps.optimizers import Rates, compute_lr_scale, make_optimizer
+from dance.gan.builtin.process import node_device, say
 from dance.gan.common.torch_defaults import rng, seeded
 from dance.gan.one_shot.experts.plan import make_plan
 from dance.gan.one_shot.experts.summary import EXPERT, Summary
@@ -60,10 +53,12 @@ class Hub:
         self.shape = shape
         self.sizes = sizes or [1] * config.d_nodes
         self.shares = [size / sum(self.sizes) for size in self.sizes]
-        net = build_generator_net(config, shape)
-        self.initial_theta = net.theta
+        net = build_generator(config, shape)
+        self.initial_theta = read_weights(net)
         self.thetas: dict[int, Tensor] = {}
-        self._fixed_state = net.state()  # the initial buffers and the frozen parameters, which no node sends
+        self._fixed_state = read_untrained(
+            net
+        )  # the initial buffers and the frozen parameters, which no node sends
         self._fits: dict[int, Fit] = {}  # the sketches of painters
         self._student: dict[str, Tensor] = {}
 
@@ -82,7 +77,7 @@ class Hub:
     def generator_form(self, codec: Codec | None) -> Form:
         """Returns the form of `Expert.encode_generator`."""
         form = {EXPERT: Slot(codec, self.initial_theta.shape)}
-        if model_of(self.config).sketches:
+        if self.config.paints:
             form |= fit_form(layout(net_shape(self.config, self.shape)))
         return form
 
@@ -98,19 +93,21 @@ class Hub:
         self._fits = fits
         self._student = {}
 
-    def finish(self) -> bool:
-        """Distills the mixture, if that is wanted and not done yet. Returns whether it did."""
+    def finish(self) -> None:
+        """Distills the mixture, if that is wanted and not done yet."""
         config = self.config
         if not config.experts.distil or self._student:
-            return False
+            return
         say(f"distilling the experts into one generator, in {config.experts.distil:,} rounds")
         device = node_device(config)
         mixture = self.generator.module(device=device)
         assert isinstance(mixture, Mixture)
         with seeded(config.seed, device):
             student = distill(mixture, config, self.shape)
-        self._student = {"student": student.theta, **add_prefix(f"student.{G_STATE}", student.state())}
-        return True
+        self._student = {
+            "student": read_weights(student),
+            **add_prefix(f"student.{G_STATE}", read_untrained(student)),
+        }
 
     @property
     def generator(self) -> FinishedGenerator:
@@ -144,26 +141,22 @@ class Hub:
             self._student = {name: tensor for name, tensor in state.items() if name.startswith("student")}
 
 
-def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> FlatModule:
+def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     """Returns the generator after `config.experts.distil` rounds; the same for the same mixture and seed."""
-    net = build_student(config, image_shape, len(mixture.experts), node_device(config))
+    device = node_device(config)
+    student = build_student(config, image_shape, len(mixture.experts), device)
     rounds = config.experts.distil
-    rates = Rates(learning_rate=_LEARNING_RATE_FACTOR * g_learning_rate(config), beta1=0.9, beta2=0.99)
-    optimizer = make_optimizer("adam", net.sizes, rates, net.theta.device)
-    manual_net = manual_generator(net)  # a faster backward pass without autograd, if the network has one
+    rate = _LEARNING_RATE_FACTOR * config.learning_rates()[0]
+    optimizer = torch.optim.Adam(list_trained(student).values(), rate, betas=(0.9, 0.99), fused=True)
     for round_index in range(rounds):
         noise_rng = rng(config.seed, round_index, 0, "noise", "student")
-        noise = torch.randn(BATCH, mixture.noise_size, generator=noise_rng).to(net.theta.device)
+        noise = torch.randn(BATCH, mixture.noise_size, generator=noise_rng).to(device)
         with torch.no_grad():
             targets = mixture(noise)
-        latents = noise[:, : mixture.latent]
-        expert_ids = mixture.choice(noise[:, mixture.latent])
-        # The gradient of the L1 loss: the squared loss tolerates small errors, which blurs images.
-        if manual_net is not None:
-            images = manual_net(latents, expert_ids)
-            manual_net.backward((images - targets).sign_() / BATCH)
-        else:
-            images = net.module(latents, expert_ids)
-            net.backward(images, (images.detach() - targets).sign_() / BATCH)
-        optimizer.step(net.theta, net.gradient, compute_lr_scale(round_index, rounds))
-    return net
+        images = student(noise[:, : mixture.latent], mixture.choice(noise[:, mixture.latent]))
+        loss = (images - targets).abs().sum() / BATCH  # The squared loss would tolerate blur.
+        set_rate(optimizer, rate, round_index, rounds)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+    return student

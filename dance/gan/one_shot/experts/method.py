@@ -1,220 +1,411 @@
-"""Experts over a network: summaries and a plan at the beginning, generators at the end."""
+"""Experts in a run: each node sends its summary, trains alone by the hub's plan, and sends its generator.
+
+No node depends on another. At each pause of the run a node sends a report, which has its generator if that is
+wanted. It trains on meanwhile, and sends the next one when the hub has confirmed the last.
+"""
 
 from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch import Tensor
 
 import dance
 from dance.bandwidth import LinkMeter
+from dance.base.records import Count
 from dance.codecs import Codec
-from dance.distributed.exchange import Exchange
-from dance.distributed.members import OutlierError, outliers, size_of
+from dance.distributed.members import outliers, size_of
+from dance.errors import DanceError, PeerError
 from dance.gan.builtin.config import HUB, ROUND_MS, RunConfig
 from dance.gan.builtin.config.simulation import WHOLE
-from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.models.build import build_student
-from dance.gan.builtin.models.state import State
-from dance.gan.builtin.output.finished import FinishedGenerator, read_experts
-from dance.gan.builtin.steps.packets import NONE, decode_packet, parse_image_codec
+from dance.gan.builtin.meeting import SharedError, find_differing_node
+from dance.gan.builtin.models.build import build_generator, build_student, is_custom
+from dance.gan.builtin.models.weights import flatten
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.finished import FinishedGenerator
+from dance.gan.builtin.output.reports import Output, Saver, explain_divergence, find_next_pause, is_evaluated
+from dance.gan.builtin.output.rows import count_megabytes
+from dance.gan.builtin.process import say
+from dance.gan.builtin.session import Session
+from dance.gan.one_shot.container import File
 from dance.gan.one_shot.experts.hub import Hub
 from dance.gan.one_shot.experts.node import Expert
 from dance.gan.one_shot.experts.summary import CENTRE, CLUSTERS, EXPERT, PLAN_FORM, WEIGHT, summary_form
-from dance.gan.one_shot.messages import Form, Packets
-from dance.gan.one_shot.method import Method
+from dance.gan.one_shot.messages import NONE, Form, Packets, decode_packet
+from dance.gan.one_shot.post import Post, open_post
 from dance.policy import Auto, Send
 from dance.policy.base import ask
 
 # The codecs among which "auto" chooses, least lossy first.
 _CANDIDATES = {CENTRE: ("none", "bf16", "int8"), EXPERT: ("none", "bf16", "int8", "int4")}
-# In place of a node's weights: the plan was made without it, or the hub knows of no plan.
-_LEFT_OUT = 0.0
-_UNKNOWN = -1.0
+_ROUNDS_IN_A_ROW = 10  # A simulated node keeps its weights in the cache for so long.
+_MAX_ROLLBACKS = 3  # of a process whose model is no longer finite
+_WEIGHT_TOLERANCE = 1e-4  # the root mean square difference that rounding can explain
 
 
-class Experts(Method):
-    """Exchanges the messages between `hub` and `experts`, the nodes of this process."""
+@dataclass(frozen=True)
+class _Progress:
+    """The metadata of a report, of the hub's receipt for it, and of a plan."""
 
-    def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
-        super().__init__(config, exchange, parts)
-        self.hub = Hub(config, self.shape, [len(part) for part in parts])
-        self.experts = {node: Expert(config, self.parts[node], node) for node in self.post.local_nodes}
-        self._policies = {node: Auto(_CANDIDATES) for node in self.experts}
-        self._collected_round = 0  # the round after which generators were sent
-        self._preview: FinishedGenerator | None = None  # with generators that a simulation has not sent
-        # At the hub, by node: its weights, and the round after which its generator has arrived.
-        self._plans: dict[int, list[float]] = {}
-        self._arrival_rounds: dict[int, int] = {}
-        if config.experts.distil and self.post.has_hub:
-            build_student(config, self.shape, len(parts))  # fails early if a custom network takes no labels
+    round: Count
+    is_last: bool = False
 
-    def begin(self) -> None:
-        """Sends summaries to the hub, and its weights back."""
-        post = self.post
-        if self.config.experts.plan == "none" or len(post.nodes) < 2:
-            return
-        by_features = self.config.experts.plan == "features"
-        form = summary_form(self.shape, self._get_fixed_codec(CENTRE), by_features=by_features)
-        summaries = {}
-        for node in post.local_nodes:
-            codec = self._choose_codec(node, CENTRE, form, 0, num_rounds=1)
-            with post.charge_time(node):
-                summaries[node] = self.experts[node].summary.encode(codec)
-        inbox = self._send_to_hub(summaries, form, CENTRE)
-        if post.has_hub:
-            with post.charge_time(HUB):
-                self._plans = {node: weights.tolist() for node, weights in self.hub.plan(inbox).items()}
-        self._send_plans(post.nodes)
 
-    def admit(self, nodes: Collection[int]) -> None:
-        self._collected_round = 0  # an interrupted collection may have completed at some nodes only
-        self._send_plans(sorted(nodes))
-
-    def _send_plans(self, nodes: Sequence[int]) -> None:
-        """Sends nodes their weights. One that has trained with other weights starts again."""
-        messages = {}
-        if self.post.has_hub:
-            default = [_LEFT_OUT if self._plans else _UNKNOWN] * CLUSTERS
+def train(session: Session) -> None:
+    """Takes the steps of this process's nodes, in the order in which a single process can take all."""
+    _check_initial_weights(session)
+    post = open_post(session)
+    nodes = [_Node(session, post, node) for node in post.local_nodes]
+    hub = None if session.output is None else _Hub(session, post, session.output, nodes)
+    post.restore({party.node: party.saved.meta for party in (*nodes, hub) if party and party.saved})
+    for node in nodes:
+        node.send_summary()
+    if hub is not None:
+        hub.send_plans()
+    for node in nodes:
+        node.follow_plan()
+    session.stop.begin_training()
+    is_over = False
+    while not is_over:
+        if nodes:
+            is_over = _train_to_pause(session, post, nodes)
             for node in nodes:
-                messages[node] = {WEIGHT: dance.encode(torch.tensor(self._plans.get(node, default)), NONE)}
-        for node, message in self.post.from_hub(messages, dict.fromkeys(nodes, PLAN_FORM)).items():
-            weights = decode_packet(message[WEIGHT])
-            expert = self.experts[node]
-            old_weights = torch.full_like(weights, _LEFT_OUT) if expert.weights is None else expert.weights
-            if weights[0] == _UNKNOWN or torch.equal(weights, old_weights):
-                continue
-            if expert.rounds_done or expert.weights is not None:
-                self.experts[node] = Expert(self.config, expert.data, node)
-            if weights.any():
-                self.experts[node].follow_plan(weights)
+                node.report(is_last=is_over)
+        if hub is not None:
+            is_over = hub.collect()
+    if hub is not None:
+        hub.end()
+    post.write_sent()
+    for node in nodes:
+        post.receive(node.node, "plan/end")  # A hub that returns may need the generator once more.
 
-    def roll_back(self, node: int, tensors: Mapping[str, Tensor] | None) -> None:
-        expert = self.experts[node]
-        expert.restart(expert.d.batches)
-        if tensors is not None:
-            expert.load_state_dict(tensors)
 
-    def train(self, rounds: int, *, at_most: int | None = None) -> None:
-        for node in self.post.local_nodes:
-            expert = self.experts[node]
-            for _ in range(rounds - expert.rounds_done)[:at_most]:
-                with self.post.charge_time(node, share=WHOLE):
-                    expert.train_round()
+def _check_initial_weights(session: Session) -> None:
+    """A generator travels as its difference from these."""
+    config = session.config
+    if session.meeting is None or not is_custom(config, "generator"):
+        return
+    weights = flatten(build_generator(config, session.data.parts[0].shape[1:]).parameters()).float()
+    node = find_differing_node(weights.unsqueeze(0), _WEIGHT_TOLERANCE, session.meeting.gather)
+    if node is not None:
+        raise SharedError(
+            f"the generator of node {node} starts with other weights than that of node 0; build the "
+            "same module everywhere after torch.manual_seed(0), or pass a function that builds it"
+        )
 
-    def collect(self, rounds_done: int, *, is_preview: bool = False) -> bool:
-        """Sends every node's generator to the hub; before the last evaluation only with `previews`."""
-        self._preview = None
-        if self._collected_round == rounds_done:
+
+def _train_to_pause(session: Session, post: Post, nodes: list[_Node]) -> bool:
+    """Returns whether these nodes have ended."""
+    config = session.config
+    rounds_done = min(node.expert.rounds_done for node in nodes)
+    pause = find_next_pause(config, rounds_done)
+    num_rounds = (
+        _ROUNDS_IN_A_ROW if len(nodes) > 1 and config.compute is None else 1
+    )  # which is set per round
+    while rounds_done < pause:
+        post.begin_round(rounds_done)
+        rounds_done = min(rounds_done + num_rounds, pause)
+        for node in nodes:
+            node.train(rounds_done)
+        session.rounds_done = rounds_done
+        if session.output is not None:
+            session.output.advance(rounds_done)
+        if session.meeting is not None:
+            session.meeting.rounds_done = rounds_done
+        if session.stop.is_requested or _is_spent(config, post):
             return True
-        if is_preview and not self.config.experts.previews:
-            return self._preview_locally(rounds_done)
-        form = self.hub.generator_form(self._get_fixed_codec(EXPERT))
-        generators = {}
-        for node in self.post.local_nodes:
-            codec = self._choose_codec(node, EXPERT, form, rounds_done, rounds_done - self._collected_round)
-            generators[node] = self.experts[node].encode_generator(codec, rounds_done)
-        inbox = self._send_to_hub(generators, form, EXPERT)
-        self.hub.receive(inbox)
-        self._arrival_rounds |= dict.fromkeys(inbox, rounds_done)
-        self._collected_round = rounds_done
-        return True
+    session.rounds_done = rounds_done
+    return rounds_done >= config.rounds
 
-    def _preview_locally(self, rounds_done: int) -> bool:
-        """Shows the hub the generators, with the codec's error, if all nodes are in its process."""
-        if not self.post.has_hub or self.post.local_nodes != self.post.nodes:
-            return False
-        codec = self._get_fixed_codec(EXPERT) or NONE
-        hub = copy.copy(self.hub)
-        hub.receive(
-            {node: self.experts[node].encode_generator(codec, rounds_done) for node in self.post.nodes}
+
+def _is_spent(config: RunConfig, post: Post) -> bool:
+    if config.virtual_seconds is not None and post.metrics()["virtual_s"] >= config.virtual_seconds:
+        return True
+    return config.megabytes is not None and count_megabytes(post.list_rows(), config) >= config.megabytes
+
+
+def _get_fixed_codec(config: RunConfig, kind: str) -> Codec | None:
+    text = config.codec_of("model" if kind == EXPERT else kind)
+    return None if text == "auto" else dance.codec(text)
+
+
+def _make_summary_form(session: Session) -> Form | None:
+    """Returns None if the run makes no plan."""
+    config = session.config
+    if config.experts.plan == "none" or config.d_nodes < 2 or config.resume is not None:
+        return None
+    shape = session.data.parts[0].shape[1:]
+    return summary_form(
+        shape, _get_fixed_codec(config, CENTRE), by_features=config.experts.plan == "features"
+    )
+
+
+class _Node:
+    """An `Expert` with its checkpoints and its messages."""
+
+    def __init__(self, session: Session, post: Post, node: int) -> None:
+        self.node = node
+        self.expert = Expert(session.config, session.data.parts[node - 1], node)
+        self._session = session
+        self._config = session.config
+        self._post = post
+        self._saver = Saver(session.config)
+        self._reported_round = 0
+        self._sent_round = 0  # that of its generator at the hub
+        self._num_rollbacks = 0
+        self.saved = self._load_checkpoint()
+
+    def _load_checkpoint(self) -> checkpoint.Checkpoint | None:
+        """The folder may hold those of another run. Up to version 0.13 they did not name their run."""
+        config = self._config
+        for path in reversed(checkpoint.rounds(config.folder, self.node)):
+            with suppress(DanceError):
+                saved = checkpoint.load(path, self.node)
+                run_id = saved.meta.get("run", self._session.run_id if config.resume else None)
+                if run_id == self._session.run_id and saved.round <= config.rounds:
+                    self.expert.load_state_dict(saved.tensors)
+                    return saved
+        return None
+
+    def send_summary(self) -> None:
+        if form := _make_summary_form(self._session):
+            codec = self._choose_codec(CENTRE, math.prod(form[CENTRE].shape), num_rounds=1)
+            with self._post.charge_time(self.node):
+                packets = self.expert.summary.encode(codec)
+            self._post.send(self.node, HUB, "summary", packets)
+
+    def follow_plan(self) -> None:
+        """A node that has trained with other weights starts again. They are zero if the plan lacks it."""
+        file = self._post.receive(self.node, "plan")
+        self._sent_round = file.parse(_Progress).round
+        if not file.packets:
+            return
+        weights = decode_packet(file.read_message(PLAN_FORM)[WEIGHT])
+        old_weights = torch.zeros(CLUSTERS) if self.expert.weights is None else self.expert.weights
+        if torch.equal(weights, old_weights):
+            return
+        if self.expert.rounds_done:
+            self.expert = Expert(self._config, self.expert.data, self.node)
+        if weights.any():
+            self.expert.follow_plan(weights)
+
+    def train(self, rounds: int) -> None:
+        while self.expert.rounds_done < rounds:
+            with self._post.charge_time(self.node, share=WHOLE):
+                self.expert.train_round()
+
+    def report(self, *, is_last: bool) -> None:
+        """Also saves, if that is due."""
+        config = self._config
+        rounds_done = self.expert.rounds_done
+        self._repair()
+        self._post.losses[self.node] = self.expert.losses
+        receipt = self._post.receive(
+            self.node, "plan/receipt", lambda file: file.parse(_Progress).round >= self._reported_round
         )
-        self._preview = hub.generator
-        return True
+        if is_last or rounds_done > receipt.parse(_Progress).round:  # or else it is catching up
+            packets: Packets = {}
+            is_wanted = is_last or (config.experts.previews and is_evaluated(config, rounds_done))
+            if is_wanted and rounds_done != self._sent_round:
+                codec = self._choose_codec(EXPERT, self.expert.numel, rounds_done - self._sent_round)
+                packets = self.expert.encode_generator(codec, rounds_done)
+                self._sent_round = rounds_done
+            self._post.send(self.node, HUB, "generator", packets, round=rounds_done, is_last=is_last)
+            self._reported_round = rounds_done
+        is_due = is_last or rounds_done % (config.checkpoint_every or config.rounds) == 0
+        if is_due and self._session.output is None:
+            self.save()
 
-    def _send_to_hub(self, messages: Mapping[int, Packets], form: Form, kind: str) -> dict[int, Packets]:
-        """Raises OutlierError if a node's values of this kind are much larger than those of the others."""
-        inbox = self.post.to_hub(messages, dict.fromkeys(self.post.nodes, form))
-        if self.config.outlier is not None:
-            sizes = {node: size_of(message[kind]) for node, message in inbox.items()}
-            if reasons := outliers(sizes, self.config.outlier):
-                raise OutlierError(reasons)
-        return inbox
+    def save(self) -> None:
+        meta = {"run": self._session.run_id, **self._post.describe(self.node)}
+        with self._session.stop.saving():
+            self._saver.save(self.node, self.expert.state_dict(), meta, self.expert.rounds_done)
 
-    def _get_fixed_codec(self, kind: str) -> Codec | None:
-        text = self.config.codec_of(kind)
-        return None if text == "auto" else parse_image_codec(text, math.prod(self.shape))
+    def _repair(self) -> None:
+        """Trains a state that is not finite again from its checkpoint, in case a machine has erred."""
+        rounds_done = self.expert.rounds_done
+        while not self.expert.is_finite():
+            self._num_rollbacks += 1
+            session = self._session
+            if session.meeting is None or session.stop.is_requested or self._num_rollbacks > _MAX_ROLLBACKS:
+                raise explain_divergence(self._config, f"the networks of node {self.node}", rounds_done)
+            say(f"node {self.node} goes back to its last checkpoint: its networks are no longer finite")
+            self.expert.restart()
+            self._load_checkpoint()
+            self.train(rounds_done)
 
-    def _choose_codec(self, node: int, kind: str, form: Form, round_index: int, num_rounds: int) -> Codec:
-        """Returns the form's codec, or the best one that crosses the link in the time of `num_rounds`."""
-        codec, shape = form[kind]
-        if codec is not None:
+    def _choose_codec(self, kind: str, numel: int, num_rounds: int) -> Codec:
+        """Returns the run's codec, or the best one that crosses the link in the time of `num_rounds`."""
+        if codec := _get_fixed_codec(self._config, kind):
             return codec
-        # A node measures only the link from the hub. Without a measurement it sends the smallest packet.
-        link = self.post.exchange.links.get((HUB, node), LinkMeter())
-        budget_s = (self.config.round_ms or ROUND_MS) / 1e3 * num_rounds
-        send = Send(
-            kind=kind,
-            target=str(HUB),
-            round=round_index,
-            numel=math.prod(shape),
-            links=[link],
-            budget_s=budget_s,
+        # Only a simulation measures the link from the hub. Otherwise a node sends the smallest packet.
+        link = self._post.links.get((HUB, self.node), LinkMeter())
+        budget_s = (self._config.round_ms or ROUND_MS) / 1e3 * max(1, num_rounds)
+        send = Send(kind=kind, target=str(HUB), round=0, numel=numel, links=[link], budget_s=budget_s)
+        return ask(Auto(_CANDIDATES), send)
+
+
+class _Hub:
+    """A `Hub` with its checkpoints and its messages. ``nodes`` are those of its own process."""
+
+    node = HUB
+
+    def __init__(self, session: Session, post: Post, output: Output, nodes: list[_Node]) -> None:
+        config = session.config
+        parts = session.data.parts
+        self.saved = output.saved
+        self._hub = Hub(config, tuple(parts[0].shape[1:]), [len(part) for part in parts])
+        self._session = session
+        self._config = config
+        self._post = post
+        self._output = output
+        self._nodes = nodes
+        self._rounds_done = 0
+        # By node: its weights, and the round after which its generator has arrived.
+        self._plans: dict[int, list[float]] = {}
+        self._arrivals: dict[int, int] = {}
+        if config.experts.distil:
+            build_student(config, self._hub.shape, len(parts))  # A custom network may take no labels.
+        if self.saved is not None:
+            self._rounds_done = self.saved.round
+            self._hub.load_state_dict(self.saved.tensors)
+            self._plans = dict(self.saved.meta["algorithm"].get("plans", ()))
+            arrivals = self.saved.meta["algorithm"].get("rounds", ())
+            self._arrivals = {node: number for node, number in arrivals if node <= len(parts)}
+
+    def send_plans(self) -> None:
+        form = _make_summary_form(self._session)
+        if form is not None and not self._plans:
+            summaries = self._read_messages(self._post.collect("summary"), form, CENTRE)
+            if len(summaries) > 1:
+                with self._post.charge_time(HUB):
+                    self._plans = {node: row.tolist() for node, row in self._hub.plan(summaries).items()}
+        for node in self._post.nodes:
+            weights = torch.tensor(self._plans.get(node, [0.0] * CLUSTERS))
+            packets = {WEIGHT: dance.encode(weights, NONE)} if self._plans else {}
+            self._post.send(HUB, node, "plan", packets, round=self._arrivals.get(node, 0))
+        self._confirm("plan/receipt", self._rounds_done)
+        self._output.begin(self._rounds_done)
+
+    def _confirm(self, topic: str, rounds_done: int) -> None:
+        for node in self._post.nodes:
+            self._post.send(HUB, node, topic, {}, round=rounds_done)
+
+    def collect(self) -> bool:
+        """Takes the reports of the next pause. Returns whether no node trains any longer."""
+        pause = find_next_pause(self._config, self._rounds_done)
+
+        def is_new(file: File) -> bool:
+            return file.parse(_Progress).is_last or file.parse(_Progress).round >= pause
+
+        files = self._post.collect("generator", is_new, awaits_lost=False)
+        reports = [file.parse(_Progress) for file in files.values()]
+        if all(report.is_last for report in reports):
+            return True
+        earlier_round = self._rounds_done
+        self._rounds_done = min(report.round for report in reports if not report.is_last)
+        has_generators = self._receive(files)
+        rows = self._post.list_rows()
+        self._output.note_rows(rows)
+        interval = self._config.checkpoint_every or self._config.rounds
+        if self._rounds_done // interval > earlier_round // interval:
+            self._save()
+        if not self._session.stop.is_requested:
+            generator = self._hub.generator if has_generators else self._preview()
+            self._output.record(self._rounds_done, rows, generator, **self._describe())
+        self._confirm("plan/receipt", self._rounds_done)
+        return False
+
+    def _receive(self, files: Mapping[int, File]) -> bool:
+        """Returns whether any report has a generator."""
+        form = self._hub.generator_form(_get_fixed_codec(self._config, EXPERT))
+        generators = self._read_messages(
+            {node: file for node, file in files.items() if file.packets}, form, EXPERT
         )
-        return ask(self._policies[node], send)
+        if generators:
+            self._hub.receive(generators)
+        self._arrivals |= {node: files[node].parse(_Progress).round for node in generators}
+        return bool(generators)
 
-    def finish(self) -> bool:
-        if not self.post.has_hub:
+    def _read_messages(self, files: Mapping[int, File], form: Form, kind: str) -> dict[int, Packets]:
+        """Leaves out a node whose values of this kind are much larger than those of the others."""
+        messages = {node: file.read_message(form) for node, file in files.items()}
+        if self._config.outlier is not None and messages:
+            sizes = {node: size_of(message[kind]) for node, message in messages.items()}
+            for node, reason in outliers(sizes, self._config.outlier).items():
+                say(f"the message of node {node} is left out: {reason}")
+                del messages[node]
+        return messages
+
+    def _preview(self) -> FinishedGenerator | None:
+        """A simulation sees the generators, with the codec's error, without sending them."""
+        if not self._nodes or not is_evaluated(self._config, self._rounds_done):
+            return None
+        codec = _get_fixed_codec(self._config, EXPERT) or NONE
+        hub = copy.copy(self._hub)
+        hub.receive(
+            {node.node: node.expert.encode_generator(codec, self._rounds_done) for node in self._nodes}
+        )
+        return hub.generator
+
+    def end(self) -> None:
+        """Waits for the last generators, also of nodes that return, and writes the run's files."""
+        self._confirm("plan/receipt", self._config.rounds)
+        files = self._post.collect("generator", lambda file: file.parse(_Progress).is_last)
+        if not files and not self._session.stop.is_requested:
+            raise PeerError("all D-Nodes were lost; start them again, and resume the run")
+        self._receive(files)
+        if files:
+            self._rounds_done = max(
+                self._rounds_done, min(file.parse(_Progress).round for file in files.values())
+            )
+            rows = self._post.list_rows()
+            self._output.note_rows(rows)
+            self._save()
+            is_spent = self._output.is_spent(lambda: rows, self._post.metrics().get("virtual_s", 0.0))
+            is_done = (is_spent or self._rounds_done >= self._config.rounds) and self._distill()
+            generator = self._hub.generator
+            self._output.end(
+                self._rounds_done, rows, generator, has_work_left=not is_done, **self._describe()
+            )
+        self._confirm("plan/end", self._rounds_done)
+
+    def _distill(self) -> bool:
+        """Returns False if a stop has interrupted it."""
+        if not self._config.experts.distil:
+            return True
+        try:
+            with self._session.stop.allow_interruption(), self._post.charge_time(HUB):
+                self._hub.finish()
+        except KeyboardInterrupt:
+            say("stopped before that was done; --resume starts it again")
             return False
-        with self.post.charge_time(HUB):
-            return self.hub.finish()
+        self._save()
+        return True
 
-    @property
-    def generator(self) -> FinishedGenerator:
-        return self._preview or self.hub.generator
-
-    def losses(self, node: int) -> tuple[float, float] | None:
-        return self.experts[node].losses if node in self.post.local_nodes else None
-
-    def metrics(self) -> dict[str, Any]:
-        """Returns the size of all generators, and the nodes whose generators are missing or outdated."""
-        metrics: dict[str, Any] = {"generators_bytes": self.hub.initial_theta.nbytes * self.config.d_nodes}
-        present_nodes = read_experts(self.generator.tensors)
-        missing_nodes = [node for node in self.parts if node not in present_nodes]
-        if present_nodes and missing_nodes:
-            metrics["missing_experts"] = missing_nodes
-        newest_round = max(self._arrival_rounds.values(), default=0)
-        outdated_rounds = {
-            str(node): arrival for node, arrival in self._arrival_rounds.items() if arrival < newest_round
-        }
-        if outdated_rounds:
-            metrics["outdated_experts"] = outdated_rounds
-        return metrics
-
-    def state(self, node: int) -> State:
-        _, meta = super().state(node)
-        meta["collected"] = self._collected_round
-        if node != HUB:
-            meta["choice"]["policy"] = self._policies[node].state_dict()
-            return self.experts[node].state_dict(), meta
+    def _save(self) -> None:
+        for node in self._nodes:  # Only now have their reports crossed the simulated links.
+            node.save()
         # As pairs, because JSON has no integer keys.
-        meta["plans"] = list(self._plans.items())
-        meta["rounds"] = list(self._arrival_rounds.items())
-        return dict(self.hub.generator.tensors), meta
+        state = {"plans": list(self._plans.items()), "rounds": list(self._arrivals.items())}
+        meta = {"algorithm": state, **self._post.describe(HUB)}
+        self._output.store(self._hub.generator.tensors, self._rounds_done, meta)
 
-    def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
-        super().restore(node, tensors, meta)
-        if node != HUB:
-            self._policies[node].load_state_dict(meta["choice"]["policy"])
-            self.experts[node].load_state_dict(tensors)
-        else:
-            self._plans = dict(meta["plans"])
-            self._arrival_rounds = {
-                sender: arrival for sender, arrival in meta["rounds"] if sender in self.parts
-            }
-            self.hub.load_state_dict(tensors)
-        self._collected_round = meta["collected"]
+    def _describe(self) -> dict[str, Any]:
+        """Returns the size of all generators, and the nodes whose generators are missing or outdated."""
+        num_nodes = self._config.d_nodes
+        metrics: dict[str, Any] = {"generators_bytes": self._hub.initial_theta.nbytes * num_nodes}
+        missing_nodes = [node for node in range(1, num_nodes + 1) if node not in self._hub.thetas]
+        if self._hub.thetas and missing_nodes:
+            metrics["missing_experts"] = missing_nodes
+        newest_round = min(self._rounds_done, max(self._arrivals.values(), default=0))
+        if outdated := {
+            str(node): number for node, number in self._arrivals.items() if number < newest_round
+        }:
+            metrics["outdated_experts"] = outdated
+        return metrics | self._post.metrics()

@@ -16,15 +16,15 @@ from torch import Tensor, nn
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.gan.builtin.config import HUB, RunConfig
-from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.models import FlatModule
-from dance.gan.builtin.models.build import build_generator_net
+from dance.gan.builtin.flat_state import load_discriminator, load_generator, pack_gan
+from dance.gan.builtin.migration import read_moments
+from dance.gan.builtin.models.build import build_generator
 from dance.gan.builtin.models.painter import Fit, Generator, painting
-from dance.gan.builtin.models.state import add_prefix
-from dance.gan.builtin.steps.node import build_discriminator, build_generator, local_round
-from dance.gan.builtin.steps.packets import encode_packet
-from dance.gan.builtin.steps.painting import CriticNode
+from dance.gan.builtin.models.state import add_prefix, has_valid_values
+from dance.gan.builtin.models.weights import flatten, load_weights, read_untrained, read_weights
+from dance.gan.builtin.painting import PainterNode
+from dance.gan.builtin.step import GNode, build_d_node, train_round
 from dance.gan.common.torch_defaults import seeded
 from dance.gan.one_shot.experts.rounding import quantize_delta
 from dance.gan.one_shot.experts.summary import (
@@ -38,7 +38,7 @@ from dance.gan.one_shot.experts.summary import (
     summarise,
     thumbnails,
 )
-from dance.gan.one_shot.messages import Packets, encode_fit
+from dance.gan.one_shot.messages import Packets, encode_fit, encode_packet
 
 _NUM_SAMPLES = 500
 # Bisection steps for the scale: 1/32 of its range is below the sampling error of `_NUM_SAMPLES` images.
@@ -58,36 +58,47 @@ class Expert:
         self.node = node
         self.data = data
         self.weights: Tensor | None = None
-        batch_size = min(config.batch_size * config.experts.batches, len(data))
-        self.restart(Batches(images=data, size=batch_size, seed=config.seed, node=node))
+        self.restart()
 
-    def restart(self, batches: Batches) -> None:
-        """Starts to train on these batches, from the initial weights."""
-        config = replace(self.config, batch_size=batches.size)
-        self.d = build_discriminator(config, config.choose_d_optimizer(), batches)
-        self.g = build_generator(config, self.data.shape[1:], self.node - 1)
+    def restart(self) -> None:
+        """Starts to train from the initial weights, by the same plan."""
+        batch_size = min(self.config.batch_size * self.config.experts.batches, len(self.data))
+        self.d = build_d_node(self.config, self.data, self.node, batch_size)
+        self.g = GNode(self.config, self.data.shape[1:])
+        if self.weights is not None:
+            self.follow_plan(self.weights)
 
     @property
     def rounds_done(self) -> int:
-        return self.g.ema.rounds
+        return self.g.average.rounds
+
+    @property
+    def numel(self) -> int:
+        """The number of the generator's trained weights."""
+        return sum(weight.numel() for weight in self.g.average.weights)
 
     @property
     def losses(self) -> tuple[float, float]:
         """The last losses of D and G."""
-        return self.d.d_loss, self.d.g_loss
+        return float(self.d.d_loss), float(self.d.g_loss)
 
     def train_round(self) -> None:
-        local_round(self.g, self.d, self.rounds_done)
+        train_round(self.g, self.d, self.rounds_done)
+
+    def is_finite(self) -> bool:
+        return all(has_valid_values(name, tensor) for name, tensor in self.state_dict().items())
 
     def state_dict(self) -> dict[str, Tensor]:
-        state = self.g.state_dict() | self.d.state_dict()
+        state = pack_gan(self.g, self.d)
         if self.weights is not None:
             state |= add_prefix("plan.", {**self.summary._asdict(), "weights": self.weights})
         return state
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        self.g.load_state_dict(state)
-        self.d.load_state_dict(state)
+        for prefix, network in (("g_solver.", self.g.generator), ("d_solver.", self.d.discriminator)):
+            state = {**state, **add_prefix(prefix, read_moments(prefix, state, network, self.config))}
+        load_generator(self.g, state)
+        load_discriminator(self.d, state)
         if "plan.weights" in state:
             self.summary = Summary(state["plan.centres"], state["plan.counts"])
             self.follow_plan(state["plan.weights"])
@@ -106,7 +117,7 @@ class Expert:
     @property
     def fitted(self) -> Fit:
         """The Gaussians that a painter needs beside its weights; empty for other networks."""
-        return self.d.sketch_fit if isinstance(self.d, CriticNode) else {}
+        return self.d.fit if isinstance(self.d, PainterNode) else {}
 
     def follow_plan(self, weights: Tensor) -> None:
         """Samples each cluster as often as the plan's weights say."""
@@ -125,13 +136,12 @@ class Expert:
         """Returns the averaged generator, scaled and rounded, minus the initial weights."""
         config = self.config
         batches = self.d.batches
-        net = build_generator_net(config, self.data.shape[1:], self.g.device)
-        initial_theta = net.theta.clone()
-        net.load(self.g.ema.average, self.g.net.state())
-        module = net.module
+        net = build_generator(config, self.data.shape[1:], self.g.device)
+        initial_theta = read_weights(net)
+        load_weights(net, flatten(self.g.average.weights), read_untrained(self.g.generator))
         seed = derive_seed(config.seed, 0, self.node, "noise", "finish")
-        paint = painting(module.shape, module, [self.fitted]) if isinstance(module, Generator) else None
-        with seeded(seed, net.theta.device):
+        paint = painting(net.shape, net, [self.fitted]) if isinstance(net, Generator) else None
+        with seeded(seed, self.g.device):
             if config.experts.spread > 1:
                 real_variance = variance(self.data.images, batches.weights)
                 match_variance(net, config.latent, real_variance, config.experts.spread, seed)
@@ -151,22 +161,20 @@ def variance(images: Tensor, weights: Tensor | None = None) -> float:
     return float(shares @ rows.square().sum(1) - mean @ mean)
 
 
-def match_variance(
-    net: FlatModule, latent: int, target_variance: float, max_scale: float, seed: int
-) -> float:
+def match_variance(net: nn.Module, latent: int, target_variance: float, max_scale: float, seed: int) -> float:
     """Scales the noise's weights in place until samples have the target variance, and returns the factor.
 
     It is between 1 and `max_scale`. Networks without such weights stay as they are.
     """
     rng = torch.Generator().manual_seed(seed)
-    noise = torch.randn(_NUM_SAMPLES, latent, generator=rng).to(net.theta.device)
-    layer = _find_noise_layer(net.module, noise[:2])
+    noise = torch.randn(_NUM_SAMPLES, latent, generator=rng).to(next(net.parameters()).device)
+    layer = _find_noise_layer(net, noise[:2])
     if layer is None:
         return 1.0
 
     def measure_variance(scale: float) -> float:
         with torch.no_grad():
-            return variance(net.module(noise * scale))
+            return variance(net(noise * scale))
 
     low = 1.0
     high = max_scale

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from dance.codecs import Codec
 from dance.codecs.dense import Int2, Int4, Int8
-from dance.gan.builtin.models import FlatModule
+from dance.gan.builtin.models.weights import load_weights, read_weights, split_weights
 
 # The number of samples from which H is estimated, for a painter and for other generators.
 _NUM_PAINTINGS = 128
@@ -34,24 +34,24 @@ Paint = Callable[[Tensor], Tensor]  # from noise to images
 
 
 def quantize_delta(
-    net: FlatModule, base_theta: Tensor, codec: Codec, latent: int, seed: int, paint: Paint | None = None
+    net: nn.Module, base_theta: Tensor, codec: Codec, latent: int, seed: int, paint: Paint | None = None
 ) -> Tensor:
     """Returns a generator's weights minus `base_theta`, on the levels of `codec` if it has any.
 
     GPTQ is applied to linear layers, or to convolutions if `paint` is given, which runs a painter. Other
     weights are left to the codec. The net's weights are modified in place.
     """
-    delta = net.theta - base_theta
+    delta = read_weights(net) - base_theta
     if not isinstance(codec, Int2 | Int4 | Int8) or not bool(torch.isfinite(delta).all()):
         return delta
     num_images = _NUM_IMAGES if paint is None else _NUM_PAINTINGS
     layer_type = nn.Linear if paint is None else nn.Conv2d
     noise = torch.randn(num_images, latent, generator=torch.Generator().manual_seed(seed)).to(delta.device)
     steps, is_pinned = _quantization_steps(delta, codec)
-    delta_views = net.parts(delta)
-    step_views = net.parts(steps)
-    pin_views = net.parts(is_pinned)
-    for layer_name, layer in net.module.named_modules():
+    delta_views = split_weights(net, delta)
+    step_views = split_weights(net, steps)
+    pin_views = split_weights(net, is_pinned)
+    for layer_name, layer in net.named_modules():
         if type(layer) is not layer_type:
             continue
         assert isinstance(layer, nn.Linear | nn.Conv2d)
@@ -61,14 +61,13 @@ def quantize_delta(
         if not all(name in delta_views for name in names):  # frozen, shared with another layer, or computed
             continue
         matrix = _join_columns(delta_views, names)
-        inputs = _record_inputs(paint or net.module, layer, noise)
+        inputs = _record_inputs(paint or net, layer, noise)
         inputs = inputs[:, : matrix.shape[1]]  # without a bias, this drops the column of ones
         matrix = _round_columns(
             matrix, _join_columns(step_views, names), _join_columns(pin_views, names), inputs, codec.levels
         )
         _store_columns(matrix, [delta_views[name] for name in names])
-        with torch.no_grad():
-            net.theta.copy_(base_theta + delta)  # the next layer sees the outputs of the rounded ones
+        load_weights(net, base_theta + delta)  # the next layer sees the outputs of the rounded ones
     return delta
 
 

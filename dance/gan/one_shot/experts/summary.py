@@ -21,8 +21,7 @@ import dance
 from dance.codecs import Codec
 from dance.gan.builtin.data.node_data import NodeData
 from dance.gan.builtin.models.gaussians import assign_clusters, k_means
-from dance.gan.builtin.steps.packets import NONE, decode_packet
-from dance.gan.one_shot.messages import Form, Packets, Slot
+from dance.gan.one_shot.messages import NONE, Form, Packets, Slot, decode_packet
 from dance.gan.scores.classifier import photograph_network
 
 CLUSTERS = 32  # of a node, at most

@@ -2,6 +2,6 @@
 
 node, planning, hub            the steps of a node, and the hub's first and last
 gaussians, private             a node's only step, without and with differential privacy
-container, fields, node_plan   the format of the files, their shared metadata, and a node's plan
+fields, node_plan              the shared metadata of the files, and a node's plan
 show                           describes a file, so that a site can inspect what it sends
 """

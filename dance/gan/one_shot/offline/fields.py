@@ -18,7 +18,7 @@ from dance.data.common.images import format_shape, get_class_names, suggest_imag
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.node_data import check_labels
-from dance.gan.one_shot.offline.container import File
+from dance.gan.one_shot.container import File
 
 # The settings that convert images to one shape. A node's summary holds them, and its plan repeats them.
 CONVERSION_SETTINGS = ("image_size", "image_fit", "image_channels", "image_range")

@@ -26,15 +26,15 @@ from dance.data.common.images import describe_dataset
 from dance.data.common.label_text import adopt_spellings
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.node_data import NodeData, check_labels
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES, Layout, is_valid_fit
 from dance.gan.builtin.output.finished import FinishedGenerator
+from dance.gan.builtin.process import say
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.one_shot.container import File, prepare_output, write
 from dance.gan.one_shot.gaussians import RANK, fit_node, merge
 from dance.gan.one_shot.messages import decode, encode_fit, fit_form
-from dance.gan.one_shot.offline.container import File, prepare_output, write
 from dance.gan.one_shot.offline.fields import (
     NodeFields,
     check_name,

@@ -7,6 +7,7 @@ differential privacy, and need no plan. The folder keeps copies of all files for
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,23 +18,23 @@ from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData, load
 from dance.data.common.images import format_shape
+from dance.distributed.exchange.traffic import Count
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.defaults import with_model_defaults
-from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.data.node_data import make_image_fit
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.folder import RunFolder
 from dance.gan.builtin.output.migration import RELATIVE
-from dance.gan.builtin.output.rows import file_row, make_line
+from dance.gan.builtin.output.rows import build_row, make_line
 from dance.gan.builtin.output.trained import export_run
-from dance.gan.builtin.session.agreement import make_session_id
-from dance.gan.builtin.session.stopping import Stop
+from dance.gan.builtin.process import say
+from dance.gan.builtin.stopping import Stop
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.one_shot.container import File, read
 from dance.gan.one_shot.experts.hub import Hub
-from dance.gan.one_shot.offline.container import File, read
 from dance.gan.one_shot.offline.fields import NodeFields, read_common_format
 from dance.gan.one_shot.offline.gaussians import KIND as GAUSSIANS
 from dance.gan.one_shot.offline.gaussians import merge_gaussians
@@ -97,7 +98,7 @@ def join(
     kind = first_kind if first_kind in (PRIVATE, GAUSSIANS) else "generator"
     new_files = [read(path, kind) for path in paths]
     out = Path(out).expanduser()
-    with lock_folder(out, make_session_id(), say), use_torch_threads(1):
+    with lock_folder(out, secrets.token_hex(7), say), use_torch_threads(1):
         inputs = _collect_inputs(new_files, out)
         real_data = None if data is None else _load_real_data(data, inputs.reference, inputs.shape)
         mixture = _merge(inputs)
@@ -239,10 +240,10 @@ def _write_run_folder(
     outcome: dict[str, object] = {"interrupted": False, "missing": inputs.missing_names}
     if is_private:  # The summary states the privacy guarantee.
         outcome.update(describe_guarantee(replace(config, public_test=real_data is not None)))
-    traffic_rows = [
-        file_row(inputs.get_node_number(name), inputs.kind, len(file.raw))
-        for name, file in inputs.files.items()
-    ]
+    traffic_rows = []
+    for name, file in inputs.files.items():
+        count = Count(sent_messages=1, sent_bytes=len(file.raw), raw_sent_bytes=len(file.raw))
+        traffic_rows.append(build_row(inputs.get_node_number(name), {inputs.kind: count}, {}, None, {}))
     with Stop() as stop:
         folder = RunFolder(
             config,
@@ -250,9 +251,10 @@ def _write_run_folder(
             stop,
             scored=real_data,
             shown=None if is_private else real_data,
-            resume_round=config.rounds if inputs.has_earlier_files else None,
+            resumes=inputs.has_earlier_files,
         )
         with stop.saving():
+            folder.continue_after(config.rounds)
             meta = {"algorithm": {}, "config": config.to_json(), "images": image_info, "seconds": 0.0}
             state = mixture.generator.tensors
             num_nodes = len(inputs.node_names) + 1  # with the hub

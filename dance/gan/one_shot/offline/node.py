@@ -8,10 +8,9 @@ since their initialisation, followed by the Gaussians of `--model painter`, if t
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import secrets
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from torch import Tensor
 
@@ -22,25 +21,23 @@ from dance.base.write_text import escape_invisible
 from dance.data import ImageData, load
 from dance.data.common.images import describe_dataset, format_shape, renumber_classes
 from dance.data.common.label_text import adopt_spellings
-from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
-from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.process import say
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.node_data import NodeData, RunData, make_image_fit
-from dance.gan.builtin.models.state import State
+from dance.gan.builtin.flat_state import pack_generator
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE
-from dance.gan.builtin.session.agreement import make_session_id
-from dance.gan.builtin.session.reports import Result
-from dance.gan.builtin.session.resuming import Start
-from dance.gan.builtin.session.session import Session
-from dance.gan.builtin.session.stopping import Stop
-from dance.gan.builtin.steps.packets import decode_packet
+from dance.gan.builtin.output.reports import Output, Result, find_next_pause
+from dance.gan.builtin.output.rows import build_row
+from dance.gan.builtin.output.usage import Usage
+from dance.gan.builtin.process import say
+from dance.gan.builtin.stopping import Stop
 from dance.gan.common.devices import check_device
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.one_shot.container import File, prepare_output, read, write
 from dance.gan.one_shot.experts.node import Expert
 from dance.gan.one_shot.experts.summary import (
     CLUSTERS,
@@ -52,9 +49,7 @@ from dance.gan.one_shot.experts.summary import (
     summary_form,
     thumbnails,
 )
-from dance.gan.one_shot.messages import Packets
-from dance.gan.one_shot.method import Method
-from dance.gan.one_shot.offline.container import File, prepare_output, read, write
+from dance.gan.one_shot.messages import Packets, decode_packet
 from dance.gan.one_shot.offline.fields import (
     CONVERSION_SETTINGS,
     NodeFields,
@@ -65,7 +60,6 @@ from dance.gan.one_shot.offline.fields import (
 )
 from dance.gan.one_shot.offline.node_plan import NodePlan, read_plan
 from dance.gan.one_shot.private import account
-from dance.gan.one_shot.runs import OneShotRun
 
 _CENTRES_CODEC = dance.codec("int8")
 # Centres come back rounded to 8 bits of values up to 1.
@@ -177,29 +171,44 @@ def train(
         raise ValueError(f"--out: {out} is the name of the folder for checkpoints; end it in .generator")
     config = _make_standalone_config(node_plan.config, images.name, run_folder, threads)
 
-    session_id = make_session_id()
-    with lock_folder(run_folder, session_id, say), use_torch_threads(1):
+    with lock_folder(run_folder, secrets.token_hex(7), say), use_torch_threads(1):
         expert = _build_expert(images, plan_file, node_plan)
-        start = _find_start(run_folder, plan_file.digest)
-        if start is not None:
-            config = replace(config, resume=str(run_folder))
-        run_data = RunData(parts=[expert.data], real=images, num_classes=len(node_plan.classes))
-        with Stop() as stop, use_torch_threads(threads):
-            session = Session(
-                config=config,
-                data=run_data,
-                exchange=SimulatedExchange(1),
-                stop=stop,
-                id=session_id,
-                start=start,
-                offline_name=node_plan.name,
-            )
-            result = OneShotRun(session, _Alone(session, expert, plan_file.digest)).train()
-        if not result.interrupted:
-            with use_torch_threads(threads):
-                message = expert.encode_generator(node_plan.codec, result.rounds)
-            _write_generator(out, message, plan_file, node_plan)
+        with use_torch_threads(threads):
+            result = _train_expert(expert, config, images, node_plan.name, plan_file.digest)
+            if not result.interrupted:
+                _write_generator(
+                    out, expert.encode_generator(node_plan.codec, result.rounds), plan_file, node_plan
+                )
     return result
+
+
+def _train_expert(
+    expert: Expert, config: RunConfig, images: ImageData, name: str, plan_digest: str
+) -> Result:
+    """Writes pictures, metrics and checkpoints as a run does. Those of another plan are set aside."""
+    newest = checkpoint.latest(config.folder, HUB)
+    resumes = newest is not None and checkpoint.load(newest, HUB).meta["algorithm"].get("plan") == plan_digest
+    data = RunData(parts=[expert.data], real=images, num_classes=config.num_classes)
+    with Stop() as stop, Output(config, data, "", stop, Usage(), resumes=resumes, title=name) as output:
+        output.saves_generator = False
+        if output.saved is not None:
+            expert.load_state_dict(output.saved.tensors)
+        output.begin(expert.rounds_done)
+        while not output.summary:
+            pause = find_next_pause(config, expert.rounds_done)
+            while expert.rounds_done < pause:
+                expert.train_round()
+                output.advance(expert.rounds_done)
+                if stop.is_requested:
+                    break
+            if not expert.is_finite():
+                raise output.explain_divergence("the networks", expert.rounds_done)
+            output.store(expert.state_dict(), expert.rounds_done, {"algorithm": {"plan": plan_digest}})
+            generator = FinishedGenerator(config, images.shape, pack_generator(expert.g))
+            is_over = stop.is_requested or expert.rounds_done >= config.rounds
+            write_line = output.end if is_over else output.record
+            write_line(expert.rounds_done, [build_row(HUB, {}, {}, expert.losses, {})], generator)
+    return output.make_result()
 
 
 def _relabel(images: ImageData, classes: tuple[str, ...]) -> ImageData:
@@ -226,7 +235,6 @@ def _make_standalone_config(config: RunConfig, data_name: str, folder: Path, thr
         out=str(folder),
         threads=threads,
         simulate=True,
-        d_optimizer=config.choose_d_optimizer(),
     )
 
 
@@ -265,51 +273,12 @@ def _find_mismatch(
     return None
 
 
-def _find_start(run_folder: Path, plan_digest: str) -> Start | None:
-    """Returns the newest checkpoint if it is of this plan. A new run sets those of another plan aside."""
-    round_folder = checkpoint.latest(run_folder, 0)
-    if round_folder is None:
-        return None
-    saved_digest = checkpoint.load(round_folder, 0).meta["algorithm"].get("plan")
-    return Start(round_folder) if saved_digest == plan_digest else None
-
-
 def _write_generator(out: Path, message: Packets, plan_file: File, plan: NodePlan) -> None:
     metadata = plan.to_json()
     for name in CONVERSION_SETTINGS:
         metadata[name] = getattr(plan_file.parse(NodeFields), name)
     metadata[RELATIVE] = True  # Files without this mark are sampled as earlier versions did.
     write(out, "generator", metadata, message.values())
-
-
-class _Alone(Method):
-    """An expert as the only node of a run, so that it writes pictures, metrics and checkpoints as usual."""
-
-    def __init__(self, session: Session, expert: Expert, plan_digest: str) -> None:
-        super().__init__(session.config, session.exchange, [expert.data])
-        self._expert = expert
-        self._plan_digest = plan_digest
-
-    def begin(self) -> None:
-        """Sends nothing: the plan has come in a file."""
-
-    def train(self, rounds: int, *, at_most: int | None = None) -> None:
-        while self._expert.rounds_done < rounds:
-            self._expert.train_round()
-
-    @property
-    def generator(self) -> FinishedGenerator:
-        return FinishedGenerator(self.config, self.shape, self._expert.g.state_dict())
-
-    def losses(self, node: int) -> tuple[float, float]:
-        return self._expert.losses
-
-    def state(self, node: int) -> State:
-        return self._expert.state_dict(), {"plan": self._plan_digest}
-
-    def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
-        """Loads the tensors of a checkpoint. `_find_start` has already checked its metadata."""
-        self._expert.load_state_dict(tensors)
 
 
 def load_unprotected_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:

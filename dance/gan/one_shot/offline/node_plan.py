@@ -6,13 +6,14 @@ Files come from other sites, so readers raise DanceError for invalid content.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
+import torch
 from msgspec import Meta
 
+import dance
 from dance.base.records import PositiveInt
 from dance.base.write_text import escape_invisible
 from dance.codecs import Codec
@@ -21,12 +22,11 @@ from dance.errors import DanceError
 from dance.gan.builtin.config import MODELS, RunConfig
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.builtin.config.validation import validate
-from dance.gan.builtin.models.build import count_parameters, discriminator, generator
+from dance.gan.builtin.models.build import build_discriminator, build_generator
 from dance.gan.builtin.models.gaussians import is_valid_fit
-from dance.gan.builtin.steps.packets import decode_packet, parse_image_codec
+from dance.gan.one_shot.container import File
 from dance.gan.one_shot.experts.hub import Hub
-from dance.gan.one_shot.messages import Packets
-from dance.gan.one_shot.offline.container import File
+from dance.gan.one_shot.messages import Packets, decode_packet
 from dance.gan.one_shot.offline.fields import ClassFields, NodeFields, check_name
 
 _MAX_NODES = 10_000
@@ -64,7 +64,7 @@ class NodePlan:
     @property
     def codec(self) -> Codec:
         """The codec of generators."""
-        return parse_image_codec(self.config.codec_of("expert"), math.prod(self.shape))
+        return dance.codec(self.config.codec_of("model"))
 
     def to_json(self) -> dict[str, Any]:
         """Returns the plan as the metadata of a file."""
@@ -137,9 +137,11 @@ def check_offline_config(config: RunConfig, shape: Sequence[int]) -> None:
             )
     if config.codec is not None or set(config.codecs) - {"model"}:
         raise ValueError("--codec: summaries are always int8; name that of generators: --codecs model=int8")
-    if config.codec_of("expert") == "auto":
+    if config.codec_of("model") == "auto":
         raise ValueError("--codecs: there is no link that auto could measure; use model=int4 or int8")
-    num_parameters = max(count_parameters(builder, config, shape) for builder in (generator, discriminator))
+    with torch.device("meta"):
+        networks = [build_generator(config, shape), build_discriminator(config, shape)]
+    num_parameters = max(sum(weight.numel() for weight in network.parameters()) for network in networks)
     if num_parameters > _MAX_PARAMETERS:
         raise ValueError(
             f"a network for images of {format_shape(shape)} has {num_parameters:,} parameters, and "

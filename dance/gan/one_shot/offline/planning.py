@@ -21,15 +21,13 @@ from dance.data.common.label_text import adopt_spellings
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.defaults import with_learning_rates, with_model_defaults
-from dance.gan.builtin.config.model_specs import model_of
 from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS, refusal
 from dance.gan.builtin.models.gaussians import MIN_CLUSTER_IMAGES
-from dance.gan.builtin.steps.packets import NONE, encode_packet
 from dance.gan.common.torch_defaults import plain_torch
+from dance.gan.one_shot.container import File, read, write
 from dance.gan.one_shot.experts.hub import Hub
 from dance.gan.one_shot.experts.summary import CLUSTERS, WEIGHT
-from dance.gan.one_shot.messages import Packets
-from dance.gan.one_shot.offline.container import File, read, write
+from dance.gan.one_shot.messages import NONE, Packets, encode_packet
 from dance.gan.one_shot.offline.fields import (
     CONVERSION_SETTINGS,
     ClassFields,
@@ -122,7 +120,7 @@ def _write_plans(template: NodePlan, files: Sequence[File], folder: Path) -> dic
 def _check_image_counts(config: RunConfig, names: Sequence[str], image_counts: Sequence[int]) -> None:
     """Raises ValueError if a node has too few images for the model, or for one batch."""
     min_count = min(image_counts)
-    if model_of(config).sketches and min_count < MIN_CLUSTER_IMAGES:
+    if config.paints and min_count < MIN_CLUSTER_IMAGES:
         raise ValueError(
             f"--model painter: a node has {min_count} images, and needs {MIN_CLUSTER_IMAGES}; plan without it"
         )
@@ -178,7 +176,7 @@ def _merge_classes(files: Sequence[File], config: RunConfig) -> tuple[str, ...]:
             f"{labelled_paths[0]} has labels, and {unlabelled_paths[0]} has none; make all summaries with "
             "--conditional, or all without"
         )
-    if labelled_paths and not model_of(config).sketches:
+    if labelled_paths and not config.paints:
         raise DanceError(
             f"{labelled_paths[0]} has labels, which --model {config.model} cannot learn at a node that "
             "lacks some classes; add --model painter, or make the summaries without --conditional"

@@ -28,7 +28,6 @@ from dance.data import ImageData, load
 from dance.data.common.images import format_shape
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
-from dance.gan.builtin.config.process import say
 from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.node_data import (
     FOLDERS,
@@ -40,9 +39,10 @@ from dance.gan.builtin.data.node_data import (
 from dance.gan.builtin.models.normals import Fitted
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.migration import RELATIVE
-from dance.gan.builtin.steps.packets import FP16, NONE, decode_packet
+from dance.gan.builtin.process import say
 from dance.gan.common.torch_defaults import plain_torch
-from dance.gan.one_shot.offline.container import File, prepare_output, write
+from dance.gan.one_shot.container import File, prepare_output, write
+from dance.gan.one_shot.messages import FP16, NONE, decode_packet
 from dance.gan.one_shot.offline.fields import MAX_IMAGE_SIDE, NodeFields, check_name, describe_images
 from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.budget import LEAST_EPSILON

@@ -17,9 +17,9 @@ from dance.gan.builtin.models.state import FITS, unflatten_fits
 from dance.gan.common.pictures import column_names, columns_for, samples_png
 from dance.gan.common.torch_defaults import plain_torch
 from dance.gan.common.trained import TrainedGenerator
+from dance.gan.one_shot.container import File, prepare_output, read
 from dance.gan.one_shot.experts.hub import Hub
 from dance.gan.one_shot.experts.summary import MIN_CLUSTER_SIZE, Summary, thumbnail_shape
-from dance.gan.one_shot.offline.container import File, prepare_output, read
 from dance.gan.one_shot.offline.fields import ClassFields, NodeFields, SummaryFields
 from dance.gan.one_shot.offline.gaussians import merge_gaussians
 from dance.gan.one_shot.offline.node import read_summary, read_weights

@@ -21,7 +21,7 @@ from pathlib import Path
 from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.data.common.folder_tree import LEDGER
 from dance.errors import DanceError
-from dance.gan.builtin.config.process import say
+from dance.gan.builtin.process import say
 from dance.gan.one_shot.private.budget import LEAST_EPSILON, compose, epsilon_of, noise_for
 from dance.gan.one_shot.private.ledger import (
     Ledger,

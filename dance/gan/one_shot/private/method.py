@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
@@ -17,17 +18,16 @@ from torch import Tensor
 import dance
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
-from dance.distributed.exchange import Exchange
 from dance.errors import DanceError, PeerError
-from dance.gan.builtin.config import HUB, RunConfig
-from dance.gan.builtin.config.process import say
+from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.simulation import WHOLE
 from dance.gan.builtin.data.node_data import NodeData, is_one_node, is_private
-from dance.gan.builtin.models.state import State
+from dance.gan.builtin.meeting import SharedError
 from dance.gan.builtin.output.finished import FinishedGenerator
-from dance.gan.builtin.steps.packets import FP16, NONE, decode_packet
-from dance.gan.one_shot.messages import Slot
-from dance.gan.one_shot.method import Method
+from dance.gan.builtin.process import say
+from dance.gan.builtin.session import Session
+from dance.gan.one_shot.messages import FP16, NONE, decode_packet
+from dance.gan.one_shot.post import open_post
 from dance.gan.one_shot.private import account
 from dance.gan.one_shot.private.hub import Hub
 from dance.gan.one_shot.private.masks import KEY_NBYTES, Masks, fingerprint, sum_masked
@@ -40,33 +40,59 @@ KEY = "key"
 SIZE = "size"
 SUM = "sum"
 ANSWER = "answer"
+_NEEDS_ALL = "a private run needs every node to the end, and its epsilon is spent; start a new one"
 _PACKING_OVERHEAD = 8  # a packed message has at most one float (three bytes) per number, plus these
 
 
-class Moments(Method):
-    """The hub is node 0, which has no images.
+def train(session: Session) -> None:
+    """A resumed run sends nothing, and only writes its files again."""
+    config = session.config
+    output = session.output
+    moments = Moments(session)
+    if config.resume is None:
+        moments.run()
+    if output is not None:
+        generator = moments.generator
+        output.begin(0 if output.saved is None else 1)
+        if output.saved is not None:
+            generator = replace(generator, tensors=output.saved.tensors)
+        rows = [] if config.resume else moments.post.list_rows()
+        output.end(1, rows, generator, **describe_guarantee(config), **moments.metrics())
+    if config.resume is None:
+        moments.post.write_sent()
+    session.rounds_done = 1
+
+
+class Moments:
+    """The hub and the nodes of this process. The hub is node 0, which has no images.
 
     draw: the nodes' source of noise; only tests replace the operating system's.
     """
 
-    def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
-        super().__init__(config, exchange, parts)
-        self.params = params_of(config, self.shape)
+    def __init__(self, session: Session) -> None:
+        self.config = session.config
+        self.post = open_post(session)
+        self.parts = dict(enumerate(session.data.parts, start=1))
+        self.shape = tuple(self.parts[1].shape[1:])
+        self.params = params_of(self.config, self.shape)
         self.draw: Draw = from_system
-        self._has_spent = False
+        self._session = session
+        self._num_topics = 0
         self._fitted: Mapping[str, Tensor] = {}  # at the hub
         self._key_metrics: dict[str, str] = {}
 
-    def begin(self) -> None:
-        if self._has_spent:
-            return
+    def run(self) -> None:
         post = self.post
         params = self.params
-        if post.exchange.lost:  # with secure sums the others' noise would not suffice
-            absent_nodes = ", ".join(map(str, sorted(post.exchange.lost)))
-            raise DanceError(
+        meeting = self._session.meeting
+        if meeting is not None and meeting.is_returning:
+            raise SharedError(f"node {meeting.node} was lost; {_NEEDS_ALL}")
+        # With secure sums the others' noise would not suffice.
+        if absent_nodes := ", ".join(str(node) for node in self.parts if node not in post.nodes):
+            raise SharedError(
                 f"a private run needs every node, and lacks node {absent_nodes}; start a new one"
             )
+        self._session.usage.start()
         nodes = {}
         for node in post.local_nodes:
             with post.charge_time(node, share=WHOLE):
@@ -74,14 +100,12 @@ class Moments(Method):
         masks = self._agree_on_masks() if params.secure else {}
         names = self.parts[1].class_names or [str(label) for label in range(params.classes)]
         seed = derive_seed(self.config.seed, 0, HUB, SUM, "fit")
-        hub = Hub(params, names, seed) if post.has_hub else None
+        hub = Hub(params, names, seed) if self._session.node == HUB else None
         self._spend([self.parts[node] for node in nodes])
-        self._has_spent = True
         try:
             self._run_stages(hub, nodes, masks)
         except PeerError as error:
-            text = "a private run needs every node to the end, and its epsilon is spent; start a new one"
-            raise PeerError(f"{error}; {text}") from error.__cause__
+            raise PeerError(f"{error}; {_NEEDS_ALL}") from error.__cause__
         if hub is not None and hub.fitted is not None:
             self._fitted = hub.fitted._asdict()
 
@@ -129,7 +153,8 @@ class Moments(Method):
         import_module("safetensors.torch")  # without it the result could not be saved
         places = [part.source for part in parts if len(part) and is_private(self.config)]
         account.check(places, self.params)
-        self.post.exchange.any(False)  # a barrier: no node spends unless all have passed the check
+        self.post.wait_for_all()  # No node spends unless all have passed the check.
+        self._session.stop.begin_training()
         account.spend(places, self.params)
 
     def _agree_on_masks(self) -> dict[int, Masks]:
@@ -141,7 +166,7 @@ class Moments(Method):
         keys_at_hub = self._send_to_hub(KEY, local_keys, dict.fromkeys(nodes, (KEY_NBYTES,)))
         key_lists = {}  # by local node: the keys of all nodes, as it sees them
         outbox = {}
-        if self.post.has_hub:
+        if self._session.node == HUB:
             key_lists[HUB] = torch.cat(list(keys_at_hub.values()))
             outbox = dict.fromkeys(nodes, key_lists[HUB])
         key_lists |= self._send_from_hub(KEY, outbox, NONE, KEY_NBYTES * len(nodes))
@@ -186,38 +211,35 @@ class Moments(Method):
         inbox = self._send_to_hub(SUM, payloads, {node: (int(length),) for node, length in lengths.items()})
         return [unpack(payload, numel).view(shape) for payload in inbox.values()]
 
+    def _begin_topic(self) -> str:
+        self._num_topics += 1
+        return f"private/{self._num_topics}"
+
     def _send_to_hub(
         self, kind: str, tensors: Mapping[int, Tensor], shapes: Mapping[int, Sequence[int]]
     ) -> dict[int, Tensor]:
-        messages = {node: {kind: dance.encode(tensor, NONE)} for node, tensor in tensors.items()}
-        inbox = self.post.to_hub(
-            messages, {node: {kind: Slot(NONE, shape)} for node, shape in shapes.items()}
-        )
-        return {node: decode_packet(message[kind]) for node, message in inbox.items()}
+        topic = self._begin_topic()
+        for node, tensor in tensors.items():
+            self.post.send(node, HUB, topic, {kind: dance.encode(tensor, NONE)})
+        if self._session.node != HUB:
+            return {}
+        files = self.post.collect(topic)
+        if lost_nodes := ", ".join(str(node) for node in self.post.nodes if node not in files):
+            raise PeerError(f"node {lost_nodes} is lost")
+        return {node: decode_packet(file.read_packet(0, NONE, shapes[node])) for node, file in files.items()}
 
     def _send_from_hub(
         self, kind: str, tensors: Mapping[int, Tensor], codec: Codec, numel: int
     ) -> dict[int, Tensor]:
-        messages = {node: {kind: dance.encode(tensor, codec)} for node, tensor in tensors.items()}
-        inbox = self.post.from_hub(
-            messages, {node: {kind: Slot(codec, (numel,))} for node in self.post.nodes}
-        )
-        return {node: decode_packet(message[kind]) for node, message in inbox.items()}
+        topic = self._begin_topic()
+        for node, tensor in tensors.items():
+            self.post.send(HUB, node, topic, {kind: dance.encode(tensor, codec)})
+        files = {node: self.post.receive(node, topic) for node in self.post.local_nodes}
+        return {node: decode_packet(file.read_packet(0, codec, (numel,))) for node, file in files.items()}
 
     @property
     def generator(self) -> FinishedGenerator:
         return FinishedGenerator(self.config, self.shape, self._fitted)
 
     def metrics(self) -> dict[str, Any]:
-        return describe_guarantee(self.config) | self._key_metrics
-
-    def state(self, node: int) -> State:
-        """Returns at the hub the generator, and nothing of a node's images."""
-        _, meta = super().state(node)
-        return dict(self._fitted) if node == HUB else {}, meta
-
-    def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
-        super().restore(node, tensors, meta)
-        self._has_spent = True
-        if node == HUB:
-            self._fitted = tensors
+        return {**self._key_metrics, **self.post.metrics()}

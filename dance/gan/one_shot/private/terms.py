@@ -31,7 +31,7 @@ def apply_implied_settings(config: RunConfig) -> RunConfig:
         for name in ("secure_sums", "public_test"):
             if getattr(config, name):
                 raise refusal(name, "it is for private runs; add --epsilon 1, or drop it")
-        return replace(config, rounds=1) if config.spec.one_round else config
+        return replace(config, rounds=1) if config.algorithm == "gaussians" else config
     if config.algorithm != RunConfig().algorithm:
         check_private(config)
     config = _check_private_settings(config)

@@ -102,20 +102,27 @@ def prepare_output(out: str | Path) -> Path:
     return path
 
 
-def write(path: Path, kind: str, metadata: Mapping[str, Any], packets: Collection[Packet]) -> int:
-    """Writes a message, and returns its number of bytes."""
+def encode_file(kind: str, metadata: Mapping[str, Any], packets: Collection[Packet]) -> bytes:
     metadata_json = json.dumps(metadata, allow_nan=False, indent=1).encode()
     header = _HEADER.pack(MAGIC, VERSION, KINDS.index(kind), len(packets), len(metadata_json))
-    packet_bytes = [packet.to_bytes() for packet in packets]
-    body = b"".join([header, metadata_json, *packet_bytes])
-    write_atomic(prepare_output(path), body + hashlib.sha256(body).digest())
-    return len(body) + _CHECKSUM_NBYTES
+    body = b"".join([header, metadata_json, *(packet.to_bytes() for packet in packets)])
+    return body + hashlib.sha256(body).digest()
+
+
+def write(path: Path, kind: str, metadata: Mapping[str, Any], packets: Collection[Packet]) -> None:
+    write_atomic(prepare_output(path), encode_file(kind, metadata, packets))
 
 
 def read(path: str | Path, kind: str | None = None) -> File:
     """Reads a message, which must be of `kind` if that is given. Raises DanceError with file and remedy."""
     path = Path(path).expanduser()
-    data = _read_bytes(path)
+    return decode_file(_read_bytes(path), path, kind)
+
+
+def decode_file(data: bytes, path: Path, kind: str | None = None) -> File:
+    """Like `read`; ``path`` names the file in errors."""
+    if len(data) < _HEADER.size:
+        raise DanceError(f"{escape_invisible(path)} is not complete; ask for it once more")
     _, version, kind_index, num_packets, json_nbytes = _HEADER.unpack_from(data)
     body = data[:-_CHECKSUM_NBYTES]
     checksum = data[-_CHECKSUM_NBYTES:]

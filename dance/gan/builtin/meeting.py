@@ -1,0 +1,270 @@
+"""The processes of a run meet at its store: the hub posts a plan, and all follow each other's signs of life.
+
+A process that is started again finds the plan and all that was gathered, so it takes the same steps as at
+first. A plan is *open* until a node has stopped or failed, or the hub is done.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from itertools import count
+from typing import Annotated, Any
+
+import torch
+import torch.distributed as dist
+from msgspec import Meta
+from torch import Tensor
+
+import dance
+from dance.base.launch import check_launcher_variables, is_orphaned
+from dance.base.records import convert
+from dance.base.site_names import get_withdrawn_ranks
+from dance.distributed.members import Members, listens, without_store_logging
+from dance.distributed.settings_check import Gather, make_version_error
+from dance.distributed.torch_internals import Store, TCPStore, get_store
+from dance.errors import DanceError, NonFiniteError, PeerError, RunEndedError
+from dance.gan.builtin.config import HUB
+from dance.gan.builtin.notices import Notices
+from dance.gan.builtin.output.commands import RUN
+from dance.gan.builtin.process import say
+from dance.gan.builtin.stopping import Stop
+
+SILENT_S = 10.0  # without a sign of life, after which nobody waits for a node that is not needed
+_BEAT_S = 0.5
+_FIRST_POLL_S = 0.01
+_LAST_POLL_S = 0.25
+_LONG_WAIT_S = 10.0  # after which a node says what it waits for
+_NUM_PROJECTIONS = 4
+_DIVERGED = "training has diverged"
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The hub's description of a launch of the run ``run_id``. The settings have no paths."""
+
+    run_id: Annotated[str, Meta(pattern=r"^[0-9a-z]+\Z")]  # It names a folder.
+    resumes: bool
+    settings: dict[str, Any]
+    launch_id: str = ""
+
+
+class Meeting:
+    """This process's part. Leaving its block tells the others of an error, or else waits for the hub's end.
+
+    Attributes:
+        members: None in a process group that the script has made, whose run ends with a lost node.
+        is_needed: Whether the others must end if this node fails.
+        is_returning: Whether the training had begun before this process came.
+        rounds_done: This node's progress, which its signs of life carry.
+    """
+
+    def __init__(self, stop: Stop, timeout_s: float) -> None:
+        check_launcher_variables()
+        self.node = int(os.environ["RANK"])
+        self.num_nodes = int(os.environ["WORLD_SIZE"])
+        self.nodes = sorted(set(range(self.num_nodes)) - get_withdrawn_ranks() | {self.node})
+        self.timeout_s = timeout_s
+        self.is_needed = True
+        self.is_returning = False
+        self.rounds_done = 0
+        self.members: Members | None = None
+        self._stop = stop
+        self._launch_id = ""
+        self._num_gathers = 0
+        self._failure: str | None = None
+        self._beats: dict[int, tuple[bytes | None, float]] = {}  # the latest of a node, and when it was new
+        self._is_closed = threading.Event()
+        self._notices = Notices(get_store() if dist.is_initialized() else self._join_store())
+
+    def _join_store(self) -> Store:
+        address = os.environ["MASTER_ADDR"]
+        port = int(os.environ["MASTER_PORT"])
+        if self.node != HUB:
+            self.wait_for(lambda: listens(address, port, _LONG_WAIT_S), f"node {HUB} at {address}:{port}")
+        with without_store_logging():
+            self.members = Members.from_env()
+            timeout = timedelta(seconds=self.timeout_s)
+            return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=timeout)
+
+    def __enter__(self) -> Meeting:
+        return self
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        self._is_closed.set()
+        try:
+            if self._launch_id:
+                self._leave(error)
+        finally:
+            if self.members is not None:
+                self.members.close(finished=error is None, resumable=True)
+
+    def _leave(self, error: BaseException | None) -> None:
+        if isinstance(error, (KeyboardInterrupt, PeerError)) and (failure := self._read_failure()):
+            raise (NonFiniteError if _DIVERGED in failure else PeerError)(failure) from PeerError(failure)
+        if self._stop.is_requested:
+            self.post("stop", b"yes")
+            if isinstance(error, PeerError):  # The others have obeyed at once.
+                raise KeyboardInterrupt from None
+        if isinstance(error, NonFiniteError):
+            self.post("failure", str(error).encode())
+        elif isinstance(error, Exception) and (self.is_needed or self.node == HUB):
+            # Other messages may name real images.
+            reason = error if isinstance(error, SharedError) else "its own terminal says why"
+            self.post("failure", f"node {self.node} has ended: {reason}".encode())
+        if self.node == HUB:
+            self.post("done", b"yes")
+        elif error is None:  # A launcher would not wait for the hub's files.
+            while not self.read("done") and self.measure_silence_s(HUB) < SILENT_S and not is_orphaned():
+                time.sleep(_LAST_POLL_S)
+
+    def agree(self, proposal: Plan | None) -> Plan:
+        """Returns the open plan, or else the hub's ``proposal``. Raises RunEndedError if it is too late."""
+        self._notices.post(f"version/{self.node}", dance.__version__.encode())
+        if proposal is not None:
+            # At a restarted store, the nodes of a run in progress post its plan before their versions.
+            self._collect(lambda node: self._notices.read(f"version/{node}"), "version", keeps=False)
+            if self._read_open_plan() is None:
+                fields = asdict(proposal) | {"launch_id": secrets.token_hex(8)}
+                self._notices.post("plan", json.dumps(fields).encode())
+        self.wait_for(self._read_open_plan, f"node {HUB}")
+        text = self._notices.read("plan") or b"{}"
+        plan = convert(json.loads(text), Plan)
+        self._notices.keep("plan", text)
+        self._launch_id = plan.launch_id
+        self.is_returning = self.read("begun") is not None
+        self.is_needed = not self.is_returning
+        threading.Thread(target=self._watch, name="dance-meeting", daemon=True).start()
+        versions = self._collect(lambda node: self._notices.read(f"version/{node}"), "version", keeps=True)
+        if len(set(versions.values())) > 1:
+            listing = ", ".join(f"{version.decode()} at node {node}" for node, version in versions.items())
+            raise make_version_error(listing, "node")
+        return plan
+
+    def begin(self) -> None:
+        """Waits until all nodes are ready to train."""
+        self.gather(torch.zeros(1, dtype=torch.int64))
+        self.post("begun", b"yes")
+
+    def _read_open_plan(self) -> bytes | None:
+        text = self._notices.read("plan")
+        if text is None:
+            return None
+        launch_id = json.loads(text)["launch_id"]
+        if not any(self._notices.read(f"{launch_id}/{key}") for key in ("stop", "failure", "done")):
+            return text
+        if RUN in os.environ:  # Our own launcher has only one plan.
+            raise RunEndedError(f"the run has ended without node {self.node}")
+        return None
+
+    def post(self, key: str, value: bytes) -> None:
+        self._notices.post(f"{self._launch_id}/{key}", value)
+
+    def read(self, key: str) -> bytes | None:
+        return self._notices.read(f"{self._launch_id}/{key}")
+
+    def gather(self, values: Tensor) -> Tensor:
+        """Returns the int64 vectors of all nodes, a row each. A withdrawn node has that of the last one."""
+        key = f"gather/{self._num_gathers}"
+        self._num_gathers += 1
+        text = json.dumps(values.tolist()).encode()
+        if self.read(f"{key}/{self.node}") not in (None, text):
+            raise DanceError(
+                f"node {self.node} has other images than when the run began here; give it the same, or stop "
+                "the run and resume it"
+            )
+        self.post(f"{key}/{self.node}", text)
+        texts = self._collect(lambda node: self.read(f"{key}/{node}"), f"{self._launch_id}/{key}", keeps=True)
+        rows = [texts.get(node, texts[self.nodes[-1]]) for node in range(self.num_nodes)]
+        return torch.tensor(list(map(json.loads, rows)), dtype=torch.int64)
+
+    def _collect(self, read: Callable[[int], bytes | None], key: str, *, keeps: bool) -> dict[int, bytes]:
+        texts = {}
+        for node in self.nodes:
+            self.wait_for(lambda: read(node), f"node {node}")  # noqa: B023  # it is called here
+            texts[node] = read(node) or b""
+            if keeps:
+                self._notices.keep(f"{key}/{node}", texts[node])
+        return texts
+
+    def wait_for(self, is_done: Callable[[], object], subject: str) -> None:
+        """Raises PeerError after `timeout_s`, and says what it waits for if that is on another machine."""
+        start_s = time.monotonic()
+        has_told = os.environ.get("LOCAL_WORLD_SIZE") == str(self.num_nodes) or self._launch_id != ""
+        for _ in self.poll():
+            if is_done():
+                return
+            if time.monotonic() > start_s + self.timeout_s:
+                raise PeerError(f"{subject} has not come within {self.timeout_s:g} s; raise --timeout")
+            if not has_told and time.monotonic() > start_s + _LONG_WAIT_S:
+                has_told = True
+                say(f"waiting for {subject}")
+
+    def poll(self) -> Iterable[None]:
+        """Yields at growing intervals. Raises PeerError once another node has ended the run."""
+        for number in count():
+            yield
+            if self._failure is not None:
+                raise PeerError(self._failure)
+            time.sleep(min(_FIRST_POLL_S * (number + 1), _LAST_POLL_S))
+
+    def measure_silence_s(self, node: int) -> float:
+        """Returns for how long this process has seen no new sign of life from a node."""
+        beat = self.read(f"beat/{node}")
+        if node not in self._beats or beat not in (None, self._beats[node][0]):
+            self._beats[node] = (beat, time.monotonic())
+        return time.monotonic() - self._beats[node][1]
+
+    def get_rounds_done(self, node: int) -> int:
+        """Returns a node's `rounds_done`, as `measure_silence_s` has last seen it."""
+        beat, _ = self._beats.get(node, (None, 0.0))
+        return int(beat.split()[0]) if beat else 0
+
+    def _read_failure(self) -> str | None:
+        if self._failure is None and (text := self.read("failure")):
+            self._failure = text.decode(errors="replace")
+        return self._failure
+
+    def _watch(self) -> None:
+        """Gives signs of life, and passes on requests to stop. Without the hub no round would end."""
+        while not self._is_closed.is_set():
+            self.post(f"beat/{self.node}", f"{self.rounds_done} {secrets.token_hex(4)}".encode())
+            is_hub_lost = self.node != HUB and self.measure_silence_s(HUB) > SILENT_S
+            has_failed = self._read_failure() is not None
+            if self._stop.is_requested:
+                self.post("stop", b"yes")
+            should_stop = self.read("stop") is not None
+            if self._is_closed.is_set():
+                return
+            if has_failed or (is_hub_lost and self._stop.is_requested):
+                self._stop.abort()
+            elif should_stop:
+                self._stop.request()
+            self._is_closed.wait(_BEAT_S)
+
+
+class SharedError(DanceError):
+    """An error whose message names nothing private, so that the other nodes may print it."""
+
+
+def find_differing_node(matrix: Tensor, tolerance: float, gather: Gather) -> int | None:
+    """Returns the first node whose matrix differs from node 0's, judging by a few random projections."""
+    generator = torch.Generator().manual_seed(0)
+    num_rows, num_columns = matrix.shape
+    projections = []
+    for _ in range(_NUM_PROJECTIONS):
+        row_signs = torch.randint(2, (num_rows,), generator=generator).to(matrix) * 2 - 1
+        column_signs = torch.randint(2, (num_columns,), generator=generator).to(matrix) * 2 - 1
+        projections.append(float(row_signs @ matrix @ column_signs) / matrix.numel() ** 0.5)
+    projection_bits = torch.tensor(projections, dtype=torch.float64).view(torch.int64)
+    projections_by_node = gather(projection_bits).view(torch.float64)
+    for node, deviations in enumerate(projections_by_node - projections_by_node[0]):
+        if (deviations.abs() > tolerance).any():
+            return node
+    return None
