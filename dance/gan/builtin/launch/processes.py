@@ -36,7 +36,7 @@ def train_in_processes(
     descriptors = [file.fileno() for file in input_files]
     try:
         choose_launcher(config.device)(
-            "dance.gan",
+            "dance.gan.__main__",
             [f"/dev/fd/{descriptor}" for descriptor in descriptors],
             num_processes=config.num_nodes,
             threads=config.threads,
