@@ -24,7 +24,9 @@ from dance.errors import FrameError, PeerError
 _BACKLOG = 64  # deliveries that a meter keeps until it is read; it fits the last 24
 
 
-class _Flow(NamedTuple):
+class Flow(NamedTuple):
+    """The ends and the size of a message."""
+
     source: int
     target: int
     num_bytes: int
@@ -85,8 +87,8 @@ class SimulatedExchange:
         for message in outbox:
             raw_bytes = raw_nbytes(message.packet.numel, message.packet.dtype)
             self.counts.sent(message.source, message.kind, message.packet.nbytes, raw_bytes)
-            flows.append(_Flow(message.source, message.target, message.packet.nbytes))
-        self._advance_clocks(flows)
+            flows.append(Flow(message.source, message.target, message.packet.nbytes))
+        self.advance_clocks(flows)
         inbox = []
         errors = []
         for message, expect in zip(matched, expected, strict=True):
@@ -126,13 +128,13 @@ class SimulatedExchange:
         Bytes and time are counted as over a process group, where node 0 collects the flags and answers.
         """
         peers = [node for node in range(1, self.num_nodes) if node not in self.lost]
-        flags = [_Flow(peer, 0, num_bytes=1) for peer in peers]
-        answers = [_Flow(0, peer, num_bytes=1) for peer in peers]
+        flags = [Flow(peer, 0, num_bytes=1) for peer in peers]
+        answers = [Flow(0, peer, num_bytes=1) for peer in peers]
         for flows in (flags, answers):
             for flow in flows:
                 self.counts.sent(flow.source, CONTROL, 1, 1)
                 self.counts.received(flow.target, CONTROL, 1, 1)
-            self._advance_clocks(flows)
+            self.advance_clocks(flows)
         return flag
 
     def elapsed_s(self, node: int) -> float:
@@ -162,7 +164,7 @@ class SimulatedExchange:
         self._up_free_s = [float(seconds) for seconds in state["up_free_s"]]
         self._down_free_s = [float(seconds) for seconds in state["down_free_s"]]
 
-    def _advance_clocks(self, flows: Sequence[_Flow]) -> None:
+    def advance_clocks(self, flows: Sequence[Flow]) -> None:
         """Advances the clocks of senders and receivers to the end of ``flows``, which are posted together."""
         for arrival in sorted(self._cross_uplinks(flows)):
             flow = flows[arrival.position]
@@ -170,7 +172,7 @@ class SimulatedExchange:
             self._clock_s[flow.target] = max(self._clock_s[flow.target], end_s)
             self._clock_s[flow.source] = max(self._clock_s[flow.source], self._up_free_s[flow.source])
 
-    def _cross_uplinks(self, flows: Sequence[_Flow]) -> list[_Arrival]:
+    def _cross_uplinks(self, flows: Sequence[Flow]) -> list[_Arrival]:
         """Sends flows in the order in which both ends are ready, so that a late target delays no other."""
         ready_s = [max(self._clock_s[flow.source], self._clock_s[flow.target]) for flow in flows]
         arrivals = []
@@ -184,7 +186,7 @@ class SimulatedExchange:
             arrivals.append(_Arrival(start_s + delay_s, position, end_s + delay_s, delay_s))
         return arrivals
 
-    def _cross_downlink(self, flow: _Flow, arrival: _Arrival) -> float:
+    def _cross_downlink(self, flow: Flow, arrival: _Arrival) -> float:
         """Meters a flow, and returns when it is complete. Waiting for a slow sender leaves the link free."""
         downlink = self._access.of(flow.target)
         start_s = max(arrival.first_byte_s, self._down_free_s[flow.target])

@@ -65,6 +65,9 @@ class Traffic:
         """Yields ((node, kind), count), in order."""
         yield from sorted(self._counts.items(), key=lambda item: item[0])
 
+    def add(self, node: int, kind: str, count: Count) -> None:
+        self._counts[node, kind].add(count)
+
     def sent(self, node: int, kind: str, num_bytes: int, raw_bytes: int) -> None:
         count = self._counts[node, kind]
         count.sent_bytes += num_bytes

@@ -42,7 +42,7 @@ from dance.gan.common import trees
 from dance.policy.base import Send, ask
 
 _SPARE_UNREAD = 5  # messages of a peer that are accepted beyond the window
-_WEIGHTS_SHARE = 0.03  # of the time between two rounds, for which weights may occupy a link
+WEIGHTS_SHARE = 0.03  # of the time between two rounds, for which weights may occupy a link
 _LastPart = tuple[bool, list[float] | None, object]
 
 
@@ -136,7 +136,7 @@ class Links:
         round_s = max(self._round_starts_s.values()) - min(self._round_starts_s.values())
         reports = [report for peer, report in self.rates.outgoing.items() if peer in peers]
         speedup = min((report.assumed_mbps / report.estimate.rate_mbps for report in reports), default=1.0)
-        return speedup * _WEIGHTS_SHARE * round_s
+        return speedup * WEIGHTS_SHARE * round_s
 
     def _ask_policy(self, kind: str, numel: int, peers: Sequence[int], budget_s: float | None) -> Codec:
         if kind in self.codecs.fixed_codecs:
