@@ -32,8 +32,8 @@ from dance.gan.builtin.models.weights import (
     read_weights,
     split_weights,
 )
+from dance.gan.builtin.optimizers import MatrixMuon
 from dance.gan.builtin.step import GNode
-from dance.gan.common.muon import Muon, is_orthogonalised
 
 
 def pack_generator(g_node: GNode) -> dict[str, Tensor]:
@@ -77,7 +77,7 @@ def _name_moments(optimizer: Optimizer, parameter: Tensor) -> dict[str, str]:
     """Returns the stored name of each moment that the optimizer has for a parameter."""
     if isinstance(optimizer, SGD):
         return {"momentum_buffer": "m"}
-    if isinstance(optimizer, Muon) and is_orthogonalised(parameter):
+    if isinstance(optimizer, MatrixMuon) and optimizer.has_only_momentum(parameter):
         return {"exp_avg": "momentum"}
     return {"exp_avg": "m", "exp_avg_sq": "v"}
 
@@ -103,6 +103,10 @@ def load_optimizer(optimizer: Optimizer, network: nn.Module, state: Mapping[str,
         names = _name_moments(optimizer, parameter)
         moments = {moment: parts[key][name].to(parameter.device, copy=True) for moment, key in names.items()}
         if "exp_avg_sq" in moments:
-            device = "cpu" if isinstance(optimizer, Muon) else parameter.device  # fused Adam counts there
-            moments["step"] = torch.tensor(float(state["count"]), device=device)
+            device = (
+                "cpu" if isinstance(optimizer, MatrixMuon) else parameter.device
+            )  # fused Adam counts there
+            # The layers that a growing network has not reached have taken no step.
+            count = state["count"] if moments["exp_avg_sq"].any() else 0
+            moments["step"] = torch.tensor(float(count), device=device)
         optimizer.state[parameter] = moments

@@ -14,6 +14,15 @@ from dance.gan.builtin.models.weights import list_trained
 from dance.gan.common.muon import Muon
 
 
+class MatrixMuon(Muon):
+    """It also orthogonalises the steps of linear layers."""
+
+    _DIMENSIONS = (2, 3, 4, 5)
+
+    def has_only_momentum(self, weight: torch.Tensor) -> bool:
+        return self._is_large(weight)
+
+
 def make_optimizer(name: str, network: nn.Module, rate: float, config: RunConfig) -> Optimizer:
     """Returns an optimizer of the trained parameters, in the order of `list_trained`."""
     parameters = list(list_trained(network).values())
@@ -21,7 +30,7 @@ def make_optimizer(name: str, network: nn.Module, rate: float, config: RunConfig
     if name == "sgd":
         return torch.optim.SGD(parameters, rate, momentum=config.beta1)
     if name == "muon":
-        return Muon(parameters, rate, betas)
+        return MatrixMuon(parameters, rate, betas)
     return torch.optim.Adam(parameters, rate, betas, fused=True)
 
 

@@ -35,11 +35,6 @@ def orthogonalise(matrix: Tensor) -> Tensor:
     return matrix
 
 
-def is_orthogonalised(weight: Tensor) -> bool:
-    """Returns whether `Muon` steps this weight by itself, and not by Adam."""
-    return weight.dim() == 4 and min(len(weight), math.prod(weight.shape[1:])) >= _MIN_SIDE
-
-
 def compute_update(grad: Tensor, momentum: Tensor) -> Tensor:
     """Adds a weight's gradient to its ``momentum``, and returns the orthogonalised Nesterov direction."""
     momentum.mul_(MOMENTUM).add_(grad)
@@ -59,6 +54,8 @@ class Muon(Optimizer):
         g_optimizer = Muon(generator.parameters())
     """
 
+    _DIMENSIONS: tuple[int, ...] = (4,)  # of the weights that may be orthogonalised
+
     def __init__(self, params: ParamsT, lr: float = 2e-3, betas: tuple[float, float] = (0.0, 0.99)) -> None:
         super().__init__(params, {"lr": lr, "betas": betas})
 
@@ -70,13 +67,16 @@ class Muon(Optimizer):
                 self._step_group(group["params"], group["lr"], group["betas"])
         return loss
 
+    def _is_large(self, weight: Tensor) -> bool:
+        return weight.dim() in self._DIMENSIONS and min(len(weight), math.prod(weight.shape[1:])) >= _MIN_SIDE
+
     def _step_group(self, parameters: Iterable[Tensor], lr: float, betas: tuple[float, float]) -> None:
         large: list[Tensor] = []
         small: list[Tensor] = []
         for parameter in parameters:
             if parameter.grad is None:
                 continue
-            is_large = is_orthogonalised(parameter)
+            is_large = self._is_large(parameter)
             state = self.state[parameter]
             if not state:
                 state["exp_avg"] = torch.zeros_like(parameter)

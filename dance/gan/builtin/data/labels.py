@@ -1,7 +1,7 @@
 """The labels of generated images in a conditional run.
 
-All nodes derive the same labels from the run's seed and the round, so labels need not travel. They reveal
-nothing about any node's data: the shares of the classes (`config.drawn_shares`) are configured, or equal.
+They follow from the run's seed and the round, and so reveal nothing about any node's data: the
+shares of the classes (`config.drawn_shares`) are configured, or equal.
 """
 
 from __future__ import annotations
@@ -13,10 +13,8 @@ from dance.gan.builtin.config import RunConfig
 from dance.gan.common.torch_defaults import rng
 
 
-def draw_labels(
-    config: RunConfig, round_index: int, batch_size: int, num_images: int | None = None
-) -> Tensor:
-    """Draws the int64 labels of one batch of a round, and repeats them to fill `num_images`, if given.
+def draw_labels(config: RunConfig, round_index: int, batch_size: int) -> Tensor:
+    """Draws the int64 labels of one batch of a round.
 
     They are in random order, and each count is within one of the batch size times its share (systematic
     sampling).
@@ -28,8 +26,7 @@ def draw_labels(
     quantiles = (torch.arange(batch_size, dtype=torch.float64) + offset) / batch_size
     labels = torch.searchsorted(cumulative_shares, quantiles, right=True).clamp_(max=len(shares) - 1)
     order = torch.randperm(batch_size, generator=generator)
-    num_batches = num_images // batch_size if num_images else 1
-    return labels[order].repeat(num_batches)
+    return labels[order]
 
 
 def cycle_labels(num_images: int, num_classes: int) -> Tensor:
