@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import TensorDataset
 
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.d_node import DNode
@@ -27,6 +28,11 @@ def parts(config: RunConfig, count: int = 20, shape: tuple[int, ...] = SHAPE) ->
     """Equally many for each node that trains a discriminator; 20 are an epoch of four rounds of BASE."""
     number = 1 if config.algorithm == "standalone" else config.d_nodes
     return noise_images([count] * number, shape)
+
+
+def name_nodes(images: Iterable[Tensor]) -> dict[str, TensorDataset]:
+    """The argument ``data`` of a run with the partition "folders"."""
+    return {f"node-{node}": TensorDataset(own) for node, own in enumerate(images, 1)}
 
 
 def d_node_of(config: RunConfig, images: Tensor, node: int = 1) -> DNode:

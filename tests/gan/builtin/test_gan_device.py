@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import cache
@@ -16,8 +17,6 @@ pytest.importorskip("torch")
 import simulated_gpu
 import tiny_resnet
 import torch
-from dance.gan.builtin.process import node_device
-from dance.gan.builtin.run import train
 from own_networks import LATENT
 from processes import run_ranks
 from short_runs import RUNS as SHORT
@@ -29,6 +28,8 @@ from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.data.augment import augment_images
 from dance.gan.builtin.models.build import build_discriminator, build_generator
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.process import node_device
+from dance.gan.builtin.run import train
 
 pytestmark = pytest.mark.processes
 
@@ -222,8 +223,9 @@ def test_processes_take_the_gpus_in_turn() -> None:
     assert ran()["devices"] == ["cpu", "cuda:0", "cuda:0", "cuda:1", "cuda:1", "cuda:0"]
 
 
-def train_at_rank(_rank: int, config: RunConfig, folder: Path) -> list[str]:
+def train_at_rank(rank: int, config: RunConfig, folder: Path) -> list[str]:
     simulated_gpu.start(simulated_gpu.build())
+    os.environ.update(RANK=str(rank), WORLD_SIZE=str(config.num_nodes))
     for device in ("cpu", GPU):
         train(replace(config, device=device, out=str(folder / device[:3])))
     return simulated_gpu.faults()

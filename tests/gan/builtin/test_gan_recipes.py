@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
-from dance.gan.builtin.run import train
 from processes import run_ranks
-from tiny_gan import BASE, SHAPE, gradient_of, noise_images
+from tiny_gan import BASE, SHAPE, gradient_of, name_nodes, noise_images
 from torch import Tensor, nn
 from torch.nn.functional import softplus
-from torch.utils.data import TensorDataset
 
 from dance.bandwidth import LinkEstimate
 from dance.data import ImageData
@@ -27,6 +27,7 @@ from dance.gan.builtin.models.build import build_discriminator, build_generator
 from dance.gan.builtin.models.weights import load_weights, read_weights
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.recipes import NEVER, choose_codec, choose_recipe, weigh_sites
+from dance.gan.builtin.run import train
 from dance.gan.builtin.step import build_d_node
 from dance.policy import Send
 
@@ -94,9 +95,10 @@ def test_auto_takes_the_finest_codec_that_fits_into_the_round(round_ms: float, c
     assert str(choices[-1]).startswith(codec)
 
 
-def train_at_rank(_rank: int, configs: list[RunConfig], images: list[Tensor], models: Models | None) -> None:
-    for config in configs:
-        train(config, data=[TensorDataset(own) for own in images], models=models)
+def train_at_rank(rank: int, configs: list[RunConfig], images: list[Tensor], models: Models | None) -> None:
+    with mock.patch.dict(os.environ, RANK=str(rank), WORLD_SIZE=str(configs[0].num_nodes)):
+        for config in configs:
+            train(config, data=name_nodes(images), models=models)
 
 
 def train_in_processes(*configs: RunConfig, images: list[Tensor], models: Models | None = None) -> None:
