@@ -5,7 +5,7 @@ flags, parsing, help, completion       a command's flags, which come from its da
 fit, sample, learn, clearing           `dance fit`, and the commands that use its run
 data, sites                            `dance data`; `dance invite` and `dance join`
 measuring, codecs, codecs_plot         `dance info`, `dance bench`, and `dance codecs` with its plot
-calibrate, calibrate_gan               `dance calibrate`, for codecs and for a GAN's recipes
+calibrate, calibrate_gan               `dance calibrate`, for codecs and for a GAN's messages
 gans, run_summary, evaluate, by_hand   `dance train`, its last lines, and the commands around it
 run, patches                           `dance run`; `dance diff` and `dance patch`
 """

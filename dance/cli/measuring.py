@@ -15,7 +15,7 @@ from dance.base.files import write_atomic
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.progress import Progress
 from dance.base.tcp.system import describe_tcp
-from dance.base.write_text import escape_invisible, quote_for_shell
+from dance.base.write_text import print_rows
 from dance.cli.parsing import parse
 from dance.errors import needed_by
 
@@ -137,7 +137,7 @@ examples:
   dance calibrate --world 4
   dance calibrate --world 8 --numel 1Mi 25Mi --feedback --out here.json
   dance calibrate --mbps 5 20 80 --deviation 0 0.5 --codec none int8 topk:ratio=0.01
-  dance calibrate gan --help    # the same for all messages of a GAN
+  dance calibrate gan --help    # the codecs that a GAN chooses on each link
 
 then, at all ranks with the same file:
   dance.distributed.all_reduce(t, codec=dance.policy.Table("calibration.json"))"""
@@ -159,23 +159,19 @@ then, at all ranks with the same file:
 def _calibrate_gan(arguments: list[str]) -> int:
     from dance.cli import calibrate_gan
 
-    description = """Time a training round and the codecs on this machine and compute which recipe for a GAN's
-messages (codecs, gossip period) reaches the target first, by mean rate of the links and deviation of that
-rate. The file is a lookup table for `dance train --layout model-parallel --codec auto --table FILE`, which
-measures the links during training; without a table it forecasts. Other flags are those of `dance
-train`: data, networks, number of D-Nodes.
+    description = """Simulate some rounds of AC-GAN on links of each rate, and show the codecs that
+`dance train --codec auto` chooses there, the time of a round, and its speed-up over no compression. The
+simulation has no lag, which hides a part of that time in real runs. Other flags are those of `dance train`:
+data, networks, number of D-Nodes, and --compute for another machine's time.
 
 examples:
   dance calibrate gan --d-nodes 4
-  dance calibrate gan --data fashion-mnist --d-nodes 8 --mbps 1 10 100 --to here.json"""
+  dance calibrate gan --data fashion-mnist --d-nodes 8 --mbps 1 10 100"""
     config = parse(calibrate_gan.CalibrateGanConfig, "dance calibrate gan", description, arguments)
-    out = _parse_output_path("--to", config.to)
     with Progress("calibrating") as progress:
-        table = calibrate_gan.calibrate_gan(config, progress.update)
-    write_atomic(out, (table.to_json() + "\n").encode())
-    calibrate_gan.print_recipes(table)
-    command = f"dance train --layout model-parallel --codec auto --table {quote_for_shell(out)}"
-    print(escape_invisible(f"{out} is written; use it: {command}"))
+        choices = calibrate_gan.calibrate_gan(config, progress.update)
+    columns = ["Mbit/s", *calibrate_gan.KINDS, "ms per round", "speed-up"]
+    print_rows(columns, [calibrate_gan.format_choice(choice) for choice in choices])
     return 0
 
 

@@ -1,7 +1,7 @@
 """Policies choose the codec of each send: fixed, replayed, from measurements, or by a rule of your own.
 
 For a point-to-point packet the sender decides, but the receiver measures the link. It may report a
-`LinkEstimate`, which a `Send` accepts in place of a meter (as in dance.gan.builtin.algorithms.network). The
+`LinkEstimate`, which a `Send` accepts in place of a meter. The
 sender's own meter of the reverse direction is valid only for symmetric links. For collectives, all ranks of a
 group make the same decision, from measurements that they have agreed on: after a call for which a
 policy `shares`, its `figures` are reduced to their maximum over the ranks, and passed to `agree`. All methods
