@@ -186,3 +186,10 @@ def _work(
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()
+
+
+def list_descendants(pid: int) -> list[int]:
+    """The children of a process, their children, and so on."""
+    files = Path(f"/proc/{pid}/task").glob("*/children")
+    children = [int(child) for file in files for child in file.read_text().split()]
+    return [*children, *(later for child in children for later in list_descendants(child))]

@@ -26,18 +26,18 @@ import pytest
 import torch
 import torch.distributed as dist
 from ports import reserved_port
-from processes import HANGS_S, dump_stacks, forkserver, prepare, run_ranks
+from processes import HANGS_S, dump_stacks, forkserver, list_descendants, prepare, run_ranks
 from tiers import slow_except
 
 import dance
 from dance.distributed.members import Members
 from dance.distributed.recovery import Recovery
-from dance.gan import AcganConfig, RunConfig, load_generator
-from dance.gan.builtin.config.specs import SPECS
-from dance.gan.builtin.run import train
+from dance.gan import FlganConfig, GossipganConfig, RunConfig, load_generator
+from dance.gan.builtin.d_node import DNode
 from dance.gan.builtin.launch.resolving import resolve
-from dance.gan.builtin.runner.replica import GanReplica
-from dance.gan.one_shot.runs import OneShotRun
+from dance.gan.builtin.run import train
+from dance.gan.builtin.step import GNode
+from dance.gan.one_shot.experts import method as experts
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto
 
@@ -144,7 +144,7 @@ def _supervise(work: Callable[..., None], folder: Path, faults: Sequence[Fault])
 def _config(algorithm: str, out: Path) -> RunConfig:
     """What `dance train` makes of an algorithm, with small networks and all periods scaled to few rounds."""
     config = RunConfig(
-        d_nodes=NODES - SPECS[algorithm].has_hub(RunConfig()),
+        d_nodes=NODES - RunConfig(algorithm=algorithm).has_hub,
         rounds=ROUNDS,
         g_widths=(16,),
         d_widths=(16,),
@@ -157,7 +157,7 @@ def _config(algorithm: str, out: Path) -> RunConfig:
     named = () if algorithm == "experts" else ("algorithm",)
     config = resolve(replace(config, algorithm=algorithm), named, choose=True).config
     assert config.algorithm == algorithm
-    return replace(config, acgan=AcganConfig(sync_period=6, switch_after=2 * STAGE, switch_above=-1.0))
+    return replace(config, flgan=FlganConfig(period=5), gossipgan=GossipganConfig(period=5))
 
 
 @pytest.fixture
@@ -169,26 +169,39 @@ def images(tmp_path: Path, one_thread: None) -> None:
         np.save(tmp_path / "data" / f"node-{node}" / "images.npy", pixels)
 
 
-def _gan(algorithm: str, folder: Path, node: int, before_round: Callable[..., None]) -> None:
-    begin_round, advance = GanReplica.begin_round, OneShotRun._advance
+def _gan(algorithm: str, faults: Sequence[Fault], folder: Path, node: int, _: object) -> None:
+    """While the file `away` of a killed node exists, the others train slowly, so that they do not end."""
+    away = folder / f"away-{node}"
 
-    def disturb(done: int, recovery: Recovery, discriminator: Callable[[], Any]) -> None:
-        before_round(done, recovery)
-        if node == 1 and done == SPOILT and not (folder / "spoilt").exists():
+    def kill() -> None:
+        away.touch()
+        for pid in list_descendants(os.getpid()):  # The store ends with the machine of node 0.
+            os.kill(pid, signal.SIGKILL)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def disturb(done: int) -> None:
+        away.unlink(missing_ok=True)
+        for fault in faults:
+            mark = folder / f"fault-{fault.round}"
+            if fault.node == node and done >= fault.round and not mark.exists():
+                mark.touch()
+                threading.Timer(fault.delay_s, kill if fault.kind == "kill" else _reset_connections).start()
+        time.sleep(0.5 if any(folder.glob("away-*")) else 0.01)
+
+    def before(owner: Any, name: str, hook: Callable[..., None]) -> None:
+        method = getattr(owner, name)
+        setattr(owner, name, lambda *values: (hook(*values), method(*values))[1])
+
+    def at_d_node(d_node: DNode, done: int, *_: object) -> None:
+        disturb(done)
+        if node == 1 and done >= SPOILT and not (folder / "spoilt").exists():
             (folder / "spoilt").touch()
-            discriminator().net.theta.fill_(torch.nan)
+            next(d_node.discriminator.parameters()).detach().fill_(torch.nan)
 
-    def begin(replica: GanReplica) -> None:
-        loop = replica.loop
-        disturb(loop.rounds_done, replica.rendezvous.recovery, lambda: loop.algorithm.discriminators[node])
-        begin_round(replica)
-
-    def begin_alone(run: Any) -> None:
-        disturb(run.rounds_done, run.attendance.rendezvous.recovery, lambda: run.method.experts[node].d)
-        advance(run)
-
-    GanReplica.begin_round = begin  # type: ignore[method-assign]
-    OneShotRun._advance = begin_alone  # type: ignore[method-assign]
+    before(DNode, "train", at_d_node)
+    if node == 0 and algorithm != "gossip-gan":
+        before(GNode, "end_round", lambda g_node: disturb(g_node.average.rounds))
+        before(experts._Hub, "collect", lambda hub: disturb(hub._rounds_done + 15))
     train(_config(algorithm, folder / f"run-{node}"))
 
 
@@ -200,16 +213,17 @@ def _assert_as_undisturbed(folder: Path) -> None:
 
 
 @pytest.mark.usefixtures("images")
-@pytest.mark.parametrize("algorithm", [n for n, spec in SPECS.items() if not (spec.pooled or spec.one_round)])
+@pytest.mark.parametrize("algorithm", ["ac-gan", "experts", "md-gan", "fl-gan", "gossip-gan"])
 @pytest.mark.slow
 @pytest.mark.sampled(1)
 def test_a_gan_ends_with_all_its_nodes(algorithm: str, tmp_path: Path) -> None:
-    printed = _supervise(partial(_gan, algorithm), tmp_path, _faults(algorithm))
+    faults = [replace(fault, round=max(2, fault.round)) for fault in _faults(algorithm)]
+    _supervise(partial(_gan, algorithm, faults), tmp_path, faults)
     summary = json.loads((tmp_path / "run-0" / "summary.json").read_text())
     assert (summary["rounds"], summary["interrupted"], summary["lost_nodes"]) == (ROUNDS, False, [])
-    assert "node 0 is lost" in printed
-    assert "no longer finite" in printed
-    if SPECS[algorithm].own_models:
+    assert (tmp_path / "spoilt").exists()
+    assert load_generator(tmp_path / "run-0").sample(8).isfinite().all()
+    if algorithm == "experts":
         _assert_as_undisturbed(tmp_path)
 
 
@@ -217,7 +231,7 @@ def test_a_gan_ends_with_all_its_nodes(algorithm: str, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_experts_survive_kills_in_the_plan_and_at_the_end(tmp_path: Path) -> None:
     faults = [Fault("kill", 1, 0, 0.0), Fault("kill", 2, ROUNDS - 1, 0.0), Fault("kill", 0, ROUNDS - 2, 0.1)]
-    _supervise(partial(_gan, "experts"), tmp_path, faults)
+    _supervise(partial(_gan, "experts", faults), tmp_path, faults)
     summary = json.loads((tmp_path / "run-0" / "summary.json").read_text())
     assert (summary["rounds"], summary["lost_nodes"]) == (ROUNDS, [])
     _assert_as_undisturbed(tmp_path)

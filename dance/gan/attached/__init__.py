@@ -95,7 +95,7 @@ def attach(
     min_sites: int = 1,
     recompute: bool = False,
     patience_s: float | None = None,
-    await_hub: bool = False,
+    await_hub: bool | float = False,
     fill_links: bool = False,
     independent_samples: bool = False,
     check_inputs: Callable[..., object] | None = None,
@@ -169,6 +169,7 @@ def attach(
             and the script must call no collectives, since a site may skip whole epochs.
         await_hub: With ``checkpoints``, sites wait ten minutes for a rank 0 that was killed.
             This option lets them also wait for one whose script has raised an error, or was interrupted.
+            A number also sets the seconds of that wait.
         fill_links: With `AttachedGan.match`, images take as many bits as cross each link in
             the time that the lag hides. Otherwise they use an eighth of a step. Rank 0's value counts.
         independent_samples: Declares that a sample depends only on its own row of the
@@ -241,6 +242,7 @@ def attach(
         independent_samples=bool(independent_samples),
         check_inputs=check_inputs,
         await_hub=bool(await_hub),
+        wait_s=None if isinstance(await_hub, bool) else await_hub,
         share_data=share_data,
         has_checkpoints=checkpoints is not None,
         graphs=Graphs(None if choice.must_average else topology),

@@ -66,6 +66,8 @@ _ONE_SHOT_RUNS = {
     "gaussians": "dance.gan.one_shot.gaussians:train",
     "moments": "dance.gan.one_shot.private.method:train",
 }
+# The engine tells this to the author of a script. The run does as it advises, or says it itself.
+_LINES_FOR_SCRIPTS = ("resumed from step", "this run has trained nothing", "rank 0 has no data")
 _LOG = logging.getLogger("dance.gan")
 
 
@@ -280,7 +282,9 @@ def _hide_engine_lines() -> Iterator[None]:
     """The run shows its own progress."""
 
     def is_shown(record: logging.LogRecord) -> bool:
-        return not is_diagnostic(record) and (SILENT not in os.environ or record.levelno >= logging.ERROR)
+        if is_diagnostic(record) or any(text in record.getMessage() for text in _LINES_FOR_SCRIPTS):
+            return False
+        return SILENT not in os.environ or record.levelno >= logging.ERROR
 
     _LOG.addFilter(is_shown)
     try:

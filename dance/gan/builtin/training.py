@@ -124,7 +124,7 @@ class _Rank:
             batch_norm="local",
             members=self.session.members,
             checkpoints=checkpoints,
-            await_hub=is_served,
+            await_hub=is_served and config.timeout,
         )
         if weighted is not None:
             gan.add_generator_loss(weighted.compute_loss)

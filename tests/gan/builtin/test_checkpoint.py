@@ -15,12 +15,10 @@ import pytest
 import torch
 from processes import HANGS_S
 
-import dance
 from dance.base import files
 from dance.base.store import CheckpointStore
 from dance.errors import DanceError
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.session.resuming import find_common_checkpoint
 
 
 def state(seed: int = 0) -> dict[str, torch.Tensor]:
@@ -240,19 +238,3 @@ def test_the_store_removes_only_what_it_writes(store: CheckpointStore, tmp_path:
     assert store.list_ranks(folder) == {1}
     store.remove(folder)
     assert os.listdir(folder) == ["generator.safetensors"]
-
-
-def test_a_damaged_earlier_round_is_no_common_one(tmp_path: Path) -> None:
-    """Node 1 has rounds 10 and 20, the only ones that node 0 could share, and 20 is damaged."""
-    for round_ in (10, 20, 30):
-        save(tmp_path, round_)
-    (tmp_path / "round-00000020/node-000.safetensors").write_bytes(b"")
-    parts = [{"rank": 1, "run": "", "step": step} for step in (10, 20)]
-    text = json.dumps({"parts": parts, "dance/version": dance.__version__}).encode()
-
-    def gather(own: torch.Tensor) -> torch.Tensor:
-        if len(own) <= 2:  # the node's number, or digest and length of its text
-            return torch.stack([own, torch.tensor([1, len(text)])[: len(own)]])
-        return torch.stack([own, torch.frombuffer(bytearray(text.ljust(8 * len(own))), dtype=torch.int64)])
-
-    assert find_common_checkpoint(tmp_path, 0, gather).folder.name == "round-00000010"

@@ -49,8 +49,7 @@ def test_a_function_gets_every_new_evaluation(
     for file in tmp_path.glob("sent*.json"):
         kinds = [kind for node in json.loads(file.read_text()).values() for kind in node.items()]
         total += sum(each["bytes"] for name, each in kinds if name != "report")
-    # Nodes that are processes send a word about the end of the run after the last evaluation.
-    assert 0 <= total - lines[-1]["bytes_sent"] <= (0 if simulate else 100)
+    assert total == lines[-1]["bytes_sent"]
     if simulate:
         seen.clear()
         run(replace(config, resume=str(tmp_path), rounds=6), on_evaluation=seen.append)

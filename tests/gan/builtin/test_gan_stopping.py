@@ -15,11 +15,12 @@ from typing import Any
 
 import pytest
 import torch
-from processes import HANGS_S, wait_for
+from processes import HANGS_S, list_descendants, wait_for
 
 from dance.base.files import lock_folder
 from dance.errors import DanceError, NonFiniteError
 from dance.gan import RunConfig, run
+from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 from dance.gan.builtin.output import checkpoint
 from dance.gan.scores.evaluator import Evaluation, Evaluator
 
@@ -185,12 +186,11 @@ def test_a_signal_at_one_of_three_machines_stops_all_after_the_same_round(tmp_pa
     summary = json.loads((outs[0] / "summary.json").read_text())
     assert (summary["interrupted"], summary["fid"]) == (True, None)
     assert (outs[0] / "samples.png").exists()
-    newest = {max(out.glob("checkpoints/round-*/node-*.json")).parent.name for out in outs}
-    assert newest == {f"round-{summary['rounds']:08d}"}
+    newest = {max(out.glob("checkpoints/*/gan-step-*")).name for out in outs}
+    assert newest == {f"gan-step-{summary['rounds']:08d}"}
 
 
 def test_ctrl_c_ends_a_node_that_waits_for_the_others(tmp_path: Path) -> None:
-    """It waits in C++, where Python hears no signals."""
     port = _free_port()
     variables = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     listens = f":{port:04X} ".encode()
@@ -219,28 +219,20 @@ def test_a_killed_launcher_leaves_no_process_behind(tmp_path: Path) -> None:
     ]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         wait_for(lambda: checkpoint.latest(tmp_path) is not None, process)
-        nodes = [Path(f"/proc/{each}") for each in _children(process.pid)]
+        nodes = [Path(f"/proc/{each}") for each in list_descendants(process.pid)]
         with pytest.raises(DanceError, match="in use"):
             run(replace(TINY, out=str(tmp_path)))
         process.kill()
-    assert len(nodes) == 3
+    assert len(nodes) == 4  # with the process that has forked them
     wait_for(lambda: not any(map(_lives, nodes)))
     assert not (tmp_path / "previous-1").exists()
-    checkpoint.load(checkpoint.find(tmp_path), 2)
+    assert CheckpointFiles(next(tmp_path.rglob("gan-step-*")).parent, 2).read_newest() is not None
 
 
 def _free_port() -> int:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         return int(free.getsockname()[1])
-
-
-def _children(pid: int) -> list[int]:
-    return [
-        int(each)
-        for task in Path(f"/proc/{pid}/task").iterdir()
-        for each in (task / "children").read_text().split()
-    ]
 
 
 def _lives(process: Path) -> bool:

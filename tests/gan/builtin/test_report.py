@@ -73,7 +73,8 @@ def test_resume_drops_what_came_after_the_checkpoint(tmp_path: Path) -> None:
         writer.metrics(line(round_))
     with open(tmp_path / "metrics.jsonl", "a") as file:
         file.write('{"round": 40, "bytes_s')  # the process died here
-    again = RunWriter(tmp_path, {}, resume_round=20)
+    again = RunWriter(tmp_path, {}, resumes=True)
+    again.continue_after(20)
     again.metrics(line(30))
     assert [entry["round"] for entry in again.lines()] == [10, 20, 30]
     assert not (tmp_path / "previous-1").exists()

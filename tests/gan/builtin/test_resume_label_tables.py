@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
+
 import numpy as np
 import pytest
 from PIL import Image
 
 from dance.gan import RunConfig
-from dance.gan.builtin.run import train
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.run import train
 
 pytestmark = pytest.mark.medium
 
@@ -19,7 +21,8 @@ def write_table(folder, headings, cells):
 
 
 def read_digests(run):
-    meta = checkpoint.load(checkpoint.latest(run), 1).meta
+    [path] = run.glob("checkpoints/*/data-1.json")
+    meta = json.loads(path.read_text())
     return meta["data"], meta["labels"]
 
 

@@ -8,16 +8,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from tiny_gan import BASE
 
 from dance.base.files import explain_write_errors
 from dance.cli.gans import train as command
 from dance.data import load
+from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.builtin.config.settings import AcganConfig
-from dance.gan.builtin.run import train
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.reports import Result
+from dance.gan.builtin.run import train
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 
@@ -34,25 +36,30 @@ def test_one_command_begins_and_goes_on(tmp_path: Path, capsys: pytest.CaptureFi
     assert "resuming" not in capsys.readouterr().out
     _train(tmp_path / "twice", resume="auto", rounds=6)
     assert "after round 4, until 6" in capsys.readouterr().out
-    for node in range(4):
-        whole, twice = (
-            (tmp_path / name / f"checkpoints/round-00000006/node-{node:03d}.safetensors").read_bytes()
-            for name in ("whole", "twice")
-        )
-        assert whole == twice
+    _assert_equal_generators(tmp_path / "whole", tmp_path / "twice")
+
+
+def _assert_equal_generators(first: Path, second: Path) -> None:
+    one, other = (checkpoint.load(checkpoint.find(out, 0), 0).tensors for out in (first, second))
+    torch.testing.assert_close(one, other, rtol=0, atol=0)
 
 
 def test_a_first_checkpoint_that_was_broken_off_counts_for_nothing(tmp_path: Path) -> None:
-    """The run begins anew: a node without its part must not take the model of another one."""
+    """The generator is written last."""
     _train(tmp_path / "whole")
     _train(tmp_path / "killed", rounds=2)
-    (tmp_path / "killed/checkpoints/round-00000002/node-003.json").unlink()
+    (tmp_path / "killed/checkpoints/round-00000002/node-000.json").unlink()
     _train(tmp_path / "killed", resume="auto")
-    for node in range(4):
-        whole, killed = (
-            checkpoint.load(checkpoint.find(tmp_path / name), node) for name in ("whole", "killed")
-        )
-        assert all(killed.tensors[name].equal(tensor) for name, tensor in whole.tensors.items())
+    _assert_equal_generators(tmp_path / "whole", tmp_path / "killed")
+
+
+def test_a_run_without_its_training_state_is_not_begun_anew(tmp_path: Path) -> None:
+    _train(tmp_path)
+    for file in tmp_path.rglob("rank-0000.*"):
+        file.unlink()
+    with pytest.raises(DanceError, match="lacks the files of node 0; restore them"):
+        train(RunConfig(resume=str(tmp_path), rounds=6))
+    assert checkpoint.round_of(checkpoint.find(tmp_path)) == 4
 
 
 def test_a_full_disk_ends_no_training(
@@ -73,17 +80,16 @@ def test_a_full_disk_ends_no_training(
     assert "the disk is full" in said
 
 
-def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(
+def test_a_damaged_generator_is_named_and_written_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _train(tmp_path)
-    file = tmp_path / "checkpoints/round-00000004/node-002.safetensors"
+    file = tmp_path / "checkpoints/round-00000004/node-000.safetensors"
     whole = file.read_bytes()
     file.write_bytes(whole[:-1])
     train(RunConfig(resume=str(tmp_path)))
     said = capsys.readouterr().out
     assert f"checkpoint {file} is corrupt" in said
-    assert "after round 2, until 4" in said
     assert file.read_bytes() == whole
 
 
@@ -94,14 +100,14 @@ def test_a_run_goes_on_with_another_number_of_nodes(algorithm: Any, d_nodes: int
     _train(tmp_path, algorithm=algorithm)
     result = train(RunConfig(resume=str(tmp_path), rounds=6, d_nodes=d_nodes), named={"d_nodes"})
     assert (result.rounds, result.summary["nodes"]) == (6, d_nodes + (algorithm != "gossip-gan"))
-    assert len(checkpoint.nodes_of(checkpoint.find(tmp_path))) == result.summary["nodes"]
+    assert len([*tmp_path.rglob("gan-step-00000006/*.json")]) == result.summary["nodes"]
 
 
 def test_flags_count_as_given_at_their_defaults_too(tmp_path: Path) -> None:
     """In groups, too; what no flag names is taken from the run."""
-    _train(tmp_path, seed=1, acgan=AcganConfig(period=3, step_size=0.5))
-    for flag, before, given in (("--seed", 1, 0), ("--acgan.period", 3, AcganConfig().period)):
-        name = flag[2:]
+    _train(tmp_path, seed=1, acgan=AcganConfig(sync_period=3))
+    for flag, before, given in (("--seed", 1, 0), ("--acgan.sync-period", 3, AcganConfig().sync_period)):
+        name = flag[2:].replace("-", "_")
         with pytest.raises(ValueError, match=rf"resume: {name} is {before} in .*, got {given};"):
             command(["--resume", str(tmp_path), f"{flag}={given}"])
 

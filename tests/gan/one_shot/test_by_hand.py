@@ -8,6 +8,7 @@ import json
 import re
 import runpy
 import shlex
+import signal
 import sys
 import zipfile
 from collections.abc import Callable, Mapping
@@ -29,6 +30,7 @@ from dance.gan.builtin.data.node_data import run_data
 from dance.gan.builtin.run import train
 from dance.gan.one_shot import container
 from dance.gan.one_shot.container import read
+from dance.gan.one_shot.experts.node import Expert
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(
@@ -129,14 +131,16 @@ def test_the_hub_has_the_fid_of_a_run_over_a_network(tmp_path: Path) -> None:
 
 
 def test_training_goes_on_after_a_stop(house: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from dance.gan.builtin.stopping import Stop
+    train_round = Expert.train_round
 
-    def asked(self: Stop, done: int) -> bool:
-        return done < 2
+    def train_and_stop(expert: Expert) -> None:
+        train_round(expert)
+        if expert.rounds_done == 2:
+            signal.raise_signal(signal.SIGINT)
 
     arguments = house / "plans" / "berlin.plan", house / "data" / "node-2", tmp_path / "own.generator"
     with monkeypatch.context() as patch:
-        patch.setattr(Stop, "may_begin", asked)
+        patch.setattr(Expert, "train_round", train_and_stop)
         assert by_hand.train(*arguments).interrupted
     assert not arguments[2].exists()
     assert not by_hand.train(*arguments).interrupted

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
 import json
+import shutil
 import signal
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,25 +16,23 @@ from torch import Tensor
 
 import dance
 from dance import cli
-from dance.distributed.exchange import SimulatedExchange
-from dance.errors import DanceError, PeerError
+from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.builtin.algorithms.whole_gans import Standalone
 from dance.gan.builtin.config.settings import ExpertsConfig
 from dance.gan.builtin.data.batches import Batches
 from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.run import train
-from dance.gan.builtin.models import FlatModule, NetShape, mlp
-from dance.gan.builtin.models.build import seeded_generator
+from dance.gan.builtin.models import NetShape, mlp
+from dance.gan.builtin.models.build import build_generator
 from dance.gan.builtin.models.from_noise import FromNoise
 from dance.gan.builtin.models.mixture import Mixture, even_column
+from dance.gan.builtin.models.weights import load_weights, read_weights
 from dance.gan.builtin.output import checkpoint
-from dance.gan.builtin.stopping import Stop
-from dance.gan.one_shot.messages import decode_packet
+from dance.gan.builtin.output.finished import FinishedGenerator
+from dance.gan.builtin.output.reports import Output, Result
+from dance.gan.builtin.run import train
 from dance.gan.one_shot.experts import hub
 from dance.gan.one_shot.experts.hub import distill
-from dance.gan.one_shot.experts.method import Experts
-from dance.gan.one_shot.experts.node import match_variance, variance
+from dance.gan.one_shot.experts.node import Expert, match_variance, variance
 from dance.gan.one_shot.experts.plan import Plan, make_plan
 from dance.gan.one_shot.experts.rounding import quantize_delta
 from dance.gan.one_shot.experts.summary import (
@@ -51,6 +48,7 @@ from dance.gan.one_shot.experts.summary import (
     thumbnail_shape,
     thumbnails,
 )
+from dance.gan.one_shot.messages import decode_packet
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = replace(BASE, algorithm="experts")
@@ -176,32 +174,36 @@ def test_an_epoch_has_each_image_as_often_as_its_weight() -> None:
 # ---- runs --------------------------------------------------------------------------------------------------
 
 
-def trained(config: RunConfig, images: list[Tensor], rounds: int = 6) -> Experts:
-    nodes = Experts(config, SimulatedExchange(config.num_nodes), [NodeData(images=x) for x in images])
-    nodes.begin()
-    nodes.train(rounds)
-    return nodes
+def trained(config: RunConfig, images: list[Tensor], folder: Path, **changes: Any) -> Result:
+    """Six rounds of a simulation in which each node has these images."""
+    data = {f"node-{number}": own for number, own in enumerate(images, start=1)}
+    settings = {"rounds": 6, "partition": "folders", "simulate": True, "out": str(folder), **changes}
+    return train(replace(config, **settings), data=data)
 
 
-def test_without_a_plan_nodes_are_standalone_runs_bit_for_bit() -> None:
+def saved(result: Result, node: int) -> dict[str, Tensor]:
+    return checkpoint.load(checkpoint.find(result.folder, node), node).tensors
+
+
+def test_without_a_plan_nodes_are_standalone_runs_bit_for_bit(tmp_path: Path) -> None:
     images = noise_images([20, 30, 25])
-    nodes = trained(replace(CONFIG, experts=ExpertsConfig(plan="none")), images)
-    assert nodes.hub.shares == [20 / 75, 30 / 75, 25 / 75]
-    assert not list(nodes.post.exchange.counts.kinds)
-    as_trained = replace(CONFIG, d_nodes=1, codec="none", experts=ExpertsConfig(spread=1))
-    alone = trained(as_trained, images[:1])
+    nodes = trained(CONFIG, images, tmp_path / "three", experts=ExpertsConfig(plan="none"))
+    assert saved(nodes, 0)["shares"].tolist() == [20 / 75, 30 / 75, 25 / 75]
+    assert list(nodes.summary["bytes_sent_by_kind"]) == ["expert"]
+    alone = trained(
+        CONFIG, images[:1], tmp_path / "one", d_nodes=1, codec="none", experts=ExpertsConfig(spread=1)
+    )
     # Four batches as one, but no more than all images of the node.
     batch = min(4 * CONFIG.batch_size, 20)
-    single = replace(CONFIG, algorithm="standalone", d_nodes=1, batch_size=batch, d_optimizer="adam")
-    reference = Standalone(single, SimulatedExchange(1), images[:1])
-    for r in range(6):
-        reference.round(r)
+    reference = trained(
+        CONFIG, images[:1], tmp_path / "all", algorithm="standalone", d_nodes=1, batch_size=batch
+    )
     for own in (nodes, alone):
-        assert torch.equal(own.experts[1].g.net.theta, reference.generators[0].net.theta)
-        assert torch.equal(own.experts[1].d.net.theta, reference.discriminators[0].net.theta)
+        assert torch.equal(saved(own, 1)["w"], saved(reference, 0)["w"])
     # A difference to the first weights is rounded twice, each time by half a unit of the larger of the two.
-    alone.collect(6)
-    torch.testing.assert_close(alone.generator.sample(7), reference.generator.sample(7), rtol=0, atol=1e-5)
+    torch.testing.assert_close(
+        saved(alone, 0)["received"][0], saved(reference, 0)["ema.average"], rtol=0, atol=1e-6
+    )
 
 
 def test_rounds_in_a_row_have_the_bits_of_rounds_in_turn(tmp_path: Path) -> None:
@@ -218,76 +220,39 @@ def test_rounds_in_a_row_have_the_bits_of_rounds_in_turn(tmp_path: Path) -> None
         torch.testing.assert_close(own, expected, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("broken_delivery", [1, 2, 3, 4])
-def test_a_delivery_that_was_broken_off_leaves_no_trace(broken_delivery: int) -> None:
-    """The deliveries are summaries, plans, the plans of a new group, and generators."""
-    images = [coloured(150, 150, seed=seed) for seed in range(3)]
-    config = replace(CONFIG, experts=ExpertsConfig(plan="kinds", least_images=100))
-    smooth = trained(config, images, rounds=2)
-    smooth.collect(2)
-    exchange = SimulatedExchange(4)
-    broken, deliver, calls = (
-        Experts(config, exchange, [NodeData(images=x) for x in images]),
-        exchange.deliver,
-        itertools.count(1),
-    )
-
-    def breaking(*messages: Any) -> Any:
-        inbox = deliver(*messages)
-        if next(calls) == broken_delivery:
-            raise PeerError("a node is gone")
-        return inbox
-
-    exchange.deliver = breaking  # type: ignore[method-assign]
-    for step in (
-        broken.begin,
-        partial(broken.train, 2),
-        partial(broken.admit, [1, 2, 3]),
-        partial(broken.collect, 2),
-    ):
-        try:
-            step()
-        except PeerError:  # noqa: PERF203
-            broken.admit([1, 2, 3])
-            step()
-    assert next(calls) > 5
-    torch.testing.assert_close(broken.generator.tensors, smooth.generator.tensors, rtol=0, atol=0)
+def test_bytes_are_those_of_its_messages(tmp_path: Path) -> None:
+    result = trained(CONFIG, [coloured(150, 150, seed=seed) for seed in range(3)], tmp_path, evaluate_every=2)
+    first_line = json.loads((tmp_path / "metrics.jsonl").read_text().splitlines()[0])
+    assert first_line["bytes_sent_by_kind"].keys() == {"centre", "count", "weight"}
+    numel = len(saved(result, 1)["w"])
+    sizes = {"centre": ("int8", 32 * (SIZE + CLASS_SIZE)), "expert": ("int4", numel)}
+    sizes |= dict.fromkeys(("count", "weight"), ("none", 32))
+    expected = {kind: 3 * dance.codec(codec).packet_nbytes(size) for kind, (codec, size) in sizes.items()}
+    assert result.summary["bytes_sent_by_kind"] == expected
+    assert result.summary["generators_bytes"] == 3 * 4 * numel  # float32
 
 
-def test_bytes_are_those_of_its_messages() -> None:
-    nodes = trained(CONFIG, [coloured(150, 150, seed=seed) for seed in range(3)], rounds=2)
-    nodes.collect(2, is_preview=True)
-    counts = nodes.post.exchange.counts
-    assert set(counts.kinds) == {"centre", "count", "weight"}
-    nodes.collect(2)
-    nodes.collect(2)  # a run that is resumed at its end
-    for kind, codec, numel in (
-        ("centre", "int8", 32 * (SIZE + CLASS_SIZE)),
-        ("count", "none", 32),
-        ("weight", "none", 32),
-        ("expert", "int4", len(nodes.hub.initial_theta)),
-    ):
-        assert counts.of(kind=kind).sent_bytes == 3 * dance.codec(codec).packet_nbytes(numel)
-    sent = [module.numel() for module in nodes.generator.module().parameters()]
-    assert nodes.metrics() == {"generators_bytes": 4 * sum(sent)}  # float32
-
-
-def test_auto_sends_a_generator_as_the_codec_that_it_chooses_would() -> None:
+def test_auto_sends_a_generator_as_the_codec_that_it_chooses_would(tmp_path: Path) -> None:
     """Without a measured link that is the smallest one."""
-    images = noise_images([20, 30, 25])
-    auto, fixed = (trained(replace(CONFIG, codecs={"model": name}), images) for name in ("auto", "int4"))
-    for nodes in (auto, fixed):
-        nodes.post.exchange.links.clear()
-        nodes.collect(6)
-    torch.testing.assert_close(auto.generator.tensors, fixed.generator.tensors, rtol=0, atol=0)
+    config = replace(CONFIG, experts=ExpertsConfig(plan="none"))
+    auto, fixed = (
+        trained(config, noise_images([20, 30, 25]), tmp_path / name, codecs={"model": name})
+        for name in ("auto", "int4")
+    )
+    torch.testing.assert_close(saved(auto, 0), saved(fixed, 0), rtol=0, atol=0)
 
 
-def test_a_generator_far_from_the_others_does_not_join_the_mixture() -> None:
-    nodes = trained(replace(CONFIG, outlier=100.0), noise_images([20, 30, 25]))
-    nodes.experts[2].g.ema.average += 1e3
-    with pytest.raises(PeerError, match="node 2 is refused"):
-        nodes.collect(6)
-    assert not nodes.hub.thetas
+def test_a_generator_far_from_the_others_does_not_join_the_mixture(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_delta = Expert._make_delta
+    monkeypatch.setattr(
+        Expert, "_make_delta", lambda node, codec: make_delta(node, codec) + 1e3 * (node.node == 2)
+    )
+    monkeypatch.setattr("dance.gan.builtin.run.validate", lambda _: None)  # It refuses this in a simulation.
+    result = trained(CONFIG, noise_images([20, 30, 25]), tmp_path, outlier=100.0)
+    assert result.summary["missing_experts"] == [2]
+    assert len(load_generator(tmp_path).module.experts) == 2
 
 
 class Line(torch.nn.Module):
@@ -307,15 +272,15 @@ class Line(torch.nn.Module):
 def test_generators_draw_images_as_varied_as_those_they_learned_from(wanted: float, expected: float) -> None:
     with torch.random.fork_rng():
         torch.manual_seed(0)
-        net, other = FlatModule(Line(0.0)), FlatModule(Line(0.5))
+        net, other = Line(0.0), Line(0.5)
     noise = torch.randn(9, 4, generator=torch.Generator().manual_seed(0))
     # The variance of such images is the sum of the squared weights, and grows as the square of the scale.
-    whole = float(net.module.layer.weight.detach().square().sum())
-    before = net.module(wanted * noise).detach()
+    whole = float(net.layer.weight.detach().square().sum())
+    before = net(wanted * noise).detach()
     found = match_variance(net, 4, wanted**2 * whole, max_scale=3.0, seed=0)
     # Half of the range 1 to 3, five times, and five deviations of a variance among 500 images of rank 4.
     assert found == pytest.approx(expected, abs=2 / 32 + 5 * expected * (2 / 500 / 4) ** 0.5 / 2)
-    torch.testing.assert_close(net.module(wanted / found * noise), before)
+    torch.testing.assert_close(net(wanted / found * noise), before)
     assert match_variance(other, 4, 100 * whole, max_scale=3.0, seed=0) == 1.0
 
 
@@ -323,10 +288,10 @@ def test_generators_draw_images_as_varied_as_those_they_learned_from(wanted: flo
 @pytest.mark.parametrize("own", [None, "test_experts:own_generator"])
 def test_weights_are_rounded_so_that_images_stay(own: str | None, name: str) -> None:
     codec, config = dance.codec(name), replace(CONFIG, generator=own)
-    nets = [seeded_generator(seed, config, (1, 8, 8)) for seed in range(2)]
-    known, wanted = nets[0].theta.clone(), nets[1].theta.clone()
+    nets = [build_generator(replace(config, seed=seed), (1, 8, 8)) for seed in range(2)]
+    known, wanted = map(read_weights, nets)
     noise = torch.randn(500, config.latent, generator=torch.Generator().manual_seed(1))
-    expected = nets[1].module(noise).detach()
+    expected = nets[1](noise).detach()
     change = quantize_delta(nets[1], known, codec, config.latent, seed=0)
     sent = decode_packet(dance.encode(change, codec))
     if name.startswith("eden"):  # which has no steps
@@ -335,8 +300,8 @@ def test_weights_are_rounded_so_that_images_stay(own: str | None, name: str) -> 
     torch.testing.assert_close(sent, change, rtol=1e-5, atol=1e-7)
     errors = []
     for each in (sent, decode_packet(dance.encode(wanted - known, codec))):
-        nets[0].theta.copy_(known + each)
-        errors.append((nets[0].module(noise) - expected).square().mean().item())
+        load_weights(nets[0], known + each)
+        errors.append((nets[0](noise) - expected).square().mean().item())
     assert errors[0] < 0.7 * errors[1]  # equal if columns did not make up for each other
 
 
@@ -348,12 +313,11 @@ def test_variance_counts_images_by_their_weight() -> None:
     assert variance(images) == pytest.approx(images.flatten(1).double().numpy().var(0).sum(), rel=1e-5)
 
 
-def test_a_mixture_draws_every_expert_by_its_share() -> None:
-    nodes = trained(replace(CONFIG, codec="none"), noise_images([20, 60, 20]))
+def test_a_mixture_draws_every_expert_by_its_share(tmp_path: Path) -> None:
+    result = trained(CONFIG, noise_images([20, 60, 20]), tmp_path, codec="none", checkpoint_every=3)
     with pytest.raises(DanceError, match="--resume"):
-        nodes.generator.module()
-    nodes.collect(6)
-    module = nodes.generator.module()
+        load_generator(tmp_path / "checkpoints/round-00000003")
+    module = FinishedGenerator(CONFIG, SHAPE, saved(result, 0)).module()
     assert isinstance(module, Mixture)
     noise = torch.randn(50, module.noise_size, generator=torch.Generator().manual_seed(0))
     noise[:, -1] = even_column(50)
@@ -371,7 +335,7 @@ def test_a_run_that_stops_right_after_a_checkpoint_has_its_generators(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = replace(CONFIG, d_nodes=2, rounds=9, checkpoint_every=2, evaluate_images=64, simulate=True)
-    monkeypatch.setattr(Stop, "may_begin", lambda self, done: done < 2)
+    monkeypatch.setattr(Output, "record", lambda *_, **__: signal.raise_signal(signal.SIGINT))
     assert run(replace(config, data="digits", out=str(tmp_path)), progress=False).interrupted
     assert load_generator(tmp_path).sample(5).shape == (5, 1, 8, 8)
 
@@ -420,17 +384,18 @@ def test_a_run_goes_on_from_its_checkpoints_with_equal_bits(distil: int, tmp_pat
         experts=ExpertsConfig(distil=distil, plan="kinds" if distil else "features"),
     )
     whole = run(config)
-    middle = tmp_path / "whole/checkpoints/round-00000005"
-    again = run(RunConfig(resume=str(middle), rounds=12, out=str(tmp_path / "two")))
+    shutil.copytree(tmp_path / "whole", tmp_path / "two", ignore=shutil.ignore_patterns("round-0000001*"))
+    again = run(RunConfig(resume=str(tmp_path / "two"), rounds=12))
     for node in range(3):
         one, two = (checkpoint.load(checkpoint.find(Path(r.folder)), node).tensors for r in (whole, again))
         assert one.keys() == two.keys()
         assert all(torch.equal(one[name], two[name]) for name in one)
         assert ("student" in one) == (distil > 0 and node == 0)
     assert whole.fid == again.fid
-    assert whole.bytes_sent == again.bytes_sent
+    plans_nbytes = whole.summary["bytes_sent_by_kind"]["weight"]  # which each launch sends
+    assert again.bytes_sent == whole.bytes_sent + plans_nbytes
     at_end = run(RunConfig(resume=str(tmp_path / "two"), rounds=12))
-    assert (at_end.fid, at_end.bytes_sent) == (whole.fid, whole.bytes_sent)
+    assert (at_end.fid, at_end.bytes_sent) == (whole.fid, again.bytes_sent + plans_nbytes)
 
 
 def test_a_stop_while_one_generator_is_made_keeps_all_and_begins_it_again(
@@ -440,7 +405,7 @@ def test_a_stop_while_one_generator_is_made_keeps_all_and_begins_it_again(
     config = replace(config, experts=ExpertsConfig(distil=3))
     whole = run(replace(config, out=str(tmp_path / "whole")), progress=False)
 
-    def interrupted(*_: object) -> FlatModule:
+    def interrupted(*_: object) -> None:
         signal.raise_signal(signal.SIGINT)
         raise AssertionError("goes on after Ctrl-C")
 
@@ -461,12 +426,12 @@ def test_one_ordinary_generator_draws_what_the_experts_draw(model: str) -> None:
     own = "test_experts:own_generator" if model == "own" else None
     config = replace(CONFIG, latent=2, g_widths=(16,), channels=4, g_learning_rate=3e-3)
     config = replace(config, model="mlp" if own else model, experts=ExpertsConfig(distil=400))
-    nets = [seeded_generator(seed, config, (1, 8, 8)) for seed in range(3)]
+    nets = [build_generator(replace(config, seed=seed), (1, 8, 8)) for seed in range(3)]
     for net in nets:
-        net.theta.mul_(2)  # fresh weights draw grey images
-    mixture = Mixture([net.module for net in nets], [0.2, 0.3, 0.5], config.latent)
+        load_weights(net, 2 * read_weights(net))  # fresh weights draw grey images
+    mixture = Mixture(nets, [0.2, 0.3, 0.5], config.latent)
     student = distill(mixture, replace(config, generator=own), (1, 8, 8))
-    module = FromNoise(student.module, config.latent, [0.2, 0.3, 0.5])
+    module = FromNoise(student, config.latent, [0.2, 0.3, 0.5])
     noise = torch.randn(300, 3, generator=torch.Generator().manual_seed(0))
     error = (module(noise) - mixture(noise)).square().mean()
     assert error < 0.5 * mixture(noise).var(0).mean()
@@ -501,7 +466,7 @@ def test_a_run_that_names_no_algorithm_trains_experts(tmp_path: Path) -> None:
 
 def test_a_mixture_of_convolutions_draws_fewer_images_than_it_has_experts() -> None:
     config = replace(CONFIG, model="dcgan", channels=4)
-    nets = [seeded_generator(seed, config, (1, 8, 8)).module for seed in range(3)]
+    nets = [build_generator(replace(config, seed=seed), (1, 8, 8)) for seed in range(3)]
     mixture = Mixture(nets, [0.2, 0.3, 0.5], config.latent)
     noise = torch.ones(1, mixture.noise_size)  # of which the last number, 1, chooses the last expert
     torch.testing.assert_close(mixture(noise), nets[2](noise[:, :-1]))

@@ -11,20 +11,19 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from dance.gan.builtin.config.specs import Algorithm
 from torch import Tensor
 
 from dance import cli
 from dance.codecs.packet import Packet
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
+from dance.gan.builtin import run as engine
 from dance.gan.builtin.config.settings import ExpertsConfig
-from dance.gan.builtin.config.specs import Algorithm
-from dance.gan.builtin.launch import engine
-from dance.gan.builtin.run import run, train
 from dance.gan.builtin.output.reports import Result
-from dance.gan.builtin.session import Session
-from dance.gan.one_shot.gaussians import layout_of
+from dance.gan.builtin.run import run, train
 from dance.gan.one_shot.container import read, write
+from dance.gan.one_shot.gaussians import layout_of
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 Capture = pytest.CaptureFixture[str]
@@ -107,11 +106,11 @@ def test_they_are_the_default_for_small_grey_images_without_settings_of_networks
     monkeypatch: pytest.MonkeyPatch,
     capsys: Capture,
 ) -> None:
-    def started(session: Session, *_: object) -> Result:
-        return Result(folder=session.config.folder, rounds=0, interrupted=False)
+    def started(config: RunConfig, *_: object) -> Result:
+        return Result(folder=config.folder, rounds=0, interrupted=False)
 
     monkeypatch.chdir(config.data)
-    monkeypatch.setattr(engine, "train_nodes", started)
+    monkeypatch.setattr(engine, "_train_nodes", started)
     given = replace(config, algorithm=RunConfig().algorithm, out=None, **settings)
     assert run(given, named=settings, choose=True).folder.name.startswith(algorithm)
     assert re.findall(r"algorithm: ([\w-]+)", capsys.readouterr().out) == [algorithm]
@@ -135,8 +134,8 @@ def test_resume_auto_finds_the_folder_of_either_default(
     given = replace(config, algorithm=RunConfig().algorithm, out=None, resume="auto")
     monkeypatch.setattr(
         engine,
-        "train_nodes",
-        lambda session, *_: Result(folder=Path(session.config.resume), rounds=0, interrupted=False),
+        "_train_nodes",
+        lambda config, *_: Result(folder=Path(config.resume), rounds=0, interrupted=False),
     )
     assert run(given, named=["resume"], choose=True).folder == first.folder
 

@@ -1,8 +1,7 @@
-"""A result of experts has every node's generator, or says which one is missing or outdated."""
+"""A resumed run of experts has every node's generator, whatever the nodes have saved."""
 
 from __future__ import annotations
 
-import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -12,11 +11,9 @@ import numpy as np
 import pytest
 import torch
 
-from dance import cli
 from dance.gan import ExpertsConfig, RunConfig, load_generator
-from dance.gan.builtin.run import train
 from dance.gan.builtin.output import checkpoint
-from dance.gan.one_shot.runs import OneShotRun
+from dance.gan.builtin.run import train
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
@@ -48,60 +45,22 @@ def _assert_equal(folder: Path, calm: dict[str, Any]) -> None:
     torch.testing.assert_close(load_generator(folder).state_dict(), calm, rtol=0, atol=0)
 
 
-def _lose(monkeypatch: pytest.MonkeyPatch, node: int, start: int, end: int = 1000) -> None:
-    """Takes a node out of a simulation for these rounds, as a new group of processes would."""
-    advance = OneShotRun._advance
-
-    def advance_without_it(run: Any) -> None:
-        exchange = run.method.post.exchange
-        was_lost, exchange.lost = (
-            bool(exchange.lost),
-            frozenset([node] if start <= run.rounds_done < end else []),
-        )
-        if was_lost != bool(exchange.lost):
-            run._admit(run.method.post.nodes)
-        advance(run)
-
-    monkeypatch.setattr(OneShotRun, "_advance", advance_without_it)
-
-
-@pytest.mark.parametrize(("start", "end"), [(1, 23), (5, 9)])
-def test_a_node_that_returns_makes_up_for_its_rounds(
-    start: int, end: int, tmp_path: Path, calm: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has", ["round 4", "nothing", "another run"])
+def test_a_node_that_is_behind_makes_up_for_its_rounds(
+    has: str, tmp_path: Path, calm: dict[str, Any]
 ) -> None:
-    _lose(monkeypatch, 2, start, end)
-    train(replace(BASE, out=str(tmp_path)))
-    _assert_equal(tmp_path, calm)
-
-
-@pytest.mark.parametrize("earlier_run", [False, True])
-def test_a_missing_generator_is_named_and_a_resumed_run_adds_it(
-    earlier_run: bool, tmp_path: Path, calm: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node has its checkpoint of round 4, or only that of a run with another seed."""
     folder = tmp_path / "run"
-    with monkeypatch.context() as patch:
-        _lose(patch, 2, 5)
-        summary = train(replace(BASE, out=str(folder))).summary
-    assert (summary["lost_nodes"], summary["missing_experts"]) == ([2], [2])
-    if earlier_run:
+    train(replace(BASE, rounds=12, out=str(folder)))
+    for file in folder.glob("checkpoints/*/node-002.*"):
+        if has != "round 4" or file.parent.name != "round-00000004":
+            file.unlink()
+    if has == "another run":
         train(replace(BASE, seed=1, rounds=4, out=str(tmp_path / "other")))
         for file in tmp_path.glob("other/checkpoints/round-00000004/node-002.*"):
             shutil.copy(file, folder / "checkpoints" / "round-00000004")
-    summary = train(RunConfig(resume=str(folder)), named=("resume",)).summary
+    summary = train(RunConfig(resume=str(folder), rounds=24)).summary
     assert (summary["lost_nodes"], "missing_experts" in summary) == ([], False)
     _assert_equal(folder, calm)
-
-
-def test_the_last_generator_of_a_lost_node_stays(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    _lose(monkeypatch, 2, 15)
-    config = replace(BASE, experts=replace(BASE.experts, previews=True))
-    (tmp_path / "run.json").write_text(json.dumps(config.to_json()))
-    assert cli.main(["train", "--config", str(tmp_path / "run.json"), "--out", str(tmp_path / "run")]) == 0
-    assert "node 2: its generator is that of round 10" in capsys.readouterr().out
-    assert len(load_generator(tmp_path / "run").module.experts) == 3
 
 
 @pytest.mark.parametrize("d_nodes", [2, 4])

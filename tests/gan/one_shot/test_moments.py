@@ -10,11 +10,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import load_file
+from sessions import session_of
 
 from dance.cli import main
 from dance.data import ImageData, load
-from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.builtin.data.node_data import NodeData, divide_into_parts
@@ -43,7 +42,7 @@ def moments_of(nodes: int, count: int, epsilon: float, **settings: bool) -> Mome
         RunConfig(epsilon=epsilon, d_nodes=nodes, simulate=True, num_classes=2, **settings)
     )
     parts = [NodeData(images=x, labels=y) for x, y in (squares(count, node) for node in range(nodes))]
-    return Moments(config, SimulatedExchange(nodes + 1), parts)
+    return Moments(session_of(config, parts))
 
 
 @pytest.mark.parametrize(("epsilon", "secure"), [(1.0, False), (100.0, False), (1.0, True), (100.0, True)])
@@ -51,7 +50,7 @@ def test_images_are_drawn_by_their_class(epsilon: float, secure: bool) -> None:
     if secure:
         pytest.importorskip("cryptography")
     nodes = moments_of(3, 2000, epsilon, secure_sums=secure)
-    nodes.begin()
+    nodes.run()
     drawn, (real, labels) = nodes.generator.sample(1000), squares(4000, seed=9)
     for label in (0, 1):
         mean = drawn[label::2].mean(0)
@@ -63,8 +62,8 @@ def test_drawn_digits_teach_real_ones() -> None:
     """By the five nearest of 2,000 drawn digits, at epsilon 3."""
     data = load("digits")
     config = apply_implied_settings(RunConfig(epsilon=3.0, d_nodes=2, simulate=True, num_classes=10))
-    nodes = Moments(config, SimulatedExchange(3), divide_into_parts(config, data))
-    nodes.begin()
+    nodes = Moments(session_of(config, divide_into_parts(config, data)))
+    nodes.run()
     near = (
         torch.cdist(data.images.flatten(1), nodes.generator.sample(2000).flatten(1))
         .topk(5, largest=False)
@@ -86,8 +85,8 @@ def test_a_run_on_digits_draws_them_and_keeps_nothing_else(tmp_path: Path) -> No
     program = torch.export.load(done.folder / "generator.pt2").module()
     noise, labels = torch.randn(7, generator.noise_size), torch.arange(7)
     torch.testing.assert_close(program(noise, labels), generator(noise, labels))
-    for node in (1, 2):
-        assert not load_file(done.folder / "checkpoints" / "round-00000001" / f"node-{node:03d}.safetensors")
+    assert [path.name for path in done.folder.glob("checkpoints/*/*.safetensors")] == ["node-000.safetensors"]
+    assert all(json.loads(path.read_text()).keys() == {"images"} for path in done.folder.rglob("data-*.json"))
     sent = json.loads((done.folder / "sent.json").read_text())
     assert sent["1"]["sum"]["content"] == "sums over its images with noise"
     line = json.loads((done.folder / "metrics.jsonl").read_text())
@@ -99,33 +98,24 @@ def test_two_runs_with_one_seed_send_different_sums() -> None:
     found = []
     for _ in range(2):
         nodes = moments_of(2, 300, 10.0)
-        nodes.begin()
+        nodes.run()
         found.append(nodes.generator.tensors["rests"])
     assert not torch.equal(*found)
-
-
-def test_further_steps_send_nothing() -> None:
-    nodes = moments_of(2, 300, 10.0)
-    nodes.begin()
-    sent = nodes.post.exchange.counts.state_dict()
-    nodes.begin()
-    nodes.collect(1)
-    assert nodes.post.exchange.counts.state_dict() == sent
 
 
 def test_a_run_that_lacks_a_node_sends_nothing() -> None:
     """Each node adds only its part of the noise that the total needs."""
     nodes = moments_of(4, 300, 10.0, secure_sums=True)
-    nodes.post.exchange.lost = frozenset({2})
+    nodes.post.nodes.remove(2)
     with pytest.raises(DanceError, match="needs every node, and lacks node 2"):
-        nodes.begin()
-    assert nodes.post.exchange.counts.bytes_sent == 0
+        nodes.run()
+    assert nodes.post.counts.bytes_sent == 0
 
 
 def test_too_few_images_are_an_error() -> None:
     nodes = moments_of(2, 20, 1.0)
     with pytest.raises(DanceError, match=r"too few images of class (0|1|0, 1) for epsilon 1"):
-        nodes.begin()
+        nodes.run()
 
 
 # ---- what else could tell of images ------------------------------------------------------------------------

@@ -23,10 +23,10 @@ from processes import HANGS_S, forkserver
 from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
-from dance.gan.builtin.launch import rank as rank_module
-from dance.gan.builtin.run import train
+from dance.gan.builtin import run as run_module
 from dance.gan.builtin.output import folder as run_folder
 from dance.gan.builtin.output import report
+from dance.gan.builtin.run import train
 from dance.gan.one_shot.private.account import Account, set_limit
 from dance.gan.one_shot.private.node import Node
 
@@ -156,7 +156,7 @@ def test_a_hub_that_reuses_a_name_gets_no_second_run_and_the_other_nodes_spend_n
 
 
 def without_reading() -> None:
-    rank_module.run_data = lambda *_: sys.exit(7)  # type: ignore[assignment]
+    run_module.run_data = lambda *_: sys.exit(7)  # type: ignore[assignment]
 
 
 def test_a_node_with_a_limit_sends_not_even_its_count_to_a_run_without_noise() -> None:

@@ -11,9 +11,9 @@ import pytest
 import torch
 from scipy.special import ndtr
 from scipy.stats import kstest
+from sessions import session_of
 
 import dance
-from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.builtin.data.node_data import NodeData
@@ -56,18 +56,19 @@ def test_a_key_that_the_hub_replaces_shows_in_the_fingerprints(
     config = apply_implied_settings(
         RunConfig(epsilon=1.0, d_nodes=3, secure_sums=True, simulate=True, num_classes=1)
     )
-    run = Moments(config, SimulatedExchange(4), [NodeData(images=torch.zeros(1, 1, 2, 2))] * 3)
-    send, forged = run.post.from_hub, torch.tensor([*Masks().public_key]).float()
+    run = Moments(session_of(config, [NodeData(images=torch.zeros(1, 1, 2, 2))] * 3))
+    send, forged = run.post.send, torch.tensor([*Masks().public_key]).float()
 
-    def replacing(sent: dict[int, Any], forms: Any) -> Any:
-        keys = torch.cat([forged, decode(sent[2])["key"][32:]])
-        return send(sent | {2: {"key": dance.encode(keys, "none")}}, forms)
+    def replacing(source: int, target: int, topic: str, packets: Any) -> None:
+        if target == 2:
+            packets = {"key": dance.encode(torch.cat([forged, decode(packets)["key"][32:]]), "none")}
+        send(source, target, topic, packets)
 
     for distinct in (1, 2):
         run._agree_on_masks()
         printed = re.findall(r"node \d: key fingerprint ([0-9a-f ]{71});", capsys.readouterr().out)
         assert (len(printed), len(set(printed))) == (4, distinct)
-        monkeypatch.setattr(run.post, "from_hub", replacing)
+        monkeypatch.setattr(run.post, "send", replacing)
 
 
 def test_keys_of_other_nodes_are_needed() -> None:

@@ -56,6 +56,7 @@ class Options:
     independent_samples: bool = False
     check_inputs: Callable[..., object] | None = None
     await_hub: bool = False
+    wait_s: float | None = None  # for lost nodes to return, if the script has set it
     share_data: bool = False
     has_checkpoints: bool = False
     graphs: Graphs = Graphs()  # noqa: RUF009 - it is frozen

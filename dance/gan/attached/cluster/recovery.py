@@ -49,7 +49,10 @@ class GanRecovery(Recovery):
         attendance: Attendance,
     ) -> None:
         leader = MAIN_RANK if options.is_model_parallel else None
-        super().__init__(members, "attach", settings, wait_s=_WAIT_S, leader=leader, report=LOG.warning)
+        self._return_s = options.wait_s or _WAIT_S
+        super().__init__(
+            members, "attach", settings, wait_s=self._return_s, leader=leader, report=LOG.warning
+        )
         self.needs_site = members.node == MAIN_RANK and not options.main_has_data
         """Whether this rank has no data, and so waits for a site if all are lost."""
         self.has_missed_end = False
@@ -185,10 +188,10 @@ class GanRecovery(Recovery):
             )
             return
         LOG.warning(
-            f"dance.gan: rank 0 is gone; this site waits {_WAIT_S / 60:g} minutes for it to restart from its "
-            "checkpoint"
+            f"dance.gan: rank 0 is gone; this site waits {self._return_s / 60:g} minutes for it to restart "
+            "from its checkpoint"
         )
-        deadline_s = time.monotonic() + _WAIT_S
+        deadline_s = time.monotonic() + self._return_s
         while time.monotonic() < deadline_s:
             if self.changed():
                 raise PeerError("attach: the nodes have changed")

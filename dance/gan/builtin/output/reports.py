@@ -218,7 +218,7 @@ class Output(ExitStack):
         self._usage.start()
 
     def advance(self, rounds_done: int) -> None:
-        if self._progress is not None:
+        if self._progress is not None and rounds_done > self._progress.done:
             self._progress.update(rounds_done, note=f"round {rounds_done}/{self._config.rounds}")
 
     def is_spent(self, list_rows: Callable[[], Sequence[Row]], seconds: float) -> bool:

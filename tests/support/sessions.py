@@ -1,0 +1,18 @@
+"""A simulated session on given images, for tests of the methods that send a few messages once."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.data.node_data import NodeData, RunData
+from dance.gan.builtin.output.usage import Usage
+from dance.gan.builtin.session import Session
+from dance.gan.builtin.stopping import Stop
+
+
+def session_of(config: RunConfig, parts: Sequence[NodeData]) -> Session:
+    """It writes no files, and hears no signals."""
+    with Stop() as stop:
+        data = RunData(parts=parts, real=None, num_classes=config.num_classes)
+        return Session(config=config, data=data, run_id="test", stop=stop, usage=Usage())
