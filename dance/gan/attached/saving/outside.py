@@ -46,6 +46,7 @@ def save_rank(folder: Path, rank: int, layout: Layout, players: Players, progres
         position=Position(epoch=1, step=progress.step, has_data=rank != MAIN_RANK),
         settings={
             "layout": layout,
+            "every": None,
             "main_has_data": layout == "data-parallel",
             "number of tensors": len(tensors),
             **{f"tensor #{i}": f"{tuple(tensor.shape)} {tensor.dtype}" for i, tensor in enumerate(tensors)},
