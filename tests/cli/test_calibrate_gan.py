@@ -11,7 +11,7 @@ from dance.cli.calibrate_gan import CalibrateGanConfig, calibrate_gan
 from dance.gan import RunConfig
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
-RUN = RunConfig(d_nodes=2, g_widths=(8,), d_widths=(2,), compute="10ms")
+RUN = RunConfig(d_nodes=2, latent=1, g_widths=(8,), d_widths=(2,), compute="10ms")
 
 
 def test_slow_links_get_coarser_messages_and_gain_more() -> None:
