@@ -36,10 +36,11 @@ from typing import Any, Literal, get_args
 import numpy as np
 import tyro
 
+from benchmarks.generators.webp import as_webp
 from benchmarks.markdown import table
 from dance.base.write_text import hash_text
 from dance.data import Fit, load
-from dance.gan.builtin.compare.references import as_webp
+
 
 Case = Literal["flower", "kinds", "small", "few", "cars", "fashion", "ac-gan"]
 Row = list[str]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import io
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -89,34 +90,27 @@ def draw_shares(shares: Sequence[float], colour: int, names: Sequence[str] = ())
     return _render(plot, 2.8, 2.0)
 
 
-def draw_spans(spans: Mapping[str, Sequence[tuple[float, float, str]]], labels: Sequence[str]) -> str:
-    """Returns the URL of a timeline of (start, end, label) spans for each name, coloured as in ``labels``."""
-
-    def plot(axes: Axes) -> None:
-        for name, row in spans.items():
-            for start, end, label in row:
-                repeats, colour = divmod(labels.index(label), len(COLOURS))
-                text = escape_invisible(name)
-                axes.barh(text, end - start, left=start, color=COLOURS[colour], hatch="/" * repeats)
-        axes.set_xlabel("rounds")
-        axes.invert_yaxis()
-
-    return _render(plot, 3.9, 0.7 + 0.3 * len(spans))
-
-
 def _render(plot: Callable[[Axes], None], width: float, height: float) -> str:
     """Returns `render_svg` as a data URL."""
     return f"data:image/svg+xml;base64,{base64.b64encode(render_svg(plot, width, height)).decode()}"
 
 
+@contextmanager
+def use_style() -> Iterator[None]:
+    """Gives the figures of a block the reports' style, whatever the user's own is."""
+    from matplotlib import style
+
+    with style.context(["default", _STYLE]), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing|Matplotlib currently does not support")
+        yield
+
+
 def render_svg(plot: Callable[[Axes], None], width: float, height: float) -> bytes:
     """Returns what ``plot`` draws into a figure of this size in inches."""
-    from matplotlib import style
     from matplotlib.figure import Figure
 
     svg = io.BytesIO()
-    with style.context(["default", _STYLE]), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing|Matplotlib currently does not support")
+    with use_style():
         figure = Figure((width, height), layout="constrained")
         plot(figure.subplots())
         figure.savefig(svg, format="svg", transparent=True)

@@ -1,9 +1,7 @@
 """`dance compare`: trains several methods over several seeds, or reads existing runs, and writes a report.
 
-*Rivals* are the cheap baselines that a comparison adds by itself. `named` lists the settings that the user
-has given, which count even if they have their default values.
-
-Modules that need torch are imported within functions, so that --help is fast.
+``named`` lists the settings that the user has given, which count even at their defaults. Modules that need
+torch are imported within functions, so that --help is fast.
 """
 
 from __future__ import annotations
@@ -11,59 +9,52 @@ from __future__ import annotations
 import logging
 import os
 import shlex
-import uuid
-from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain
 from pathlib import Path
+from typing import Any
 
 from dance.base import slurm
 from dance.base.files import lock_folder
-from dance.base.transcript import mute
-from dance.base.write_text import escape_invisible, print_rows, to_rich_text
+from dance.base.transcript import mute, say
+from dance.base.write_text import escape_invisible, hash_text, make_file_name
 from dance.errors import DanceError
-from dance.gan.builtin.compare import report
-from dance.gan.builtin.compare.contents import Contents, build_contents
-from dance.gan.builtin.compare.folder import Finished, by_label, read_run, state_of, without_limits
-from dance.gan.builtin.compare.plan import Method, PlannedRun, geometric_rounds, parse_methods, plan
-from dance.gan.builtin.compare.running import execute
+from dance.gan.builtin.compare import race
+from dance.gan.builtin.compare.folder import drop_limits, find_state, read_run
+from dance.gan.builtin.compare.methods import Method, parse_methods
+from dance.gan.builtin.compare.running import locate_log, train_all
 from dance.gan.builtin.config import RunConfig, under_torchrun
-from dance.gan.builtin.process import say
+from dance.gan.builtin.config.data_paths import make_placeholder
+from dance.gan.builtin.config.defaults import non_default_settings, with_model_defaults
+from dance.gan.builtin.config.named_settings import flatten_settings, set_by_name
 
-DESCRIPTION = """Train several methods over several seeds under one budget, and write report.html
-(self-contained), report.md and compare.json to --out. A method is an algorithm with optional settings and a
-label; all other flags are shared. Finished runs are kept, so the same command resumes after Ctrl-C or with
-more methods or seeds.
+DESCRIPTION = """Train several methods over several seeds under one budget, and write report.html,
+report.md, compare.png and compare.json to --out. Finished runs are kept, so the same command resumes after
+Ctrl-C, or with more methods, seeds or rounds.
 
-The budget is --rounds, --megabytes sent and received per D-Node, or --virtual-seconds of a simulation on
---links. With the last two, rounds are limited only if you pass --rounds or the method sends nothing between
-rounds.
+Without --methods it runs the paper's race, in five minutes on two idle cores: AC-GAN against MD-GAN and
+FL-GAN, each with dance's codecs and as published, on digits over emulated links that change. Flags replace
+the race's settings. The budget is --rounds, --megabytes for each D-Node, or --virtual-seconds.
 
 examples:
-  dance compare --simulate --rounds 1500
-  dance compare --simulate --methods ac-gan md-gan "fl-gan:flgan.epochs=2" --seeds 0 1 2 --jobs 2
+  dance compare
+  dance compare --partition iid --seeds 0 --out runs/iid
+  dance compare --simulate --methods ac-gan md-gan "fl-gan:flgan.epochs=2" --rounds 1500 --jobs 2
   dance compare --simulate --methods "ac-gan:codecs.gossip=int4,label=AC-GAN int4" ac-gan --megabytes 30
-  dance compare --simulate --links 10mbit,5ms --virtual-seconds 600 --partition classes:2
-  dance compare --simulate --methods methods.toml --out runs/mine
+  dance compare --simulate --methods methods.toml --links 10mbit,5ms --virtual-seconds 600
   dance compare runs/a runs/b              # runs of `dance train` side by side; nothing is trained"""
 
-FOLDERS = """Put finished runs side by side: report.html, report.md and compare.json in --out. Runs that
-differ only in their seed are one method.
+FOLDERS = """Put finished runs side by side: report.html, report.md, compare.png and compare.json in --out.
+Runs that differ only in their seed are one method.
 
 example:
   dance compare runs/a runs/b"""
 
-_LOG = logging.getLogger("dance.gan")
-_UNLIMITED_ROUNDS = 1_000_000
-# Under a budget of bytes or seconds, runs are evaluated at growing distances up to this round.
-_LAST_EVALUATED_ROUND = 20_000
-_DEFAULTS = RunConfig()
 _DEFAULT_OUT = "runs/compare"
-_RIVALS = (
-    Method(label="gaussians", algorithm="gaussians", changes={"megabytes": None}, rival=True),
-    Method(label="each alone", algorithm="experts", changes={"experts.plan": "none"}, rival=True),
-)
+_UNLIMITED_ROUNDS = 1_000_000
+_EVALUATED_ROUNDS = tuple(sorted({round(1.4**power) for power in range(5, 42)}))
+_NUM_POINTS = 12  # of a curve over a known number of rounds
+_REFUSED = {"algorithm": "--methods", "seed": "--seeds", "resume": "dance train --resume FOLDER"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,217 +63,139 @@ class FoldersConfig:
     """Output folders of `dance train`."""
     out: str = _DEFAULT_OUT
     """Folder of the report."""
-    rivals: bool = True
-    """Add a row for real images sent as WebP, in as many bytes as the cheapest run has sent."""
-    judge: bool = False
-    """Add KID, coverage, recall and copies by DINOv2, as `dance evaluate` does."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CompareConfig:
-    methods: tuple[str, ...] = ("experts", "ac-gan", "md-gan", "fl-gan", "standalone")
-    """Algorithms with optional settings: ac-gan:codecs.gossip=int4,label=NAME; or a TOML or JSON file."""
+    methods: tuple[str, ...] = ()
+    """Algorithms with optional settings: ac-gan:codecs.gossip=int4,label=NAME; or a TOML or JSON file. By
+    default those of the paper's race."""
     seeds: tuple[int, ...] = (0, 1, 2)
     """Seeds to run every method with."""
-    jobs: int = 1
-    """Number of parallel runs, each in its own process."""
-    rivals: bool = True
-    """Add rows for the Gaussians, for experts that each train alone, and for real images as WebP."""
-    judge: bool = False
-    """Add KID, coverage, recall and copies by DINOv2, as `dance evaluate` does."""
+    jobs: int | None = None
+    """Number of parallel runs. By default one, and in the paper's race one for each method."""
     run: RunConfig = field(default_factory=RunConfig)
     """The settings of every run."""
 
-    unused = ("algorithm", "seed", "resume")  # fields of `run` that help and completion omit
+    unused = tuple(_REFUSED)  # fields of `run` that help and completion omit
 
 
 def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] = ()) -> bool:
-    """Trains the unfinished runs, writes the report after each, and prints the table. Returns True on Ctrl-C.
+    """Trains the unfinished runs, and writes the report, which shows ``words``. Returns True after Ctrl-C.
 
-    `words` is the command line, which the report shows. Raises ValueError for invalid settings before
-    anything runs, and DanceError for failed runs after all others have ended.
+    Raises ValueError for invalid settings before anything runs, and DanceError for failed runs at the end.
     """
-    runs = plan_comparison(config, named)
-    _warn_of_unused_settings(runs, config.seeds[0])
-    if config.judge:  # fail now rather than after hours of training
-        from dance.gan.scores.features import check_judge
+    from dance.gan.builtin.compare.report import write_report
 
-        check_judge()
-
+    plan = plan_runs(config, named)
+    runs = {f"{label}, seed {run.seed}": run for label, run in plan}
     out = Path(config.run.out or _DEFAULT_OUT)
-    command = shlex.join(["dance", "compare", *words])
-    results: dict[str, Finished] = {}  # by the run's name
-
-    def record_result(run: PlannedRun, is_new: bool) -> None:
-        results[run.name] = read_run(run.folder, run.method.label)
-        if is_new:
-            contents = build_contents(_sort_results(results, runs), command)
-            report.write(contents, out)
-
-    with lock_folder(out, uuid.uuid4().hex, say):  # keeps other commands out of the folder
-        outcome = execute(runs, jobs=config.jobs, after=record_result)
-    mute()  # the terminal may have been closed meanwhile
-
-    if not results:  # no run has ended, so the report shows the partial results
-        for run in runs:
-            if state_of(run.folder, run.config) == "begun":
-                record_result(run, is_new=False)
-    if results:
-        webp = config.rivals and not outcome.interrupted
-        judge = config.judge and not outcome.interrupted
-        _write_final_report(_sort_results(results, runs), command, out, webp=webp, judge=judge)
-    if outcome.interrupted:
-        num_left = len(runs) - len(results)
-        print(f"stopped; {num_left} of {len(runs)} runs are left; the same command resumes")
-
-    failed_names = [run.name for run in runs if run.name in outcome.failures and not run.method.rival]
-    if failed_names:
-        name = failed_names[0]
-        raise DanceError(f"compare: {len(failed_names)} runs failed; {name}: {outcome.failures[name]}")
-    return outcome.interrupted
+    data = config.run.data
+    shown_words = [
+        word.replace(data, make_placeholder(data)) if word in (data, f"--data={data}") else word
+        for word in words
+    ]
+    with lock_folder(out, os.urandom(7).hex(), say):
+        is_stopped = train_all(runs, config.jobs or (1 if config.methods else len(race.METHODS)))
+        mute()  # the terminal may have been closed meanwhile
+        results = [read_run(run.folder, label) for label, run in plan if find_state(run) != "new"]
+        if results := [result for result in results if result.summary]:
+            write_report(results, shlex.join(["dance", "compare", *shown_words]), out)
+    unfinished = [name for name, run in runs.items() if find_state(run) != "done"]
+    if is_stopped:
+        say(f"stopped; {len(unfinished)} of {len(runs)} runs are left; the same command resumes")
+    elif unfinished:
+        log = locate_log(runs[unfinished[0]])
+        *_, last_line = "no message", *log.read_text(errors="replace").strip().splitlines()
+        raise DanceError(f"compare: {len(unfinished)} runs have failed; {unfinished[0]}: {last_line} ({log})")
+    return is_stopped
 
 
-def _warn_of_unused_settings(runs: Sequence[PlannedRun], seed: int) -> None:
-    """Warns of each method's settings that have no effect; once, by its run with `seed`."""
+def plan_runs(config: CompareConfig, named: Collection[str] = ()) -> list[tuple[str, RunConfig]]:
+    """Returns each run with its label, seed by seed, so that every method has a first result early."""
     from dance.gan.builtin.launch.resolving import list_ineffective_settings
 
-    for run in runs:
-        if run.seed != seed or run.method.rival:
-            continue
-        for warning in list_ineffective_settings(run.config, run.method.changes):
-            _LOG.warning("warning: %s: %s", escape_invisible(run.method.label), warning)
+    values = flatten_settings(config.run.to_json())
+    given = {name: values[name] for name in values if name in named} | non_default_settings(config.run)
+    _check_flags(config, given)
+    common = given
+    methods = parse_methods(config.methods) if config.methods else race.METHODS
+    if not config.methods:
+        has_budget = given.keys() & {"rounds", "megabytes", "virtual_seconds"}
+        common = race.SETTINGS | ({} if has_budget else {"virtual_seconds": race.SECONDS}) | given
+        methods = [Method(label, {**settings, **given}) for label, settings in methods]
+    plan = []
+    for seed in config.seeds:
+        for (label, settings), name in zip(methods, _name_folders(methods), strict=True):
+            out = Path(config.run.out or _DEFAULT_OUT, name, f"seed-{seed}")
+            run = _configure({**common, **settings, "seed": seed, "out": str(out)})
+            plan.append((label, run))
+            for text in list_ineffective_settings(run, settings) if seed == config.seeds[0] else ():
+                logging.getLogger("dance.gan").warning("warning: %s: %s", escape_invisible(label), text)
+    return plan
 
 
-def _sort_results(results: dict[str, Finished], runs: Sequence[PlannedRun]) -> list[Finished]:
-    """Returns the results grouped by method, in the order of the plan."""
-    results_in_order = [results[run.name] for run in runs if run.name in results]
-    return list(chain.from_iterable(by_label(results_in_order).values()))
-
-
-def _write_final_report(
-    runs: Sequence[Finished], command: str, out: Path, *, webp: bool, judge: bool
-) -> None:
-    """Adds the slow measurements (WebP, DINOv2), writes the report and prints its table."""
-    from dance.gan.builtin.compare.references import measure_references
-
-    runs, references = measure_references(runs, webp=webp, judge=judge)
-    contents = build_contents(runs, command, references)
-    report.write(contents, out)
-    print_table(contents, out)
-
-
-def plan_comparison(config: CompareConfig, named: Collection[str] = ()) -> list[PlannedRun]:
-    """Returns all runs of a comparison, with the rivals. Raises ValueError for invalid settings."""
-    _check_common_settings(config.run)
-    base = _with_comparison_defaults(config.run, named)
-    methods = parse_methods(config.methods)
-    out = Path(base.out or _DEFAULT_OUT)
-    runs = plan(methods, config.seeds, base, out, named)
-    if config.rivals:
-        methods.extend(_select_rivals(runs, base))
-        runs = plan(methods, config.seeds, base, out, named)
-    if base.rounds == _UNLIMITED_ROUNDS and base.virtual_seconds is None:
-        runs = [_limit_silent_run(run) for run in runs]
-    return runs
-
-
-def _check_common_settings(base: RunConfig) -> None:
-    """Refuses the flags of `dance train` that make sense only for a single run."""
-    if base.algorithm != _DEFAULTS.algorithm:
-        raise ValueError(f"compare: --algorithm {base.algorithm} does not apply; use --methods")
-    if base.seed != _DEFAULTS.seed:
-        raise ValueError(f"compare: --seed {base.seed} does not apply; use --seeds")
-    if base.resume is not None:
-        raise ValueError("compare: --resume continues a single run; use dance train --resume FOLDER")
-    if not base.simulate:
+def _check_flags(config: CompareConfig, given: Collection[str]) -> None:
+    for name in _REFUSED.keys() & given:
+        raise ValueError(f"compare: --{name} applies to a single run; use {_REFUSED[name]}")
+    if not config.seeds or len(set(config.seeds)) < len(config.seeds):
+        raise ValueError(f"compare: --seeds: expected different seeds, got {list(config.seeds)}")
+    if config.jobs is not None and config.jobs < 1:
+        raise ValueError(f"compare: --jobs: expected at least 1, got {config.jobs}")
+    if not config.run.simulate:
         slurm.export_unless_sweep()
-    if under_torchrun() and not base.simulate:
-        raise ValueError(
-            "compare: its runs need different numbers of processes; call it without torchrun or srun"
-        )
+        if under_torchrun():
+            raise ValueError("compare: it starts its own processes; call it without torchrun or srun")
 
 
-def _with_comparison_defaults(base: RunConfig, named: Collection[str]) -> RunConfig:
-    """Lifts the default limit on rounds under another budget, and schedules evaluations for the curves."""
-    has_other_budget = base.megabytes is not None or base.virtual_seconds is not None
-    if has_other_budget and base.rounds == _DEFAULTS.rounds and "rounds" not in named:
-        base = replace(base, rounds=_UNLIMITED_ROUNDS)
-
-    if base.evaluate_every != _DEFAULTS.evaluate_every or base.evaluate_at or "evaluate_every" in named:
-        return base  # the user has chosen when to evaluate
-    if has_other_budget:
-        evaluate_at = geometric_rounds(_LAST_EVALUATED_ROUND, growth=1.4)
-    else:
-        evaluate_at = geometric_rounds(base.rounds)
-    return replace(base, evaluate_every=0, evaluate_at=evaluate_at)
+def _name_folders(methods: Sequence[Method]) -> Iterator[str]:
+    names = [make_file_name(label, fallback="method") for label, _ in methods]
+    for index, name in enumerate(names):
+        yield f"{name}-{hash_text(methods[index].label)}" if name in names[:index] else name
 
 
-def _select_rivals(runs: Sequence[PlannedRun], base: RunConfig) -> Iterator[Method]:
-    """Yields the rivals that are not yet planned and accept the common settings; none if a run is private."""
-    from dance.gan.builtin.data.node_data import is_private
+def _configure(settings: Mapping[str, Any]) -> RunConfig:
+    """Returns the valid config that the run will save, with a budget that ends it, and points for a curve."""
+    from dance.gan.builtin.config.validation import validate
+    from dance.gan.one_shot.private.terms import apply_implied_settings
 
-    if any(is_private(run.config) for run in runs):
-        return
-    variants = {(run.config.algorithm, run.config.experts.plan) for run in runs}
-    folder_names = {run.method.slug for run in runs}
-    for rival in _RIVALS:
-        try:
-            (rival_run,) = plan([rival], seeds=[0], base=base, out=Path())
-        except ValueError:
-            continue
-        variant = (rival_run.config.algorithm, rival_run.config.experts.plan)
-        if variant not in variants and rival.slug not in folder_names:
-            yield rival
-
-
-def _limit_silent_run(run: PlannedRun) -> PlannedRun:
-    """Gives the default rounds to a run that sends nothing between rounds, as no byte budget would end it."""
-    if run.config.spec.sends_while_training or run.config.spec.one_round:
-        return run
-    return replace(run, config=replace(run.config, rounds=_DEFAULTS.rounds))
+    values: dict[str, Any] = {}
+    for name, value in settings.items():
+        set_by_name(values, name, value)
+    config = RunConfig.from_json(values)
+    if config.algorithm == "standalone":  # it sends no bytes that could limit it
+        config = replace(config, megabytes=None, evaluate_megabytes=())
+    if config.algorithm != "moments":  # a common --epsilon is meant only for private methods
+        config = replace(config, epsilon=None, secure_sums=False, public_test=False)
+    has_other_limit = config.virtual_seconds or (config.megabytes and not config.is_one_shot)
+    if has_other_limit and "rounds" not in settings:
+        config = replace(config, rounds=_UNLIMITED_ROUNDS)
+    if "evaluate_every" not in settings:
+        rounds = tuple(number for number in _EVALUATED_ROUNDS if number < config.rounds)
+        rounds = rounds if has_other_limit else rounds[-_NUM_POINTS:]
+        config = replace(config, evaluate_every=0, evaluate_at=config.evaluate_at or rounds)
+    config = with_model_defaults(apply_implied_settings(config), settings)
+    validate(config)
+    return config
 
 
 def compare_folders(config: FoldersConfig) -> None:
-    """Writes the report of existing runs. Raises DanceError for a folder without a run."""
-    runs = label_runs([read_run(Path(folder)) for folder in config.folders])
-    words = ["dance", "compare", *config.folders]
-    if config.judge:
-        words.append("--judge")
-    words += ["--out", config.out]
-    _write_final_report(runs, shlex.join(words), Path(config.out), webp=config.rivals, judge=config.judge)
+    """Writes the report of existing runs. An algorithm with several settings is labelled by its folders."""
+    from dance.gan.builtin.compare.report import write_report
 
-
-def print_table(contents: Contents, out: Path) -> None:
-    """Prints the results, and where the report is."""
-    print(escape_invisible(contents.lead))
-    rows = []
-    for label, cells in contents.results.rows.items():
-        row = [to_rich_text(label)]
-        for cell in cells:
-            style = "bold" if cell.is_best else ""
-            row.append(to_rich_text(cell.text, style))
-        rows.append(row)
-    print_rows(["method", *contents.results.columns], rows)
-    print(escape_invisible(f"report: {out / 'report.html'}, {out / 'report.md'}"))
-
-
-def label_runs(runs: Sequence[Finished]) -> list[Finished]:
-    """Labels runs by their algorithms, and by their folders too if one algorithm has several settings."""
-    first_runs: dict[str, Finished] = {}
-    for run in runs:
-        first_runs.setdefault(_method_key(run.config), run)
-    methods_per_algorithm = Counter(run.config.algorithm for run in first_runs.values())
-    common_parent = os.path.commonpath([run.folder.resolve().parent for run in runs])
-
-    labels: dict[str, str] = {}
-    for key, run in first_runs.items():
-        labels[key] = run.config.algorithm
-        if methods_per_algorithm[run.config.algorithm] > 1:
-            labels[key] += f" ({os.path.relpath(run.folder, common_parent)})"
-    return [replace(run, label=labels[_method_key(run.config)]) for run in runs]
-
-
-def _method_key(config: RunConfig) -> str:
-    """Returns a key that is equal for runs that train alike under the same budget, whatever their seeds."""
-    training_settings = replace(without_limits(config), seed=0)
-    return repr((training_settings, config.rounds, config.megabytes, config.virtual_seconds))
+    runs = [read_run(Path(folder)) for folder in config.folders]
+    keys = [
+        repr((replace(drop_limits(each), seed=0), each.rounds, each.megabytes, each.virtual_seconds))
+        for each in (run.config for run in runs)
+    ]
+    first_runs = {key: runs[keys.index(key)] for key in keys}
+    algorithms = [run.label for run in first_runs.values()]
+    parent = os.path.commonpath([run.folder.resolve().parent for run in runs])
+    labels = {
+        key: run.label
+        + (f" ({run.folder.resolve().relative_to(parent)})" if algorithms.count(run.label) > 1 else "")
+        for key, run in first_runs.items()
+    }
+    runs = [replace(run, label=labels[key]) for run, key in zip(runs, keys, strict=True)]
+    command = shlex.join(["dance", "compare", *config.folders, "--out", config.out])
+    write_report(runs, command, Path(config.out))

@@ -1,170 +1,180 @@
-"""Writes the files of a comparison: report.html, report.md with the same numbers, and compare.json.
-
-Labels and settings come from the user, so their control characters and their markup are escaped. jinja2 and
-PIL are optional, and are imported where they are needed.
-"""
+"""The results of a comparison: report.html, report.md, compare.png, compare.json, and the printed table."""
 
 from __future__ import annotations
 
 import base64
 import json
-import statistics
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from os.path import relpath
 from pathlib import Path
-from typing import NamedTuple
+from statistics import fmean, stdev
 
 from dance.base import charts
-from dance.base.files import make_folder, to_json_value, write_atomic
-from dance.base.write_text import escape_invisible, escape_markdown, format_code_block, path_to_url
-from dance.gan.builtin.compare.contents import Contents
-from dance.gan.builtin.compare.curves import curves_of
-from dance.gan.builtin.compare.folder import Finished, by_label
-from dance.gan.builtin.compare.tables import ResultTable
+from dance.base.files import make_folder, to_json_value, write_file
+from dance.base.write_text import (
+    escape_invisible,
+    escape_markdown,
+    format_code_block,
+    path_to_url,
+    print_rows,
+    to_rich_text,
+)
+from dance.gan.builtin.compare.curves import COSTS, average_seeds, draw_picture, measure_cost_ratio
+from dance.gan.builtin.compare.folder import Finished
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.data_paths import make_placeholder
+from dance.gan.builtin.config.named_settings import flatten_settings
 from dance.gan.common.page import assign_css_classes, load_template
-from dance.gan.common.pictures import png_of
 
-_PICTURE_PIXELS = 440
+Methods = Mapping[str, Sequence[Finished]]  # the runs by label
+
+# For each key of summary.json, the column's title, its unit and its decimals.
+_COLUMNS = {
+    "fid": ("FID", 1, 1),
+    "score": ("score", 1, 2),
+    "accuracy": ("accuracy", 1, 3),
+    "epsilon": ("epsilon", 1, 2),
+    "bytes_per_node": ("MB per site", 1e6, 2),
+    "rounds": ("rounds", 1, 0),
+    "virtual_s": ("simulated seconds", 1, 0),
+    "seconds": ("seconds", 1, 0),
+}
+_REMARKS = ("error", "privacy", "fid_doubt", "collapsed", "evaluation_error")  # sentences in a summary
+_UNLISTED = ("out", "resume", "seed", "evaluate_at")
 
 
-class CodecSpan(NamedTuple):
-    """A range of rounds in which one kind of message had one codec."""
+def write_report(runs: Sequence[Finished], command: str, out: Path) -> None:
+    """Writes the files, and prints the table. Labels and settings are the user's text, and are escaped."""
+    methods = {run.label: [each for each in runs if each.label == run.label] for run in runs}
+    is_comparable = len({run.config.data for run in runs}) == 1
+    lead = _name_winner(methods) if is_comparable else "The data differ, so the scores are not comparable."
+    table = _build_table(methods) | (_build_ratios(methods) if is_comparable else {})
+    notes = list(dict.fromkeys(_list_notes(methods, has_ratios="time" in table)))
+    header = list(table)
+    rows = list(zip(*table.values(), strict=True))
+    settings = _list_settings(methods)
+    pictures = {label: each[0].folder / "samples.png" for label, each in methods.items()}
+    pictures = {label: path for label, path in pictures.items() if path.exists()}
+    chart = draw_picture(methods)
 
-    start: float
-    end: float
-    codec: str
-
-
-def write(contents: Contents, out: Path) -> None:
-    """Writes the report to `out`. Raises DanceError if writing fails."""
+    page = load_template(Path(__file__).with_name("report.html.jinja")).render(
+        title="dance compare",
+        lead=lead,
+        header=header,
+        rows=rows,
+        notes=notes,
+        settings=settings,
+        command=escape_invisible(command, lines=True),
+        colours=assign_css_classes(methods),
+        chart=base64.b64encode(chart).decode(),
+        pictures={label: base64.b64encode(path.read_bytes()).decode() for label, path in pictures.items()},
+        summaries={label: each[0].summary for label, each in methods.items()},
+        draw_shares=charts.draw_shares,
+    )
+    lines = [
+        "# dance compare",
+        "",
+        escape_markdown(lead),
+        "",
+        "![the FID by bytes and by time](compare.png)",
+        "",
+    ]
+    for row in (header, [":--"] + ["--:"] * (len(header) - 1), *(map(escape_markdown, row) for row in rows)):
+        lines.append(f"| {' | '.join(row)} |")
+    lines += ["", " ".join(map(escape_markdown, notes)), "", "## Samples", ""]
+    for label, path in pictures.items():
+        lines += [f"{escape_markdown(label)}: ![samples]({path_to_url(relpath(path, out))})", ""]
+    lines += [
+        "## Settings",
+        "",
+        *(f"- **{escape_markdown(name)}**: {escape_markdown(text)}" for name, text in settings),
+    ]
+    lines += ["", format_code_block(command), ""]
+    records = [
+        {"label": run.label, "diverged": run.summary.get("error"), "folder": relpath(run.folder, out)}
+        | run.summary
+        for run in runs
+    ]
     make_folder(out)
-    write_atomic(out / "report.html", render_html(contents).encode())
-    write_atomic(out / "report.md", render_markdown(contents, out).encode())
-    rows = [
-        {"label": run.label, "diverged": run.diverged, "folder": relpath(run.folder, out), **run.summary}
-        for run in contents.runs
-    ]
-    json_text = json.dumps(to_json_value(rows), indent=2) + "\n"
-    write_atomic(out / "compare.json", json_text.encode())
+    write_file(out / "compare.png", chart)
+    write_file(out / "report.html", page.encode())
+    write_file(out / "report.md", "\n".join(lines).encode())
+    write_file(out / "compare.json", json.dumps(to_json_value(records), indent=2).encode())
+
+    print_rows(header, [list(map(to_rich_text, row)) for row in rows])
+    for text in (*notes, lead, f"Look at {out / 'report.html'}"):
+        print(escape_invisible(text))
 
 
-def render_markdown(contents: Contents, out: Path) -> str:
-    """Returns report.md, whose links to images are relative to the folder `out`."""
-    paragraphs = [
-        f"# {escape_markdown(contents.title)}",
-        escape_markdown(contents.lead),
-        escape_markdown(contents.note),
-    ]
-    paragraphs.append(_markdown_table(contents.results))
-    if contents.diverged:
-        divergences = [f"{escape_markdown(label)} ({seeds})" for label, seeds in contents.diverged.items()]
-        paragraphs.append(f"Ended in NaN or infinity: {'; '.join(divergences)}.")
-    if contents.at_bytes.rows:
-        paragraphs += ["## FID at equal bytes", "The last evaluation within each number of bytes per D-Node."]
-        paragraphs.append(_markdown_table(contents.at_bytes))
-
-    pictures = []
-    for label, run in _find_runs_with_samples(contents.runs).items():
-        caption = escape_markdown(label)
-        url = path_to_url(relpath(run.folder / "samples.png", out))
-        pictures.append(f"{caption}:\n\n![{caption}]({url})")
-    if pictures:
-        paragraphs += ["## Generated images", *pictures]
-
-    settings = [f"- {escape_markdown(name)}: {escape_markdown(value)}" for name, value in contents.settings]
-    paragraphs += ["## Settings", "\n".join(settings)]
-    paragraphs.append(
-        escape_markdown("; ".join(f"{name} {value}" for name, value in contents.machine.items()))
-    )
-    paragraphs += [
-        "## Command",
-        format_code_block(contents.command),
-        "Curves and class histograms: report.html.",
-    ]
-    return "\n\n".join(paragraphs) + "\n"
+def _list_values(runs: Sequence[Finished], key: str) -> list[float]:
+    values = [run.summary.get(key) for run in runs]
+    return [value for value in values if isinstance(value, (int, float)) and math.isfinite(value)]
 
 
-def _markdown_table(table: ResultTable) -> str:
-    header = ["method", *table.columns]
-    alignments = [":--"] + ["--:"] * len(table.columns)
-    rows = [header, alignments]
-    for label, cells in table.rows.items():
-        texts = [f"**{cell.text}**" if cell.is_best else cell.text for cell in cells]
-        rows.append([escape_markdown(label), *texts])
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+def _build_table(methods: Methods) -> dict[str, list[str]]:
+    """Returns the columns by title, without those in which nothing was measured."""
+    table = {"method": list(methods), "seeds": [str(len(runs)) for runs in methods.values()]}
+    for key, (title, unit, decimals) in _COLUMNS.items():
+        samples = [[value / unit for value in _list_values(runs, key)] for runs in methods.values()]
+        if any(map(any, samples)):
+            table[title] = [_format_mean(values, decimals) for values in samples]
+    return table
 
 
-def render_html(contents: Contents) -> str:
-    """Returns report.html, with its images and style inside."""
-    runs_by_label = by_label(contents.runs)
-    spans_by_label = {}
-    codecs: list[str] = []
-    for label, method_runs in runs_by_label.items():
-        spans_by_kind = find_codec_spans(method_runs[0].lines)
-        if spans_by_kind:
-            spans_by_label[label] = spans_by_kind
-        for spans in spans_by_kind.values():
-            codecs.extend(span.codec for span in spans)
-    return load_template(Path(__file__).with_name("report.html.jinja")).render(
-        vars(contents),
-        methods=runs_by_label,
-        colours=assign_css_classes(runs_by_label),
-        sampled=_find_runs_with_samples(contents.runs),
-        to_data_url=_to_data_url,
-        shares=_average_class_shares(contents.runs),
-        spans=spans_by_label,
-        codecs=assign_css_classes(codecs),
-        command=escape_invisible(contents.command, lines=True),
-        charts=charts,
-        curves_of=curves_of,
-        zip=zip,
+def _format_mean(values: Sequence[float], decimals: int) -> str:
+    if len(values) > 1 and round(stdev(values), decimals):
+        return f"{fmean(values):.{decimals}f} ± {stdev(values):.{decimals}f}"
+    return f"{fmean(values):.{decimals}f}" if values else "-"
+
+
+def _build_ratios(methods: Methods) -> dict[str, list[str]]:
+    """Returns a column for each cost, which sets the first method against each other one."""
+    table: dict[str, list[str]] = {}
+    for cost in COSTS if len(methods) > 1 else ():
+        first, *rivals = (average_seeds(label, runs, cost) for label, runs in methods.items())
+        table[cost] = [""]
+        for rival in rivals:
+            ratio = measure_cost_ratio(first, rival) if first and rival else None
+            table[cost].append(
+                "-" if ratio is None else "never" if ratio == math.inf else f"{ratio:#.2g}".rstrip(".")
+            )
+    return table
+
+
+def _name_winner(methods: Methods) -> str:
+    fids = {label: values for label, runs in methods.items() if (values := _list_values(runs, "fid"))}
+    if not fids:
+        return "No run has an FID."
+    best, *others = sorted(fids, key=lambda label: fmean(fids[label]))
+    close = [label for label in others if min(fids[label]) <= max(fids[best])]
+    return f"{best} ends with the lowest FID" + (
+        f", but its seeds overlap with {', '.join(close)}." if close else "."
     )
 
 
-def _find_runs_with_samples(runs: Sequence[Finished]) -> dict[str, Finished]:
-    """Returns the first run of each method that has a picture of samples."""
-    runs_by_label = by_label([run for run in runs if (run.folder / "samples.png").exists()])
-    return {label: method_runs[0] for label, method_runs in runs_by_label.items()}
+def _list_notes(methods: Methods, *, has_ratios: bool) -> Iterator[str]:
+    yield "Cells have the mean and the standard deviation over seeds. FID and score use a small classifier."
+    if has_ratios:
+        first = next(iter(methods))
+        yield f"Bytes and time are what {first} needs to reach a row's best FID, divided by what that row needs."
+    for label, runs in methods.items():
+        for run in runs:
+            yield from (
+                f"{label}: {run.summary[key].removesuffix('.')}." for key in _REMARKS if run.summary.get(key)
+            )
+            if run.summary.get("interrupted"):
+                yield f"{label}: seed {run.config.seed} was stopped early."
 
 
-def _average_class_shares(runs: Sequence[Finished]) -> dict[str, list[float]]:
-    """Returns the class histogram of each method that has one, as a mean over its seeds."""
-    shares_by_label = {}
-    for label, method_runs in by_label(runs).items():
-        histograms = [
-            run.summary["class_histogram"] for run in method_runs if run.summary.get("class_histogram")
-        ]
-        if histograms:
-            shares_by_label[label] = [statistics.fmean(shares) for shares in zip(*histograms, strict=True)]
-    return shares_by_label
-
-
-def find_codec_spans(lines: Sequence[Mapping[str, object]]) -> dict[str, list[CodecSpan]]:
-    """Returns the spans of each kind of message, from the lines of metrics.jsonl.
-
-    The codec at an evaluation is taken to have been in use since the previous evaluation.
-    """
-    spans_by_kind: dict[str, list[CodecSpan]] = {}
-    previous_round = 0.0
-    for line in lines:
-        codecs = line.get("codecs")
-        round_index = line.get("round")
-        if not isinstance(codecs, Mapping) or not isinstance(round_index, (int, float)):
-            continue
-        for kind, codec in codecs.items():
-            spans = spans_by_kind.setdefault(str(kind), [])
-            if spans and spans[-1].end == previous_round and spans[-1].codec == codec:
-                spans[-1] = spans[-1]._replace(end=float(round_index))
-            else:
-                spans.append(CodecSpan(previous_round, float(round_index), str(codec)))
-        previous_round = float(round_index)
-    return spans_by_kind
-
-
-def _to_data_url(path: Path) -> str:
-    """Returns the image as a data URL, no larger than it is shown."""
-    from PIL import Image
-
-    with Image.open(path) as image:
-        image.thumbnail((_PICTURE_PIXELS, _PICTURE_PIXELS), Image.Resampling.LANCZOS)
-        return f"data:image/png;base64,{base64.b64encode(png_of(image)).decode()}"
+def _list_settings(methods: Methods) -> list[tuple[str, str]]:
+    """Returns the settings that are not at their defaults: those of all methods, and then each one's own."""
+    defaults = flatten_settings(RunConfig().to_json()) | {"algorithm": None, "data": None}
+    changes = {}
+    for label, (run, *_) in methods.items():
+        values = flatten_settings(run.config.to_json()) | {"data": make_placeholder(run.config.data)}
+        names = [name for name in values if values[name] != defaults.get(name) and name not in _UNLISTED]
+        changes[label] = [f"{name}={values[name]}" for name in names]
+    common = [text for text in changes[label] if all(text in texts for texts in changes.values())]
+    own = [(label, [text for text in texts if text not in common]) for label, texts in changes.items()]
+    return [(name, "; ".join(texts)) for name, texts in [("all methods", common), *own] if texts]

@@ -1,222 +1,105 @@
-"""Executes the runs of a comparison, one by one in this process or several at once in subprocesses."""
+"""Trains the runs of a comparison in worker processes, which take their settings from a folder in turn."""
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
 import json
 import os
-import signal
 import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 
-from dance.base.files import explain_write_errors, make_folder
-from dance.base.launch import EXIT_DIVERGED, EXIT_INTERRUPTED, collect_stop_signals, make_child_command
+from dance.base.files import write_file, write_private_file
+from dance.base.launch import collect_stop_signals, interrupt_on_stop_signals, make_child_command
 from dance.base.progress import Progress
 from dance.base.transcript import say
-from dance.base.write_text import escape_invisible
 from dance.errors import DanceError, NonFiniteError
-from dance.gan.builtin.compare.folder import DIVERGED_FILE, State, mark_diverged, share_done, state_of
-from dance.gan.builtin.compare.plan import PlannedRun
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.compare.folder import DIVERGED_FILE, find_state, measure_progress
+from dance.gan.builtin.config import AUTO, RunConfig
 from dance.gan.builtin.config.data_paths import PRIVATE
 from dance.gan.builtin.config.named_settings import setting_types
 from dance.gan.builtin.output.report import read_metrics
 
-_LOG_FILE = f"{PRIVATE}/log.txt"  # it names real files
-_POLL_S = 0.2
-_OUTCOMES = {
-    0: "done",
-    EXIT_DIVERGED: "diverged: NaN or infinity",
-    EXIT_INTERRUPTED: "stopped; resumes next time",
-}
+_POLL_S = 0.5
 
 
-@dataclass(frozen=True, kw_only=True)
-class Ended:
-    """The result of `execute`: whether it was interrupted, and the error message of each failed run."""
-
-    interrupted: bool = False
-    failures: dict[str, str] = field(default_factory=dict)
+def locate_log(config: RunConfig) -> Path:
+    """It may name the user's files. It is beside the run's folder, which a new run clears."""
+    return config.folder.parent / PRIVATE / f"{config.folder.name}.log"
 
 
-@dataclass(frozen=True)
-class _Job:
-    """A run, and the subprocess that trains it."""
-
-    run: PlannedRun
-    process: subprocess.Popen[bytes]
-
-
-def execute(
-    runs: Sequence[PlannedRun],
-    *,
-    jobs: int = 1,
-    after: Callable[[PlannedRun, bool], None] = lambda _, is_new: None,
-) -> Ended:
-    """Trains all unfinished runs; each resumes from its last checkpoint.
-
-    A run that diverges to NaN has ended. One that fails for another reason does not stop the others, and is
-    tried again the next time. Ctrl-C and SIGTERM make the active runs save a checkpoint.
-
-    Args:
-        runs: The runs, in the order in which they start.
-        jobs: How many run at once.
-        after: Called with every run that has ended, and with False if it had ended before this call.
-
-    Raises:
-        ValueError: `jobs` is below 1.
-    """
-    if jobs < 1:
-        raise ValueError(f"compare: --jobs: expected at least 1, got {jobs}")
-    pending_runs = []
-    for run in runs:
-        if state_of(run.folder, run.config) in ("done", "diverged"):
-            after(run, False)
-        else:
-            pending_runs.append(run)
-    if len(pending_runs) < len(runs):
-        print(f"{len(runs) - len(pending_runs)} of {len(runs)} runs are done already", flush=True)
-    if pending_runs and jobs > 1:
-        return _run_in_parallel(pending_runs, jobs, after)
-    return _run_sequentially(pending_runs, after)
+def train_all(runs: Mapping[str, RunConfig], jobs: int) -> bool:
+    """Trains the unfinished ones of the named ``runs``. Returns whether a signal has made them save and stop."""
+    pending = {name: config for name, config in runs.items() if find_state(config) != "done"}
+    say(f"{len(pending)} of {len(runs)} runs to train, {jobs} at a time")
+    progress = Progress("all runs", len(runs), done=len(runs) - len(pending))
+    with tempfile.TemporaryDirectory() as queue, collect_stop_signals() as signals, progress:
+        tickets = {name: Path(queue, f"{number:06}.json") for number, name in enumerate(pending)}
+        for name, config in pending.items():
+            write_private_file(locate_log(config), b"")
+            tickets[name].write_text(json.dumps(config.to_json()))
+        command = make_child_command(__name__, [queue])
+        # In sessions of their own, they get a terminal's Ctrl-C only once.
+        workers = [subprocess.Popen(command, start_new_session=True) for _ in range(min(jobs, len(pending)))]
+        num_forwarded = 0
+        while any(worker.poll() is None for worker in workers):
+            time.sleep(_POLL_S)
+            if signals[num_forwarded:]:
+                num_forwarded = len(signals)
+                say("stopping; the runs are being saved")
+                Path(queue, "stop").touch()
+                for worker in workers:
+                    worker.send_signal(signals[-1])
+            for name in [name for name in pending if tickets[name].with_suffix(".ended").exists()]:
+                outcome = (
+                    "done" if find_state(pending.pop(name)) == "done" else "stopped" if signals else "failed"
+                )
+                say(f"{name}: {outcome}")
+            begun = [config for name, config in pending.items() if not tickets[name].exists()]
+            progress.update(len(runs) - len(pending) + sum(map(_read_progress, begun)))
+    return bool(signals)
 
 
-def train_to_end(config: RunConfig) -> State:
-    """Starts or resumes the run of `config`. Returns "done", "diverged", or "begun" after Ctrl-C."""
+def _read_progress(config: RunConfig) -> float:
+    lines = read_metrics(config.folder / "metrics.jsonl")
+    return measure_progress(lines[-1], config) if lines else 0.0
+
+
+def _work(queue: Path) -> None:
+    for ticket in sorted(queue.glob("*.json")):
+        try:
+            taken = ticket.rename(ticket.with_suffix(".taken"))
+        except FileNotFoundError:  # another worker was faster
+            continue
+        config = RunConfig.from_json(json.loads(taken.read_text()))
+        with open(locate_log(config), "ab") as log:
+            for stream in (sys.stdout, sys.stderr):
+                stream.flush()
+                os.dup2(log.fileno(), stream.fileno())
+        try:
+            _train(config)
+        except NonFiniteError as error:
+            write_file(config.folder / DIVERGED_FILE, json.dumps({"error": str(error)}).encode())
+        except (DanceError, ValueError) as error:
+            print(error, flush=True)
+        taken.rename(ticket.with_suffix(".ended"))
+        if (queue / "stop").exists():
+            return
+
+
+def _train(config: RunConfig) -> None:
     from dance.gan.builtin.run import train  # it needs torch, which --help does not
 
-    folder = config.folder
-    try:
-        # A resumed run may first stop at the limit that it was started with, and is then resumed again.
-        while True:
-            state = state_of(folder, config)
-            if state in ("done", "diverged"):
-                return state
-            if state == "begun":
-                result = train(dataclasses.replace(config, resume=str(folder)))
-            else:
-                (folder / DIVERGED_FILE).unlink(missing_ok=True)  # of a run with other settings
-                # The plan has applied all defaults, so every setting counts as named by the user.
-                result = train(config, named=setting_types())
-            if result.interrupted:
-                return "begun"
-    except NonFiniteError as error:
-        mark_diverged(folder, str(error))
-        return "diverged"
+    if find_state(config) == "begun":
+        config = replace(config, resume=AUTO)
+    (config.folder / DIVERGED_FILE).unlink(missing_ok=True)
+    train(config, named=setting_types().keys() - {"num_classes"})  # the plan has applied all defaults
 
 
-def _run_sequentially(runs: Sequence[PlannedRun], after: Callable[[PlannedRun, bool], None]) -> Ended:
-    """Trains the runs one by one in this process."""
-    progress = Progress("all runs", len(runs))
-    failures: dict[str, str] = {}
-    for number, run in enumerate(runs, start=1):
-        progress.done = number - 1
-        print(
-            f"\nrun {number} of {len(runs)}: {escape_invisible(run.name)}; {progress.describe()}", flush=True
-        )
-        try:
-            state = train_to_end(run.config)
-        except KeyboardInterrupt:
-            state = "begun"
-        except (DanceError, ValueError) as error:
-            # Invalid settings end the comparison, unless they are those of a baseline that it has added.
-            if not (isinstance(error, DanceError) or run.method.rival):
-                raise
-            failures[run.name] = str(error)
-            print(f"failed: {escape_invisible(error, lines=True)}", flush=True)
-            continue
-        if state == "begun":
-            return Ended(interrupted=True, failures=failures)
-        if state == "diverged":
-            print("diverged: training ended in NaN or infinity", flush=True)
-        after(run, True)
-    return Ended(failures=failures)
-
-
-def _run_in_parallel(
-    runs: Sequence[PlannedRun], max_jobs: int, after: Callable[[PlannedRun, bool], None]
-) -> Ended:
-    """Trains the runs in up to `max_jobs` subprocesses. After a signal it only waits for the active ones."""
-    pending_runs = list(runs)
-    jobs: list[_Job] = []
-    failures: dict[str, str] = {}
-
-    def signal_jobs(signal_number: int) -> None:
-        for job in jobs:
-            job.process.send_signal(signal_number)
-
-    progress = Progress("all runs", len(runs), done=sum(map(_read_share, runs)))
-    pending_share = progress.done
-    num_ended = 0
-    # `signals` is a list that grows by each signal that this process receives.
-    with collect_stop_signals() as signals, contextlib.ExitStack() as stack, progress:
-        stack.callback(signal_jobs, signal.SIGINT)  # no process is left behind, whatever ends the loop
-        num_forwarded = 0
-        while jobs or (pending_runs and not signals):
-            while pending_runs and len(jobs) < max_jobs and not signals:
-                run = pending_runs.pop(0)
-                pending_share -= _read_share(run)
-                jobs.append(_Job(run, _start_process(run)))
-            time.sleep(_POLL_S)
-
-            # Jobs have sessions of their own, which a terminal does not signal.
-            if len(signals) > num_forwarded:
-                num_forwarded = len(signals)
-                signal_jobs(signals[-1])
-
-            for job in list(jobs):
-                exit_code = job.process.poll()
-                if exit_code is None:
-                    continue
-                jobs.remove(job)
-                num_ended += 1
-                say(f"{job.run.name}: {_OUTCOMES.get(exit_code, 'failed')}  ({num_ended} of {len(runs)})")
-                if exit_code in (0, EXIT_DIVERGED):
-                    after(job.run, True)
-                elif exit_code != EXIT_INTERRUPTED and not signals:
-                    failures[job.run.name] = _last_log_line(job.run)
-            progress.update(num_ended + sum(_read_share(job.run) for job in jobs) + pending_share)
-    return Ended(interrupted=bool(signals), failures=failures)
-
-
-def _read_share(run: PlannedRun) -> float:
-    """Returns the part of its budget that a run had spent at its last evaluation."""
-    lines = read_metrics(run.folder / "metrics.jsonl")
-    return share_done(lines[-1], run.config) if lines else 0.0
-
-
-def _start_process(run: PlannedRun) -> subprocess.Popen[bytes]:
-    """Starts `python -m dance.gan.builtin.compare` for the run, with its output appended to the run's log."""
-    make_folder(run.folder)
-    (run.folder / PRIVATE).mkdir(0o700, exist_ok=True)
-    # A process of its own, not a thread: torch's threads and Ctrl-C belong to a process.
-    thread_env = {"OMP_NUM_THREADS": str(run.config.threads)}
-    with (
-        explain_write_errors(run.folder / _LOG_FILE),
-        open(run.folder / _LOG_FILE, "ab") as log,
-        tempfile.TemporaryFile() as config_file,
-    ):
-        config_file.write(json.dumps(run.config.to_json()).encode())
-        config_file.flush()
-        return subprocess.Popen(
-            make_child_command("dance.gan.builtin.compare", [f"/dev/fd/{config_file.fileno()}"]),
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=subprocess.STDOUT,
-            env={**os.environ, **thread_env},
-            pass_fds=[config_file.fileno()],
-            start_new_session=True,  # a terminal's Ctrl-C comes once, through this process
-        )
-
-
-def _last_log_line(run: PlannedRun) -> str:
-    """Returns the error message of a failed run: the last line of its log, and where the log is."""
-    with contextlib.suppress(OSError):
-        lines = (run.folder / _LOG_FILE).read_text(errors="replace").strip().splitlines()
-        if lines:
-            return f"{lines[-1]} (all of it in {run.folder / _LOG_FILE})"
-    return f"no message; see {run.folder / _LOG_FILE}"
+if __name__ == "__main__":
+    with suppress(KeyboardInterrupt), interrupt_on_stop_signals():
+        _work(Path(sys.argv[1]))
