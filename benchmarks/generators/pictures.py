@@ -41,7 +41,6 @@ from benchmarks.markdown import table
 from dance.base.write_text import hash_text
 from dance.data import Fit, load
 
-
 Case = Literal["flower", "kinds", "small", "few", "cars", "fashion", "ac-gan"]
 Row = list[str]
 COLUMNS = ("", "kB per node", "CPU s", "KID", "coverage", "recall", "copies", "in features")

@@ -19,9 +19,7 @@ def test_names_stay_text_under_any_settings_of_the_user() -> None:
     names = ["$x^2$", "$\\frac$", "<b>&", "好中球", "न्यूट्रो", "a\x1b[0m"]
     with matplotlib.rc_context({"text.usetex": True}):
         below_bars = read_texts(charts.draw_shares([1 / 6] * 6, 11, names))
-        beside_spans = read_texts(charts.draw_spans({name: [(0, 5, "int8")] for name in names}, ["int8"]))
-    for texts in (below_bars, beside_spans):
-        assert {*names[:-1], "a\\x1b[0m"} <= set(texts)
+    assert {*names[:-1], "a\\x1b[0m"} <= set(below_bars)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from dance import cli
 from dance.cli.gans import TrainConfig
 from dance.cli.parsing import parse
 from dance.gan import ExpertsConfig, RunConfig
-from dance.gan.builtin.compare.plan import parse_methods
+from dance.gan.builtin.compare.methods import parse_methods
 from dance.gan.builtin.config.named_settings import read_config_file
 from dance.gan.builtin.config.validation import validate
 

@@ -80,11 +80,11 @@ def test_a_resume_moves_the_real_images_of_an_earlier_release() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_report_of_a_comparison_can_be_shared() -> None:
-    flags = "--simulate --rounds 2 --d-nodes 2 --methods md-gan --seeds 0 --no-rivals --jobs 2 --out compared"
+    flags = "--simulate --rounds 2 --d-nodes 2 --methods md-gan --seeds 0 --jobs 2 --out compared"
     for _ in range(2):  # the second finds its run done
         assert main(["compare", "--data", CONFIG.data, "--evaluate-images", "16", *flags.split()]) == 0
     assert list_leaks("compared") == []
-    assert Path("compared/report.html").read_text().count("data:image/png") == 1
+    assert Path("compared/report.html").read_text().count("data:image/png") == 2  # the chart, and samples
     assert not list(Path("compared").rglob("previous-*"))
 
 

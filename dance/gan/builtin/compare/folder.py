@@ -20,7 +20,7 @@ DIVERGED_FILE = "diverged.json"  # equal settings would end in NaN again
 
 @dataclass(frozen=True)
 class Finished:
-    """A run with its summary.json, and the lines of its metrics.jsonl. One that has diverged has an "error"."""
+    """A run with its summary.json and metrics.jsonl. The summary of one that has diverged is an "error"."""
 
     label: str
     folder: Path

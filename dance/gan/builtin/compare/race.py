@@ -13,7 +13,7 @@ from dance.gan.builtin.compare.methods import Method
 SECONDS = 40.0
 SETTINGS: dict[str, Any] = {
     "partition": "classes:3",
-    "links": "steps:0.16,0.04@5s,25ms; 0: 100mbit,1ms",
+    "links": "steps:0.16,0.04@5s,50ms; 0: 100mbit,1ms",
     "batch_size": 32,
     "latent": 8,
     "g_widths": [128],

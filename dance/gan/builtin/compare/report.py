@@ -40,7 +40,12 @@ _COLUMNS = {
     "virtual_s": ("simulated seconds", 1, 0),
     "seconds": ("seconds", 1, 0),
 }
-_REMARKS = ("error", "privacy", "fid_doubt", "collapsed", "evaluation_error")  # sentences in a summary
+_REMARKS = {
+    **dict.fromkeys(("error", "collapsed", "evaluation_error"), "{}, seed {seed}: {}."),
+    "privacy": "{}: {}.",
+    "fid_doubt": "The FID cannot be trusted: {1}.",
+    "interrupted": "{}, seed {seed}, was stopped early.",
+}
 _UNLISTED = ("out", "resume", "seed", "evaluate_at")
 
 
@@ -80,8 +85,8 @@ def write_report(runs: Sequence[Finished], command: str, out: Path) -> None:
         "![the FID by bytes and by time](compare.png)",
         "",
     ]
-    for row in (header, [":--"] + ["--:"] * (len(header) - 1), *(map(escape_markdown, row) for row in rows)):
-        lines.append(f"| {' | '.join(row)} |")
+    cells = [header, [":--"] + ["--:"] * (len(header) - 1), *(map(escape_markdown, row) for row in rows)]
+    lines += [f"| {' | '.join(row)} |" for row in cells]
     lines += ["", " ".join(map(escape_markdown, notes)), "", "## Samples", ""]
     for label, path in pictures.items():
         lines += [f"{escape_markdown(label)}: ![samples]({path_to_url(relpath(path, out))})", ""]
@@ -117,7 +122,7 @@ def _build_table(methods: Methods) -> dict[str, list[str]]:
     table = {"method": list(methods), "seeds": [str(len(runs)) for runs in methods.values()]}
     for key, (title, unit, decimals) in _COLUMNS.items():
         samples = [[value / unit for value in _list_values(runs, key)] for runs in methods.values()]
-        if any(map(any, samples)):
+        if any(round(value, decimals) for values in samples for value in values):
             table[title] = [_format_mean(values, decimals) for values in samples]
     return table
 
@@ -156,15 +161,15 @@ def _name_winner(methods: Methods) -> str:
 def _list_notes(methods: Methods, *, has_ratios: bool) -> Iterator[str]:
     yield "Cells have the mean and the standard deviation over seeds. FID and score use a small classifier."
     if has_ratios:
-        first = next(iter(methods))
-        yield f"Bytes and time are what {first} needs to reach a row's best FID, divided by what that row needs."
+        yield (
+            f"Bytes and time are what {next(iter(methods))} needs to reach the best FID of a row, divided by "
+            "what that row needs."
+        )
     for label, runs in methods.items():
         for run in runs:
-            yield from (
-                f"{label}: {run.summary[key].removesuffix('.')}." for key in _REMARKS if run.summary.get(key)
-            )
-            if run.summary.get("interrupted"):
-                yield f"{label}: seed {run.config.seed} was stopped early."
+            for key, sentence in _REMARKS.items():
+                if remark := run.summary.get(key):
+                    yield sentence.format(label, str(remark).removesuffix("."), seed=run.config.seed)
 
 
 def _list_settings(methods: Methods) -> list[tuple[str, str]]:

@@ -33,7 +33,7 @@ def locate_log(config: RunConfig) -> Path:
 
 
 def train_all(runs: Mapping[str, RunConfig], jobs: int) -> bool:
-    """Trains the unfinished ones of the named ``runs``. Returns whether a signal has made them save and stop."""
+    """Trains the unfinished ``runs``, which are by name. Returns whether a signal has stopped them."""
     pending = {name: config for name, config in runs.items() if find_state(config) != "done"}
     say(f"{len(pending)} of {len(runs)} runs to train, {jobs} at a time")
     progress = Progress("all runs", len(runs), done=len(runs) - len(pending))
