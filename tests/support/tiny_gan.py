@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
+from contextlib import AbstractContextManager
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
@@ -33,6 +36,12 @@ def parts(config: RunConfig, count: int = 20, shape: tuple[int, ...] = SHAPE) ->
 def name_nodes(images: Iterable[Tensor]) -> dict[str, TensorDataset]:
     """The argument ``data`` of a run with the partition "folders"."""
     return {f"node-{node}": TensorDataset(own) for node, own in enumerate(images, 1)}
+
+
+def as_rank(rank: int, config: RunConfig) -> AbstractContextManager[object]:
+    """Sets a launcher's variables for a rank of `run_ranks`. The address is not used, since it has a group."""
+    variables = {"RANK": rank, "WORLD_SIZE": config.num_nodes, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
+    return mock.patch.dict(os.environ, {name: str(value) for name, value in variables.items()})
 
 
 def d_node_of(config: RunConfig, images: Tensor, node: int = 1) -> DNode:

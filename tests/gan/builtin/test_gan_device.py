@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import cache
@@ -20,6 +19,7 @@ import torch
 from own_networks import LATENT
 from processes import run_ranks
 from short_runs import RUNS as SHORT
+from tiny_gan import as_rank
 from torch._subclasses import FakeTensorMode
 from torch.utils.data import TensorDataset
 
@@ -225,9 +225,9 @@ def test_processes_take_the_gpus_in_turn() -> None:
 
 def train_at_rank(rank: int, config: RunConfig, folder: Path) -> list[str]:
     simulated_gpu.start(simulated_gpu.build())
-    os.environ.update(RANK=str(rank), WORLD_SIZE=str(config.num_nodes))
     for device in ("cpu", GPU):
-        train(replace(config, device=device, out=str(folder / device[:3])))
+        with as_rank(rank, config):
+            train(replace(config, device=device, out=str(folder / device[:3])))
     return simulated_gpu.faults()
 
 

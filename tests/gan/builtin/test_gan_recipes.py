@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 from processes import run_ranks
-from tiny_gan import BASE, SHAPE, gradient_of, name_nodes, noise_images
+from tiny_gan import BASE, SHAPE, as_rank, gradient_of, name_nodes, noise_images
 from torch import Tensor, nn
 from torch.nn.functional import softplus
 
@@ -96,7 +94,7 @@ def test_auto_takes_the_finest_codec_that_fits_into_the_round(round_ms: float, c
 
 
 def train_at_rank(rank: int, configs: list[RunConfig], images: list[Tensor], models: Models | None) -> None:
-    with mock.patch.dict(os.environ, RANK=str(rank), WORLD_SIZE=str(configs[0].num_nodes)):
+    with as_rank(rank, configs[0]):
         for config in configs:
             train(config, data=name_nodes(images), models=models)
 
