@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from dance.gan.builtin.config.specs import Algorithm
 from torch import Tensor
 
 from dance import cli
@@ -19,7 +18,7 @@ from dance.codecs.packet import Packet
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.builtin import run as engine
-from dance.gan.builtin.config.settings import ExpertsConfig
+from dance.gan.builtin.config.settings import Algorithm, ExpertsConfig
 from dance.gan.builtin.output.reports import Result
 from dance.gan.builtin.run import run, train
 from dance.gan.one_shot.container import read, write

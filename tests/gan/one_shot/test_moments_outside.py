@@ -17,8 +17,8 @@ from dance.distributed.exchange import Message, SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.builtin.data.node_data import NodeData
-from dance.gan.builtin.run import train
 from dance.gan.builtin.output import folder as run_folder
+from dance.gan.builtin.run import train
 from dance.gan.one_shot.private import method as moments
 from dance.gan.one_shot.private.node import Node
 from dance.gan.one_shot.private.noise import Draw

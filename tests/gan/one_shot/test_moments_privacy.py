@@ -20,8 +20,8 @@ from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.builtin.data.folder_info import UNREADABLE
 from dance.gan.builtin.data.node_data import NodeData, run_data
-from dance.gan.builtin.models.normals import Fitted
 from dance.gan.builtin.launch.agreement import check_data
+from dance.gan.builtin.models.normals import Fitted
 from dance.gan.one_shot.offline.private import fit_locally
 from dance.gan.one_shot.private.budget import compose, delta_of, epsilon_of, noise_for
 from dance.gan.one_shot.private.node import Node

@@ -103,7 +103,7 @@ def _train_to_pause(session: Session, post: Post, nodes: list[_Node]) -> bool:
     """Returns whether these nodes have ended."""
     config = session.config
     rounds_done = min(node.expert.rounds_done for node in nodes)
-    pause = find_next_pause(config, rounds_done)
+    pause = find_next_pause(config, max(rounds_done, session.rounds_done))  # A simulated hub may be ahead.
     num_rounds = (
         _ROUNDS_IN_A_ROW if len(nodes) > 1 and config.compute is None else 1
     )  # which is set per round
@@ -272,7 +272,7 @@ class _Hub:
         if config.experts.distil:
             build_student(config, self._hub.shape, len(parts))  # A custom network may take no labels.
         if self.saved is not None:
-            self._rounds_done = self.saved.round
+            self._rounds_done = session.rounds_done = self.saved.round
             self._hub.load_state_dict(self.saved.tensors)
             self._plans = dict(self.saved.meta["algorithm"].get("plans", ()))
             arrivals = self.saved.meta["algorithm"].get("rounds", ())
