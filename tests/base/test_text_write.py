@@ -8,7 +8,6 @@ import re
 from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -19,11 +18,9 @@ pytest.importorskip("markdown_it")
 from markdown_it import MarkdownIt
 
 from dance.base.write_text import escape_invisible
-from dance.gan.builtin.compare import report
-from dance.gan.builtin.compare.command import print_table
-from dance.gan.builtin.compare.contents import Contents, build_contents
+from dance.gan.builtin.compare.command import CompareConfig, plan_runs
 from dance.gan.builtin.compare.folder import Finished
-from dance.gan.builtin.compare.plan import parse_methods, plan
+from dance.gan.builtin.compare.report import write_report
 from dance.gan.builtin.config import RunConfig
 
 NAMES = (
@@ -58,43 +55,33 @@ NAMES = (
 )
 
 
+COMMAND = "dance compare 'a\nb ``` c'"
+
+
+def make_runs() -> list[Finished]:
+    lines = [{"wall_s": r, "bytes_per_node": r * 1e6, "fid": 100.0 - r} for r in (1, 2, 3)]
+    config = RunConfig(data=f"photos/{NAMES[0]}|\udcff")
+    return [
+        Finished(
+            name, Path("x"), replace(config, r1=float(k)), {"fid": 10.0 + k, "collapsed": "alike"}, lines
+        )
+        for k, name in enumerate(NAMES)
+    ]
+
+
 @pytest.fixture(scope="module")
-def methods(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    path = tmp_path_factory.mktemp("methods") / "methods.json"
+def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("report")
+    write_report(make_runs(), COMMAND, folder)
+    return folder
+
+
+def test_distinct_labels_have_distinct_folders_on_any_system(tmp_path: Path) -> None:
+    path = tmp_path / "methods.json"
     path.write_text(json.dumps([{"algorithm": "ac-gan", "label": name} for name in NAMES]))
-    return parse_methods([str(path)])
-
-
-@pytest.fixture(scope="module")
-def contents(methods: Any) -> Contents:
-    runs = []
-    for k, method in enumerate(methods):
-        lines = tuple(
-            {
-                "round": r,
-                "wall_s": r,
-                "bytes_per_node": r * 1e6,
-                "fid": 100.0 - r,
-                "codecs": {"gossip": "sign"},
-            }
-            for r in (1, 2, 3)
-        )
-        config = RunConfig(simulate=True, data=f"photos/{NAMES[0]}|\udcff")
-        run = Finished(
-            label=method.label,
-            seed=0,
-            folder=Path("x"),
-            config=replace(config, r1=float(k)),
-            summary={"fid": 10.0 + k, "class_histogram": [0.5, 0.5]},
-            lines=lines,
-        )
-        runs.append(run)
-    return build_contents(runs, "dance compare 'a\nb ``` c'")
-
-
-def test_distinct_labels_have_distinct_folders_on_any_system(methods: Any, tmp_path: Path) -> None:
-    assert [method.label for method in methods] == list(NAMES)
-    runs = plan(methods, (0,), RunConfig(simulate=True), tmp_path)
+    config = CompareConfig(methods=(str(path),), seeds=(0,), run=RunConfig(out=str(tmp_path)))
+    labels, runs = zip(*plan_runs(config), strict=True)
+    assert labels == NAMES
     for run in runs:
         run.folder.mkdir(parents=True)
         assert run.folder.parent.parent == tmp_path
@@ -131,24 +118,22 @@ class _Page(HTMLParser):
             self.texts[tag][-1] += data
 
 
-def test_html(contents: Contents, tmp_path: Path) -> None:
-    report.write(contents, tmp_path)
+def test_html(report: Path) -> None:
     page = _Page()
-    page.feed((tmp_path / "report.html").read_text(encoding="utf-8"))
+    page.feed((report / "report.html").read_text(encoding="utf-8"))
     page.close()
     assert not {"onload"} & page.attributes
     cells = page.texts["td"]
     for name in NAMES:
         assert escape_invisible(name) in cells, name
-        assert escape_invisible(name) in page.texts["b"], name
-    assert not re.search("[\x00-\x08\x0b-\x1f\u202e]", (tmp_path / "report.html").read_text(encoding="utf-8"))
-    labels = [row["label"] for row in json.loads((tmp_path / "compare.json").read_text())]
+    assert not re.search("[\x00-\x08\x0b-\x1f\u202e]", (report / "report.html").read_text(encoding="utf-8"))
+    labels = [row["label"] for row in json.loads((report / "compare.json").read_text())]
     assert labels == list(NAMES)
 
 
-def test_markdown(contents: Contents, tmp_path: Path) -> None:
+def test_markdown(report: Path) -> None:
     parser = MarkdownIt("commonmark").enable(["table", "strikethrough"])
-    tokens = parser.parse(report.render_markdown(contents, tmp_path))
+    tokens = parser.parse((report / "report.md").read_text(encoding="utf-8"))
     rows: list[list[str]] = []
     for before, token in itertools.pairwise(tokens):
         if before.type == "tr_open":
@@ -163,17 +148,16 @@ def test_markdown(contents: Contents, tmp_path: Path) -> None:
     assert len(widths) == 1
     assert [row[0] for row in rows[1 : 1 + len(NAMES)]] == [escape_invisible(name) for name in NAMES]
     (code,) = [token.content for token in tokens if token.type == "fence"]
-    assert code == contents.command + "\n"
+    assert code == COMMAND + "\n"
 
 
-def test_markdown_escapes_a_label_in_the_note(contents: Contents, tmp_path: Path) -> None:
-    run = replace(contents.runs[0], label="<b>x</b>", summary={"collapsed": "all alike"})
-    page = MarkdownIt("commonmark").render(report.render_markdown(build_contents([run], ""), tmp_path))
-    assert "&lt;b&gt;x&lt;/b&gt;: all alike" in page
+def test_markdown_escapes_a_label_in_the_note(report: Path) -> None:
+    page = MarkdownIt("commonmark").render((report / "report.md").read_text(encoding="utf-8"))
+    assert "&lt;b&gt;x&lt;/b&gt;, seed 0: alike" in page
 
 
-def test_tables_in_a_terminal(contents: Contents, capsys: pytest.CaptureFixture[str]) -> None:
-    print_table(contents, Path("x"))
+def test_tables_in_a_terminal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    write_report(make_runs(), COMMAND, tmp_path)
     shown = capsys.readouterr().out
     for name in NAMES:
         assert re.search(rf"^\s*{re.escape(escape_invisible(name))}\s+\d", shown, re.MULTILINE), name

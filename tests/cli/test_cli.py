@@ -133,7 +133,7 @@ def test_help_groups_the_commands_by_purpose(capsys: pytest.CaptureFixture[str])
     assert [word for each in groups for word in each] == [*cli.COMMANDS]
 
 
-@pytest.mark.parametrize(("command", "flag"), [("codecs", "speed"), ("train", "mirror")])
+@pytest.mark.parametrize(("command", "flag"), [("codecs", "speed"), ("learn", "compare")])
 def test_help_names_the_flag_that_switches_a_default_off(
     command: str, flag: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
