@@ -41,8 +41,6 @@ from tiers import slow_except
 from trainers import at_ranks
 
 import dance
-from dance import cli
-from dance.gan.builtin.algorithms.acgan.recipes import read_recipes
 from dance.patches import Follower, Publisher, apply
 
 pytestmark = [pytest.mark.processes, pytest.mark.released]
@@ -86,12 +84,10 @@ def test_snapshots_go_on_with_all_that_was_owed(release: Path) -> None:
         assert max(missing.values()) < 1e-3, missing
 
 
-@each_holder("*.json")
+@each_holder("codecs.json")
 def test_tables_open(release: Path) -> None:
     table = dance.policy.Table(release / "codecs.json")
     assert json.loads(table.calibration.to_json()) == json.loads((release / "codecs.json").read_text())
-    recipes = read_recipes(release / "recipes.json")
-    assert json.loads(recipes.to_json()) == json.loads((release / "recipes.json").read_text())
 
 
 @each_holder("generator.pickle")

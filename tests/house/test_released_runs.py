@@ -70,7 +70,7 @@ def read_by_rank(run: Path) -> dict[int, State]:
 
 
 def compare_optimizer(old: State, new: State, prefix: str, beta2: float) -> Iterator[str]:
-    """Yields the names that it has compared. Block Adam's steps are divided by the root of v / (1 - b^rounds)."""
+    """Yields the names that it has compared. Block Adam divides by the root of v / (1 - b^rounds)."""
     if f"{prefix}counts" not in old:
         return
     steps, rounds, _ = old[f"{prefix}counts"].tolist()

@@ -70,7 +70,6 @@ def test_a_run_with_labels_from_a_table_goes_on(unpacked: Path, monkeypatch: pyt
     assert folders
     for folder in folders:
         monkeypatch.chdir(folder)
-        assert runs.find_losses(Path("run"), Path("again")) == [], folder
         assert dance("train", "--resume", "run", "--rounds", 4) == 0, folder
         generator = load_generator("run")
         assert (generator.round, list(generator.class_names)) == (4, runs.LABELS), folder

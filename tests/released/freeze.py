@@ -62,7 +62,6 @@ def write_states(folder: Path) -> None:
 def write_tables(folder: Path) -> None:
     links = ["--mbps", "10", "100", "--deviation", "0"]
     main(["calibrate", "--world", "2", "--numel", "64Ki", *links, "--out", str(folder / "codecs.json")])
-    main(["calibrate", "gan", "--d-nodes", "2", *links, "--to", str(folder / "recipes.json")])
     run_ranks(policies.begin, 2, folder)
 
 

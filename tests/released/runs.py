@@ -12,20 +12,19 @@ from PIL import Image
 from released import contents
 from released.generators import dance
 
-from dance.gan import AcganConfig, FlganConfig, RunConfig, load_generator, run
+from dance.gan import AcganConfig, RunConfig, load_generator, run
 
 RUNS = {
+    "model-parallel": {},
     "adaptive": {
+        "layout": "adaptive",
         "partition": "classes:5",
         "acgan": AcganConfig(sync_period=2, switch_after=2, switch_above=0.0),
     },
     "data-parallel": {"layout": "data-parallel", "acgan": AcganConfig(sync_period=2)},
     "md-gan": {"algorithm": "md-gan"},
-    "fl-gan": {
-        "algorithm": "fl-gan",
-        "flgan": FlganConfig(deltas=True),
-        "codecs": {"model": "sign", "average": "int8"},
-    },
+    "fl-gan": {"algorithm": "fl-gan", "codecs": {"model": "sign"}},
+    "gossip-gan": {"algorithm": "gossip-gan"},
 }
 LABELS = ["mnist", "svhn", "usps"]
 _UNREAD = shutil.ignore_patterns("*.png", "*.pt2", "*.html")
@@ -58,10 +57,11 @@ def write_labelled(folder: Path) -> None:
 
 
 def find_losses(folder: Path, again: Path) -> list[str]:
-    """Resumes a run into the folder ``again`` without training. Returns what its checkpoint there lacks."""
+    """Resumes a copy ``again`` of a run of experts without training. Returns what its checkpoint lacks."""
     newest = max(folder.glob("checkpoints/round-*"))
     rounds = int(newest.name.removeprefix("round-"))
-    assert dance("train", "--resume", folder, "--rounds", rounds, "--out", again) == 0
+    shutil.copytree(folder, again)
+    assert dance("train", "--resume", again, "--rounds", rounds) == 0
     return contents.find_losses(_read_nodes(newest), _read_nodes(again / "checkpoints" / newest.name))
 
 

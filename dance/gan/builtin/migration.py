@@ -16,7 +16,7 @@ from dance.distributed.exchange.traffic import Traffic
 from dance.gan.attached.base.rules import Layout
 from dance.gan.attached.saving.outside import Players, Progress, save_rank
 from dance.gan.builtin.adaptive import find_switch_round
-from dance.gan.builtin.config import HUB, RunConfig
+from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.flat_state import load_generator, load_optimizer
 from dance.gan.builtin.models.build import build_discriminator
 from dance.gan.builtin.models.state import D_STATE, G_STATE, add_prefix, strip_prefix
@@ -36,8 +36,7 @@ def migrate_run(
     Each rank's result is one atomic write into ``target``, so an interrupted call can be repeated.
     """
     for rank in ranks:
-        # Each generator of a Stackelberg GAN had a node of its own.
-        node = rank if rank == HUB else rank + config.g_nodes - 1
+        node = checkpoint.find_earlier_node(config, rank)
         if node in checkpoint.nodes_of(folder):
             _migrate_rank(folder, checkpoint.load(folder, node), config, rank, target, image_shape)
 

@@ -38,7 +38,7 @@ def state(seed: int = 0) -> dict[str, torch.Tensor]:
 def save(folder: Path, round_: int, *, nodes: int = 2, keep: int = 3, only: int | None = None) -> Path:
     for node in range(nodes) if only is None else [only]:
         meta = {"seed": 2**63, "losses": [0.1, None], "node": node}
-        path = checkpoint.save(folder, node, state(node), meta, round=round_, num_nodes=nodes, keep=keep)
+        path = checkpoint.save(folder, node, state(node), meta, round=round_, keep=keep)
     return path
 
 
@@ -53,7 +53,6 @@ def test_bits_survive(tmp_path: Path) -> None:
     for node in range(2):
         loaded = checkpoint.load(found, node)
         assert loaded.round == 40
-        assert loaded.num_nodes == 2
         assert loaded.meta.items() >= {"seed": 2**63, "losses": [0.1, None], "node": node}.items()
         for name, tensor in state(node).items():
             same = loaded.tensors[name]
@@ -62,22 +61,17 @@ def test_bits_survive(tmp_path: Path) -> None:
             assert same.contiguous().numpy().tobytes() == tensor.contiguous().numpy().tobytes()
 
 
-def test_an_incomplete_round_is_passed_over(tmp_path: Path) -> None:
+def test_each_node_finds_its_own_newest_round(tmp_path: Path) -> None:
     save(tmp_path, 10)
     save(tmp_path, 20, only=0)
-    assert checkpoint.find(tmp_path).name == "round-00000010"
-    save(tmp_path, 20, only=1)
-    assert checkpoint.find(tmp_path).name == "round-00000020"
+    assert [checkpoint.round_of(checkpoint.find(tmp_path, node)) for node in (0, 1)] == [20, 10]
 
 
 def test_the_last_few_are_kept(tmp_path: Path) -> None:
     for round_ in range(10, 70, 10):
         save(tmp_path, round_, keep=2)
     found = sorted(path.name for path in tmp_path.iterdir())
-    assert found[-2:] == ["round-00000050", "round-00000060"]
-    # Nodes are not in step: one may still hold its part of the round before, no complete one any more.
-    assert len(found) <= 3
-    assert all(len(list((tmp_path / name).iterdir())) == 2 for name in found[:-2])
+    assert found == ["round-00000050", "round-00000060"]
 
 
 def test_a_resume_from_an_earlier_round_leaves_the_later_ones_behind(tmp_path: Path) -> None:

@@ -73,5 +73,6 @@ def _read_record(config: RunConfig, run_id: str, node: int) -> dict[str, Any]:
         return dict(json.loads(_locate_record(config, run_id, node).read_bytes()))
     with suppress(DanceError):
         if config.resume is not None:
-            return checkpoint.load(checkpoint.find(config.folder, node), node).meta
+            old_node = checkpoint.find_earlier_node(config, node)
+            return checkpoint.load(checkpoint.find(config.folder, old_node), old_node).meta
     return {}

@@ -1,4 +1,6 @@
-"""The checkpoints of a GAN run, in their layout of `dance.base.store`. Nothing is pickled.
+"""A run's finished generators and the states of one-shot nodes, in their layout of `dance.base.store`.
+
+Up to version 0.13 the adversarial algorithms also resumed from such files. Nothing is pickled.
 
 FOLDER/round-00000040/node-003.safetensors     the node's tensors
 FOLDER/round-00000040/node-003.json            length and SHA-256 of that file, and the node's other state
@@ -12,14 +14,13 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from dance.base.store import CheckpointStore, hash_bytes, read_verified
 from dance.errors import DanceError
-from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.output.migration import migrate_meta
 
@@ -32,15 +33,13 @@ STORE = CheckpointStore("round", "node", 3)
 nodes_of = STORE.list_ranks
 
 
-class _Manifest(TypedDict, total=False):
-    """A manifest without its "check". Only "together" may be missing from a file."""
+class _Manifest(TypedDict):
+    """A manifest without its "check". Earlier ones have further fields."""
 
     format: int
     node: int
     round: int
-    num_nodes: int
     meta: dict[str, Any]
-    together: bool
     num_bytes: int
     sha256: str
 
@@ -52,7 +51,6 @@ class Checkpoint:
     tensors: dict[str, torch.Tensor]
     meta: dict[str, Any]
     round: int
-    num_nodes: int
 
 
 def save(
@@ -62,18 +60,12 @@ def save(
     meta: Mapping[str, Any],
     *,
     round: int,
-    num_nodes: int = 1,
     keep: int = 3,
-    common: int | None = None,
-    together: bool = False,
 ) -> Path:
     """Writes a node's state after `round` rounds below `folder`, and returns the folder of that round.
 
-    Removes this node's files of later rounds, and rounds before the `keep` newest complete ones. A round is
-    complete if it has the parts of all nodes that write to `folder`: machines may have their own disks.
-    common: the newest round that all nodes have saved, which is always kept. together: one process writes all
-    parts, so a round that lacks some was interrupted. meta: JSON values; infinity and NaN are kept, as Python
-    writes them, so that no statistic can prevent a save.
+    It keeps this node's parts of the `keep` newest rounds up to this one, and those of all other nodes.
+    `meta` has JSON values; infinity and NaN are kept, so that no statistic can prevent a save.
     """
     from safetensors.torch import save as to_bytes
 
@@ -86,20 +78,19 @@ def save(
         format=_FORMAT,
         node=node_id,
         round=round,
-        num_nodes=num_nodes,
         meta=dict(meta),
         num_bytes=len(payload),
         sha256=hash_bytes(payload),
     )
-    if together:
-        manifest["together"] = True
     try:
         text = json.dumps(manifest, sort_keys=True)
     except (TypeError, ValueError) as error:
         raise ValueError(f"checkpoint: meta must be JSON values ({error})") from error
     text = json.dumps({**manifest, "check": hash_bytes(text.encode())}, sort_keys=True, indent=1)
     STORE.write(target, node_id, {_tensor_file(target, node_id).name: payload}, text)
-    _prune(folder, node_id, round, keep, round if common is None else common)
+    kept = [path for path in rounds(folder, node_id) if round_of(path) <= round][-keep:]
+    for path in STORE.list_folders(folder).values():
+        STORE.remove(path, node_id, only_temporary=path in kept)
     return target
 
 
@@ -126,35 +117,24 @@ def load(path: Path, node_id: int) -> Checkpoint:
     except (SafetensorError, ValueError, KeyError, struct.error) as error:
         raise _corruption_error(file, f"is no safetensors file ({error})") from error
     meta = migrate_meta(manifest["meta"], path)
-    return Checkpoint(tensors=tensors, meta=meta, round=manifest["round"], num_nodes=manifest["num_nodes"])
+    return Checkpoint(tensors=tensors, meta=meta, round=manifest["round"])
 
 
-def rounds(path: Path, node_id: int | None = None) -> list[Path]:
-    """Returns the complete rounds, oldest first, of a run's folder, its checkpoints folder or a round's own.
-
-    A round is complete with the parts of all nodes, or with that of `node_id`. Machines may share no folder:
-    where no round has the parts of all, one is complete with those of all nodes that write there, unless one
-    process writes them `together`.
-    """
-    for parent in (path / "checkpoints", path):
-        folders = list(STORE.list_folders(parent).values()) if STORE.parse_step(path) is None else [path]
-        complete_folders = [folder for folder in folders if _is_complete(folder, node_id)]
-        if complete_folders:
-            return complete_folders
-        local_nodes = set().union(*map(nodes_of, folders))
-        if local_nodes and node_id is None:
-            candidates = [folder for folder in folders if nodes_of(folder) == local_nodes]
-            return [folder for folder in candidates if not _first_manifest(folder).get("together")]
-    return []
+def rounds(path: Path, node_id: int = HUB) -> list[Path]:
+    """Returns the rounds with a node's part, oldest first, in a run's folder, its checkpoints or a round."""
+    folders = [path]
+    if STORE.parse_step(path) is None:
+        folders = list((STORE.list_folders(path / "checkpoints") or STORE.list_folders(path)).values())
+    return [folder for folder in folders if node_id in nodes_of(folder)]
 
 
-def latest(path: Path, node_id: int | None = None) -> Path | None:
+def latest(path: Path, node_id: int = HUB) -> Path | None:
     """Returns the newest of `rounds`, or None if there is none."""
     folders = rounds(path, node_id)
     return folders[-1] if folders else None
 
 
-def find(path: Path, node_id: int | None = None) -> Path:
+def find(path: Path, node_id: int = HUB) -> Path:
     """Returns the newest of `rounds`. Raises DanceError with the remedy if there is none."""
     folder = latest(path, node_id)
     if folder is None:
@@ -166,6 +146,11 @@ def find(path: Path, node_id: int | None = None) -> Path:
     return folder
 
 
+def find_earlier_node(config: RunConfig, node_id: int) -> int:
+    """Returns a node's number up to version 0.13, when each of several generators had a node of its own."""
+    return node_id if node_id == HUB else node_id + config.g_nodes - 1
+
+
 def config_of(path: Path, saved: Checkpoint) -> RunConfig:
     """Returns the settings of the checkpoint in the folder `path`."""
     if saved.meta["config"] is None:
@@ -175,28 +160,17 @@ def config_of(path: Path, saved: Checkpoint) -> RunConfig:
     return RunConfig.from_json(reveal_data(saved.meta["config"], path))
 
 
-def newest_readable(
-    path: Path, node_id: int | None = None, tell: Callable[[str], None] = lambda _: None
-) -> Path:
-    """Returns the newest of `rounds` whose parts (that of `node_id`, if given) pass their checks.
-
-    tell: called with a line for each damaged round. Raises DanceError if no round is left.
-    """
-    folders = rounds(path, node_id)
-    if not folders:
-        folders = [find(path, node_id)]  # which raises the error with the remedy
-    for folder in reversed(folders):
+def newest_readable(path: Path, node_id: int = HUB, tell: Callable[[str], None] = lambda _: None) -> Path:
+    """Returns the newest intact one of `rounds`, and tells of later ones. Raises DanceError if none is."""
+    oldest, *others = rounds(path, node_id) or [find(path, node_id)]
+    for folder in reversed(others):
         try:
-            nodes = nodes_of(folder) if node_id is None else [node_id]
-            for node in nodes:
-                load(folder, node)
-            break
-        except DanceError as error:
-            if folder == folders[0]:
-                raise
-            problem, _, _remedy = str(error).partition(";")
-            tell(f"{problem}; resuming from the round before it")
-    return folder
+            load(folder, node_id)
+            return folder
+        except DanceError as error:  # noqa: PERF203
+            tell(f"{str(error).partition(';')[0]}; resuming from the round before it")
+    load(oldest, node_id)
+    return oldest
 
 
 def round_of(path: Path) -> int:
@@ -236,39 +210,3 @@ def _corruption_error(file: Path, problem: str) -> DanceError:
         f"checkpoint {file} is corrupt: it {problem}; delete {file.parent} and resume from the round "
         "before it, or start without --resume"
     )
-
-
-def _is_complete(path: Path, node_id: int | None) -> bool:
-    """Returns whether a round has the part of `node_id`, or without one the parts of all nodes."""
-    nodes = nodes_of(path)
-    if node_id is not None:
-        return node_id in nodes
-    # Without a readable manifest it counts, so that `load` names the corrupt file.
-    return len(nodes) >= _first_manifest(path).get("num_nodes", 1)
-
-
-def _first_manifest(path: Path) -> _Manifest:
-    """Returns the first readable manifest of a round; empty if there is none."""
-    for node_id in sorted(nodes_of(path)):
-        with suppress(DanceError, OSError):
-            return _read_manifest(STORE.manifest_path(path, node_id), node_id)
-    return {}
-
-
-def _prune(folder: Path, node_id: int, newest_round: int, keep: int, common_round: int) -> None:
-    """Removes old rounds and this node's stale files, as `save` describes."""
-    round_folders = STORE.list_folders(folder)
-    nodes_by_round = {
-        number: nodes_of(path) for number, path in round_folders.items() if number <= newest_round
-    }
-    local_nodes = set().union(*nodes_by_round.values())
-    complete_rounds = [number for number, nodes in nodes_by_round.items() if nodes == local_nodes]
-    oldest_round = complete_rounds[-keep] if len(complete_rounds) >= keep else 0
-    oldest_round = min(oldest_round, common_round)
-    for number, path in round_folders.items():
-        if number < oldest_round:  # also the parts of nodes that saved before the newest round was complete
-            STORE.remove(path)
-        else:
-            # This node's part of a later round, or one without a manifest, is stale.
-            has_valid_part = number <= newest_round and node_id in nodes_by_round[number]
-            STORE.remove(path, node_id, only_temporary=has_valid_part)

@@ -31,7 +31,6 @@ from dance.gan.builtin.output.usage import Usage
 from dance.gan.builtin.process import say
 from dance.gan.builtin.stopping import Stop
 
-_NUM_KEPT = 3  # rounds in checkpoints/
 _GENERATOR_META = {checkpoint.GENERATOR_ONLY: True}  # Any state of the training is in the files of `attach`.
 
 
@@ -122,7 +121,7 @@ class Saver:
         """Raises DanceError only after the last round, since a full disk may have room again later."""
         folder = self._config.folder / "checkpoints"
         try:
-            checkpoint.save(folder, node, tensors, meta, round=rounds_done, common=0)
+            checkpoint.save(folder, node, tensors, meta, round=rounds_done)
         except DanceError as error:
             if rounds_done >= self._config.rounds:
                 raise
@@ -131,8 +130,6 @@ class Saver:
             self._has_failed = True
             return
         self._has_failed = False
-        for path in checkpoint.rounds(folder, node)[:-_NUM_KEPT]:
-            checkpoint.STORE.remove(path, node)
 
 
 class Output(ExitStack):

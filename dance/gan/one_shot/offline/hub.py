@@ -257,8 +257,7 @@ def _write_run_folder(
             folder.continue_after(config.rounds)
             meta = {"algorithm": {}, "config": config.to_json(), "images": image_info, "seconds": 0.0}
             state = mixture.generator.tensors
-            num_nodes = len(inputs.node_names) + 1  # with the hub
-            checkpoint.save(out / "checkpoints", HUB, state, meta, round=config.rounds, num_nodes=num_nodes)
+            checkpoint.save(out / "checkpoints", HUB, state, meta, round=config.rounds)
             _copy_inputs(inputs, out / "checkpoints")
         metrics = make_line(traffic_rows, config, config.rounds, 0.0)
         folder.end(mixture.generator, metrics, outcome)
