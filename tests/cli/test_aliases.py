@@ -61,7 +61,7 @@ def test_aliases_in_the_methods_of_a_comparison(tmp_path: Path) -> None:
 def test_an_alias_belongs_to_one_setting_and_errors_list_the_stored_names() -> None:
     with pytest.raises(ValueError, match=r"unknown 'thumbnails'; choose from .*gaussians$"):
         validate(RunConfig.from_json({"algorithm": "thumbnails"}))
-    with pytest.raises(ValueError, match=r"unknown algorithm 'thumbnails'; choose from .*gaussians$"):
+    with pytest.raises(ValueError, match=r"algorithm: unknown 'thumbnails'; choose from .*gaussians$"):
         parse_methods(["thumbnails"])
     with pytest.raises(ValueError, match=r"unknown 'private'; choose from features, kinds, none$"):
         parse_methods(["experts:experts.plan=private"])

@@ -72,9 +72,9 @@ def test_every_setting_can_be_given_as_text() -> None:
         ("ac-gan:d_optimizer=adan", "choose from adam"),
         ("ac-gan:seed=3", "common to all"),
         ("ac-gan:r1=0,r1=1", "r1 is given twice"),
-        ("ac-gan:beta1=nan", "expected a number, got 'nan'"),
+        ("ac-gan:beta1=nan", "expected a number >= 0.0, got nan"),
         ("methods.yaml", "as TOML or JSON"),
-        ("none.toml", "does not exist"),
+        ("none.toml", "No such file"),
     ],
 )
 def test_a_bad_method_names_value_and_remedy(text: str, words: str) -> None:
