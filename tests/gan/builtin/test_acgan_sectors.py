@@ -14,7 +14,9 @@ from dance.gan.builtin.config.validation import validate
 from dance.gan.builtin.run import train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
-SECTORS = replace(BASE, acgan=AcganConfig(sectors=True), simulate=True, evaluate_images=16)
+SECTORS = replace(
+    BASE, acgan=AcganConfig(sectors=True), simulate=True, evaluate_images=16, image_range=(-1, 1)
+)
 
 
 @pytest.mark.slow

@@ -29,7 +29,9 @@ from dance.gan.builtin.run import train
 from dance.gan.builtin.step import build_d_node
 from dance.policy import Send
 
-QUIET = replace(BASE, d_nodes=2, partition="folders", evaluate_every=0, evaluate_images=16)
+QUIET = replace(
+    BASE, d_nodes=2, partition="folders", image_range=(-1, 1), evaluate_every=0, evaluate_images=16
+)
 
 
 @pytest.mark.parametrize(
