@@ -156,7 +156,8 @@ class Network:
     ) -> Codec:
         if kind in self.codecs.fixed_codecs:
             return self.codecs.fixed_codecs[kind]
-        if self._is_unlimited and kind not in self.codecs.policies:  # there is nothing to measure
+        is_awaited = kind != "discriminator" or budget_s is not None
+        if self._is_unlimited and is_awaited and kind not in self.codecs.policies:  # nothing to measure
             return LIMITS[kind].fine
         meters = [self.exchange.links.get((source, target)) for target in targets]
         estimates = [estimate for meter in meters if meter and (estimate := meter.estimate())]
