@@ -1,7 +1,77 @@
 """The one way in which dance changes objects of other libraries and of the script, and undoes that.
 
 A `PatchSet` belongs to one attachment, whose ``close`` undoes it. A `SharedPatch` changes something that the
-whole process has, for as long as any attachment needs it. ARCHITECTURE.md lists what is patched, and why.
+whole process has, for as long as any attachment needs it.
+
+Importing dance replaces nothing in torch, and no method is replaced only to warn. These changes last until
+``close``; each names who makes it, and why:
+
+- One global pre hook of optimizers (``step_hooks.py``): torch has no other way to keep a hook behind the
+  script's later ones; local SGD, the look-ahead and the watch of discarded gradients also follow optimizers
+  that they are not given.
+- A hook on each parameter, and a post hook on its optimizers (``lowrank/discards.py``): they show gradients
+  that are cleared without a step.
+- Up to two global pre hooks, and a forward hook (``gan.attach``): they notice other optimizers, add the
+  generator's own losses, and see a generator's first inputs without being pickled with it.
+- The class of unread gradients, and its entry in torch's foreach types (``synchronous/gradient_watch.py``):
+  the mean must exist before the script clips; the swap happens in every step, and so is written in place.
+- A forward hook on each discriminator, within early steps (``gan/attached/data_parallel/comparisons.py``):
+  the gradient of a score shows whether it depends on other samples.
+- ``forward`` of BatchNorm layers, and ``GradScaler.scale`` (``batch_norm/``): the script keeps its layers,
+  and does not pass its scaler, whose scale the sums need.
+- A generator's ``forward``, the classes of its parameters, and its optimizer's ``step``
+  (``gan/attached/ac_gan/stub/hosted.py``): calls become requests to the G-Node.
+- The memory and the version counters of a generator's tensors, during its passes
+  (``gan/attached/ac_gan/passes/versions.py``): a graph in flight must see the weights of its own step.
+- Methods and callbacks of the given trainer (``integrations/``): trainers have no callbacks for these events.
+- ``__enter__`` of Accelerate's ``LocalSGD`` (``integrations/accelerate.py``, with ``every``): it would
+  average the whole model as well.
+- Accelerate's two functions that gather, and its notice of an active loader (``integrations/synchronous/``,
+  ``integrations/turns.py``): a gather at only some ranks returns their own values, and a stream learns its
+  turn.
+- ``TrainingArguments.__post_init__``, ``Trainer.create_accelerator_and_postprocess`` and
+  ``PartialState.on_main_process`` (a trainer with ``members``): only one node is the main process.
+- The constructor of Accelerate's ``PartialState`` (``Members.from_env()``): it would wait for a default group
+  of all ranks.
+- ``sys.excepthook`` (``Members``): tracebacks name the node; it stays if ``close()`` is called during an
+  exception.
+- The handlers of SIGINT and SIGTERM, for a moment (model parallel ``gan.attach``): the signal takes effect
+  just afterwards, so that no message is lost, and no extrapolated weights are saved.
+- A filter of warnings, and a handler of SIGTERM (``gan.attach``): rank 0 steps schedulers without an
+  optimizer, and a preempted run saves.
+
+These stay:
+
+- A finder in ``sys.meta_path``, and ``torch.ops.dance`` (``import dance``, ``import dance.operators``): they
+  answer only for dance's own names: the former modules that pickles name, and its operators.
+- Six entries in torch's safe globals (``gan/builtin/config/``): stored settings have former names.
+- DDP's communication hook, which then does not compress (``ddp.attach``): DDP cannot remove a hook.
+- A default group without connections, its thread and child process, and the backend ``dance``
+  (``Members.per_machine()``): scripts ask it for their rank, and make collective calls after the run.
+- ``should_save_on_this_rank`` of transformers' models (a trainer with ``Members.per_machine()``): each
+  machine saves, also after the run.
+- A second object and class for a prepared model (``integrations/module_alias.py``): scripts expect
+  ``model.module``.
+- A default group without connections, and the backend ``dance_gan`` (``gan.attach`` under torchrun): torch
+  needs a default group, over which libraries must not gather.
+- A DDP module's ``no_sync()`` (``dance.attach`` with ``members``): its ranks may be gone.
+- A second process group of the same ranks, over gloo (``distributed/twins.py``) (``lowrank`` with ``wait``,
+  under DDP or beside NCCL, and ``extra_steps``): late messages must not hold up the script's collectives or
+  its GPU; the group ends with the default group.
+- Models and loaders as a trainer has prepared them (``integrations/``): the script holds them, and shards
+  cannot be regrouped.
+- A default group of one process, and Accelerate's state that matches it (a trainer with
+  ``Members.from_env()``, or whose ranks are not connected): the group of all ranks cannot be formed again.
+- The stand-ins of a site's generator, and a refusal in ``state_dict`` of the G-Node's discriminator (model
+  parallel ``gan.attach``): the rank lacks these weights, and would silently save wrong ones.
+- The mark of the sectors and the digests of a discriminator's constants in an optimizer's ``state_dict``
+  (``gan.attach``): a script may save after the run.
+- c10d's kernels, methods of ``Work``, and hooks into the life of groups (``compress_all``, ``dance run``):
+  the dispatcher takes no lock, and handles outlive the rules; without rules they pass calls on.
+- The constructors of gloo and ``Members``, the rendezvous, and ``sys.excepthook`` (``sites/inside.py``): the
+  whole process runs under an invitation.
+- Younger objects are frozen too, after the script's ``gc.freeze()`` (``base/instances.py``): a caller that
+  was not given a DDP module or a scheduler must unfreeze to find a frozen one.
 """
 
 from __future__ import annotations

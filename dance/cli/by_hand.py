@@ -122,7 +122,7 @@ class PrivateConfig(NodeConfig):
     out: str | None = None
     """File to write; None: NAME.private."""
     epsilon: float = 1.0
-    """Privacy of each image: 1 is strong, 10 weak (docs/train/privacy.md)."""
+    """Privacy of each image: 1 is strong, 10 weak (docs/privacy.md)."""
     delta: float = 1e-5
     """The additive term of the guarantee; well below 1 / images."""
     num_classes: int = 0

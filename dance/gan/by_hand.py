@@ -1,4 +1,4 @@
-"""Offline runs: nodes and hub exchange files, and open no ports (docs/train/by_hand.md).
+"""Offline runs: nodes and hub exchange files, and open no ports (docs/privacy.md).
 
 Each node calls `summary`, the hub `plan`, each node `train`, and the hub `join`. `gaussians`, or with
 differential privacy `private`, at each node replaces the first three steps.

@@ -25,13 +25,18 @@ from dance import cli
 
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
-PAGES += ["benchmarks/race.md", "csrc/spec/format.md", "csrc/spec/numerics.md"]
+PAGES += ["benchmarks/race.md", *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("csrc/spec/*.md"))]
 # The tutorials run in test_tutorial_on_machines.py, sites/test_tutorial.py and gan/one_shot/test_by_hand.py.
 FIRST_STEPS = ["README.md", "docs/index.md"]
 WORD_LIMITS = {
     "docs/index.md": 1300,
     "docs/collectives.md": 1700,
     "docs/bandwidth.md": 1600,
+    "docs/kernels.md": 900,
+    "docs/ac_gan.md": 1900,
+    "docs/gan_methods.md": 1700,
+    "docs/privacy.md": 1900,
+    "docs/results.md": 1100,
     "docs/fit.md": 2300,
     "docs/folders.md": 1400,
     "docs/publish.md": 800,

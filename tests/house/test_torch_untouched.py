@@ -1,6 +1,6 @@
 """Importing dance changes nothing in torch, and ``close`` restores what an entrance has changed.
 
-What remains here is what ARCHITECTURE.md lists under "What dance changes outside of itself".
+What remains here is what the docstring of dance/base/patching.py lists.
 """
 
 from __future__ import annotations

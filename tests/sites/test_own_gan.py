@@ -1,4 +1,4 @@
-"""The script of docs/own_gan.md, as it is printed, under `dance join`."""
+"""The script of docs/ac_gan.md, as it is printed, under `dance join`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The codec of images in plain Python and float64, written from docs/image_codec.md."""
+"""The codec of images in plain Python and float64, written from csrc/spec/images.md."""
 
 import io
 from itertools import product

@@ -21,7 +21,7 @@ from dance.data.common.value_range import BYTES, PixelStats, check_inside, make_
 if TYPE_CHECKING:
     from PIL import Image
 
-NOT_IMAGES = "for tables, signals and volumes use dance.gan.attach (docs/own_gan.md)"
+NOT_IMAGES = "for tables, signals and volumes use dance.gan.attach (docs/ac_gan.md)"
 NOT_FINITE = "values that are not finite; replace NaN and infinity by numbers"
 # These are pillow's modes. Those of more than 8 bits are F, I, I;16, I;16B and so on.
 _GREY_MODES = ("1", "L", "LA", "La", "F")

@@ -87,7 +87,7 @@ def check_memory(shape: Sequence[int], name: str) -> None:
         raise PictureError(
             f"{name}: {count:,} images of {width} x {height} need {nbytes / 1e9:,.1f} GB of memory, and this "
             f"machine has {limit / 1e9:,.1f}; make them smaller with --image-size, take fewer, or "
-            "keep your DataLoader with dance.gan.attach (docs/own_gan.md)"
+            "keep your DataLoader with dance.gan.attach (docs/ac_gan.md)"
         )
 
 

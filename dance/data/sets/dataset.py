@@ -22,7 +22,7 @@ from dance.data.sets.arrays import collect_arrays, from_arrays
 from dance.data.sets.pixels import MIN_SIDE, ImageCollector
 
 _LOG = logging.getLogger("dance.data")
-_ATTACH = "dance.gan.attach (docs/own_gan.md)"
+_ATTACH = "dance.gan.attach (docs/ac_gan.md)"
 # This many items are read twice to detect random transforms. One that changes a fifth of all items is missed
 # once in a thousand datasets.
 _NUM_REREAD_ITEMS = 32

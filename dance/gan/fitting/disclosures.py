@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dance.data.sites.folder_index import FolderIndex
 from dance.gan.fitting.config import FitConfig
 
-# "What others see" in docs/own_gan.md names the same kinds.
+# "What others see" in docs/privacy.md names the same kinds.
 KINDS: Mapping[str, str] = {
     "description": "The site's name, the names of its classes, whether its images have colours, their range "
     "and unit, whether it holds any out, whether a table or flags describe them, and digests of its "

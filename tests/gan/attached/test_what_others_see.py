@@ -29,13 +29,13 @@ from dance.gan.styled.runs import SiteInfo
 
 MESSAGES = [SiteMessage, requests.Leftover, headers.Header, Allowance]
 MESSAGES += [ReportHead, QuestionHead, LinkReport, Row, Status, RunStatus, SampleOrder, SiteScores, SiteInfo]
-# By the first words of a row in the manual's table, the fields that it describes.
+# By the first words of an item in the manual's list, the fields that it describes.
 ROWS = {
     "The generator's inputs, such": (
         "Call(inputs) StepReport(calls) Question(requests) Header(dtype shape order on_cpu form kind)"
     ),
     "Feedback, with its size": "Gradients(outputs feedback) StepReport(updates) Header(error)",
-    "With `gan.match`: each channel's": (
+    "With `gan.match`, each channel's": (
         "Allowance(steps centers least_fineness has_max_error is_stochastic)"
     ),
     "The generator's modes, attributes": (
@@ -43,21 +43,21 @@ ROWS = {
         "Step(param_groups parameters_with_grad) Change(operations) Norms(order) Gradients(zero_grad "
         "parameters_with_grad) Leftover(zeroed_parameters)"
     ),
-    "Changes of the discriminator's": "ReportHead(summary) Summary(weights statistics)",
+    "Changes of the discriminator": "ReportHead(summary) Summary(weights statistics)",
     "The counts of labels": "ReportHead(labels) LabelCounts(calls rows counts)",
-    "The loader's length, and": (
+    "The loader's length and": (
         "Hello(loader_length) ReportHead(end_step) Meeting(is_idle) "
         "Row(until_step is_opening is_done has_weights)"
     ),
     "The site's weight, which": "Hello(weight) Row(weight)",
     "Whether a step had": "ReportHead(has_lost_feedback has_step) Gradients(inverse_scale) Step(steps_taken)",
-    "Times of computing, waiting": (
+    "Times of computing and": (
         "ReportHead(busy_us wait_ms clock_offset_s) LinkReport(estimate "
         "is_lower_bound speedup) Row(wait_ms pace)"
     ),
-    "torch's seed if it": "Hello(public_seed) Row(seed)",
+    "torch's seed, if it": "Hello(public_seed) Row(seed)",
     "The whole random state": "Call(random_state)",
-    "Its settings, its networks'": (
+    "Settings, the networks'": (
         "Hello(epoch step is_direct has_trained has_main_in_ring) "
         "QuestionHead(number live_calls is_aside may_be_alone) Call(number) "
         "ReportHead(live_calls is_accumulating uses_sectors) Row(epoch step "
@@ -65,11 +65,11 @@ ROWS = {
         "main_has_data) "
         "Position(epoch step batch is_interrupted has_data) RunStatus(round epoch until_step)"
     ),
-    "With [`gan.evaluate`](fit.md#judge-the-result): the held-out": (
+    "With `gan.evaluate`, the held-out": (
         "SampleOrder(calls sample_shape) SiteScores(kid kid_error coverage coverage_error colour copies "
         "copies_error)"
     ),
-    "`description` | Its name": (
+    "`description` tells all": (
         "SiteInfo(name channels class_names value_range holds_out unit num_scored networks has_layout)"
     ),
 }
@@ -88,9 +88,9 @@ def list_fields(hint):
 
 
 def test_the_list_has_exactly_the_fields_of_the_messages():
-    page = (Path(__file__).parents[3] / "docs" / "own_gan.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "privacy.md").read_text()
     section = page.partition("## What others see")[2].partition("\n## ")[0]
-    assert [start for start in ROWS if f"\n| {start}" not in section.replace("**", "")] == []
+    assert [start for start in ROWS if f"\n- {start}" not in section.replace("**", "")] == []
     records = re.findall(r"(\w+)\(([\w ]+)\)", " ".join(ROWS.values()))
     listed = {(record, name) for record, names in records for name in names.split()}
     assert listed == {field for message in MESSAGES for field in list_fields(message)}

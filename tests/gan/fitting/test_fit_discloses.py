@@ -232,7 +232,7 @@ def test_another_user_opens_a_run(tmp_path, monkeypatch):
 
 
 def test_the_manual_names_each_kind():
-    section = (ROOT / "docs/own_gan.md").read_text().partition("## What others see")[2]
+    section = (ROOT / "docs/privacy.md").read_text().partition("## What others see")[2]
     assert [kind for kind in KINDS if f"`{kind}`" not in section] == []
 
 

@@ -327,14 +327,16 @@ def test_a_plan_takes_only_settings_that_reach_the_nodes(house: Path, tmp_path: 
             by_hand.plan(summaries, tmp_path, config)
 
 
-# ---- the tutorial ------------------------------------------------------------------------------------------
+# ---- the manual --------------------------------------------------------------------------------------------
 
 
-def test_the_tutorial_works_as_written(
+@pytest.mark.processes
+def test_the_private_and_offline_runs_of_the_manual_work_as_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     root = Path(__file__).parents[3]
-    blocks = re.findall(r"```sh\n(.*?)```", (root / "docs/train/by_hand.md").read_text(), re.S)
+    page = (root / "docs/privacy.md").read_text().replace("\\\n", " ")
+    blocks = re.findall(r"```sh\n(.*?)```", page, re.S)
     lines = [line.partition("#")[0].strip() for block in blocks for line in block.splitlines()]
     commands = [line for line in lines if line.startswith(("dance ", "python "))]
     monkeypatch.chdir(tmp_path)
@@ -346,4 +348,5 @@ def test_the_tutorial_works_as_written(
             runpy.run_path(str(root / given[0]), run_name="__main__")
         else:
             assert cli.main(given) == 0, (line, capsys.readouterr().err)
+    assert len([*Path("samples").rglob("*.png")]) == 100
     assert len([*Path("drawn").glob("*.png")]) == 3

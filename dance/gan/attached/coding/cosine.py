@@ -38,7 +38,7 @@ class _Pass(IntEnum):
 
 
 class Rounding(NamedTuple):
-    """The settings of docs/image_codec.md. Without ``lows`` and ``highs``, decoded values are not clamped."""
+    """The settings of csrc/spec/images.md. Without ``lows`` and ``highs``, decoded values are not clamped."""
 
     steps: Floats
     centers: Floats

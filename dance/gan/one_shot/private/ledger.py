@@ -1,6 +1,6 @@
 """Reads, writes and locks ledgers: the files that record the private runs on some images, and their limit.
 
-A ledger lies at FOLDER/privacy.json, or at FILE.privacy.json beside the file (docs/train/privacy.md).
+A ledger lies at FOLDER/privacy.json, or at FILE.privacy.json beside the file (csrc/spec/privacy.md).
 """
 
 from __future__ import annotations
