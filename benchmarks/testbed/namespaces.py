@@ -2,6 +2,8 @@
 
 The namespaces have no names. Each lives for as long as a process that holds it, which ends when our end of a
 pipe closes: however this process ends, SIGKILL included, the kernel takes all of it away.
+
+The token buckets are small, because larger ones would pass small tensors for free.
 """
 
 from __future__ import annotations

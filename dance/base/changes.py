@@ -3,6 +3,9 @@
 A command writes its results into hidden *work folders* beside their places, so that a rename puts each there
 on any file system. The last rename decides: until then, an error or a signal undoes the others. The lock file
 lists the work folders, and the first of these has the plan, so the next command can undo a killed one.
+
+Renames are undone by a plan, because an exchange of folders fails for mount points, for "." and on NFS. So a
+kill between two renames leaves a mixed state until the next command.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Atomic writes of files, and locks on the output folders of runs; errors name path and remedy."""
+"""Atomic writes of files, and locks on the output folders of runs; errors name path and remedy.
+
+A run's folder has a shared flock, because the library filelock has only one holder. After that process was
+killed, it let a second run into a folder that the first still wrote.
+"""
 
 from __future__ import annotations
 

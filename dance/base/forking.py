@@ -2,6 +2,9 @@
 
 That process is a new interpreter, because the launcher may have threads or a GPU's context, which do not
 survive a fork. It supervises the forks as the launcher would, and reports their exit codes in a file.
+
+The fork server of multiprocessing would run the user's script again in each child, and would fail unless that
+has a guard for ``__main__``.
 """
 
 from __future__ import annotations

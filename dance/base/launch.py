@@ -1,4 +1,7 @@
-"""Launches a local process per node with torchrun's variables; signals are forwarded, and orphans exit."""
+"""Launches a local process per node with torchrun's variables; signals are forwarded, and orphans exit.
+
+torchrun is not used, because its workers outlive a killed agent, and die unsaved with the terminal.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,10 @@ structure is a JSON tree. The keys of each object in it say which type it stands
 layout, such as channels_last, its object also has the ``"order"`` of its dimensions in memory.
 
 Reading runs no code, whoever wrote the bytes. torch.load and torch.distributed.checkpoint unpickle.
+
+The library safetensors is not used, because it refuses complex128, which released states may hold. It also
+copies the tensors, where views need neither time nor memory. States are walked here, because torch's pytree
+drops the ``_metadata`` of a state dict, and does not enter sets.
 """
 
 from __future__ import annotations

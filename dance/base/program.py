@@ -2,6 +2,8 @@
 
 The program runs as it would without dance. Its environment has the folder `startup` on PYTHONPATH, and a
 variable for each *hook*: a module of dance, and the arguments of its function ``install``.
+
+Hooks are installed by ``sitecustomize``, because under runpy no child process would have them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Reads users' files as text, JSON or TOML. Errors are ValueErrors that begin with the path."""
+"""Reads users' files as text, JSON or TOML. Errors are ValueErrors that begin with the path.
+
+chardet guesses the code page, because charset-normalizer took some short UTF-8 tables for Windows-1252. A
+repeated key of JSON is refused, since json and msgspec would silently keep its last value.
+"""
 
 from __future__ import annotations
 

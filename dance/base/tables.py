@@ -2,6 +2,8 @@
 
 The reader takes what people and spreadsheets save: any usual delimiter, a line ``sep=;``, titles, empty rows
 and quotes. Its errors are ValueErrors that begin with the path and the line.
+
+It rests on the standard csv module, so that `read_trace` needs no pandas.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The number of usable CPU cores, and the thread count of torch."""
+"""The number of usable CPU cores, and the thread count of torch.
+
+The CPU quota is read here, because ``import dance`` needs it, and joblib would nearly double that import.
+"""
 
 import math
 import os

@@ -1,6 +1,10 @@
 """Text for users: sizes, times and tables, and their own text escaped for terminals, Markdown and paths.
 
 Invisible characters are always escaped, such as line breaks, escape sequences and marks of direction.
+
+Libraries do not suffice here. rich passes escape sequences on to the terminal, and ``html.escape`` lets
+labels break a Markdown table. Stored comparisons, plans and records are found by the names that
+`make_file_name` gives.
 """
 
 from __future__ import annotations

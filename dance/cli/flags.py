@@ -2,6 +2,9 @@
 
 Every field is a flag: `d_nodes: int = 4` becomes --d-nodes, a field without a default is positional, and the
 string below a field is its help. argparse collects, converts and checks the words.
+
+tyro 1.0 is not used, because it adds 0.17 CPU seconds to each command, prints a far longer help, and refuses
+``dance fit a --labels b``. Cyclopts 5 is slower still, and accepts ``--rounds 1.5``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Collectives keep the residuals of many keys in one flat array, which is then copied as a whole. ``name`` is
 "residual" or "velocity".
+
+Residuals are copied before each step, because a skipped step would otherwise lose the older ones too.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 In the first step of such a run, DDP's buckets are held back until the last one has arrived. Their gradients
 are then rearranged into the saved buckets.
+
+The buckets affect the bits because a codec's blocks span parameters.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ elementwise operations, which have the same bits on every CPU.
 
 In the code V is ``value``, P is ``left`` and Q is ``right``; the rows of Q are the directions. k matrices of
 one shape (n, m) are computed together, as a stack. A matrix is *ordinary* if it is finite and no spike.
+
+All second factors are sent at the last bucket, because the order of callbacks differs between ranks.
 """
 
 from __future__ import annotations

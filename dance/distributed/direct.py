@@ -2,6 +2,8 @@
 
 A ring takes one round trip per hop, so such ranks send point to point instead. Two near ranks swap a small
 tensor in an all-to-all and add it up themselves, which takes one hop and gives the ring's bits.
+
+PyTorch's collectives start only on the caller's thread, because their order must match across ranks.
 """
 
 from __future__ import annotations

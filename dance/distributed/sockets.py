@@ -1,4 +1,7 @@
-"""The TCP connections of this process: what is known about their network, and keepalive for them."""
+"""The TCP connections of this process: what is known about their network, and keepalive for them.
+
+A group's sockets are found by the addresses in its store, so that the program's other sockets stay unchanged.
+"""
 
 from __future__ import annotations
 

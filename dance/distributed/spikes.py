@@ -1,4 +1,7 @@
-"""Detects gradient spikes, without waiting for a GPU."""
+"""Detects gradient spikes, without waiting for a GPU.
+
+Without this, one bad batch would linger in the residuals.
+"""
 
 from __future__ import annotations
 

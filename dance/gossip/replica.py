@@ -4,6 +4,9 @@ After a change of the nodes, `Recovery` calls `GossipReplica.rebuild`, and repea
 id throughout, while its rank in the group may change.
 
 The *payload time* of a round is the time that its packets took to travel.
+
+A node with NaN returns to its own last weights, and not to a neighbour's, which keeps the mean and needs no
+message.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ The *staleness* of an update is the number of steps until the other ranks have i
 
 Traffic is predicted for the busiest rank. With ``two_hops``, each rank adds up one shard of the updates, and
 encodes that sum again for its way back.
+
+Intervals are short at first, because long ones slow the convergence where the ranks have different data.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Over a few steps, a layer's update lies mostly in a few directions. Each rank finds those of its own update by
 a randomised SVD (Halko et al. 2011) and sends the factors to all others; the rest is its residual.
+
+Each rank's own factors span more directions than shared ones would. Their products are of integers, so that
+all ranks get identical bits.
 """
 
 from __future__ import annotations

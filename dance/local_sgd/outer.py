@@ -5,6 +5,10 @@ residual. On non-IID data a stale residual pulls the model back towards an old u
 residuals decay. The decayed part would be missing from the outer steps, so their learning rate is raised.
 
 The *ratio* of a sparse codec is the share of the elements that it sends.
+
+The default has no momentum, which hurts in short rounds and with most codecs (``python -m
+benchmarks.trainer_quality --ways line momentum``). The arithmetic is unfused, or different CPUs would drift
+apart.
 """
 
 from __future__ import annotations

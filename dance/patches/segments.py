@@ -1,4 +1,7 @@
-"""Divides a checkpoint, which is a safetensors file or a folder with some, into ranges of bytes."""
+"""Divides a checkpoint, which is a safetensors file or a folder with some, into ranges of bytes.
+
+It reads the headers itself, because the library gives no offsets, and refuses a file with appended bytes.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Turns the exceptions of fsspec's client libraries into OSErrors.
 
 Their messages may repeat a password or a token, so only their types and codes are passed on.
+
+Those for a broken connection or a status 503 are no OSError by themselves.
 """
 
 from __future__ import annotations

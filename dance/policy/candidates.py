@@ -1,4 +1,7 @@
-"""Candidate codecs of a policy: which ones a send may use, and the cost of each."""
+"""Candidate codecs of a policy: which ones a send may use, and the cost of each.
+
+Gradients are rounded to the nearest step, because stochastic rounding trains worse where residuals are kept.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The estimate of the link that a user's policy sees in collectives, which is the same at all ranks."""
+"""The estimate of the link that a user's policy sees in collectives, which is the same at all ranks.
+
+A measured transfer is uncertain by the time of its encoding, because receivers also wait for the sender's
+encoder.
+"""
 
 from __future__ import annotations
 

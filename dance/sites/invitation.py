@@ -1,4 +1,7 @@
-"""Invitations: one JSON file for each party, with its private key and the public ones."""
+"""Invitations: one JSON file for each party, with its private key and the public ones.
+
+Files are written through tempfile, since `write_atomic` would leave the private key readable by all.
+"""
 
 from __future__ import annotations
 

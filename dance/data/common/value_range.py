@@ -1,7 +1,8 @@
 """Infers the value range of a dataset over all of its images, not per file.
 
 Images of 8 bits go from 0 to 255. Deeper ones (16-bit PNG, int32 or float TIFF, arrays) do not state
-their range; an ambiguous range is an error.
+their range; an ambiguous range is an error. With a range for each file, dark and bright scans would look
+alike.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Turns a folder into the rows of a table, by its names. Users can edit those, so this gets no new rules.
 
+``dance train`` and ``dance fit`` guess splits differently, because stored runs depend on both ways.
+
 folder_survey                             applies the others, and writes the rows of a site
 folder_layout, site_layout, patients      splits, classes and patients, from subfolders
 mask_files, outline_files, side_files     masks, files of structures, and previews

@@ -2,6 +2,9 @@
 
 The ``closed_s`` of a process is the time at which the connection to it closed, and otherwise infinite. If it
 then proves to be alive, the connection ``was_reset``; if it does not do so soon, it ``has_ended``.
+
+A closed connection means death only after some time without heartbeats, because firewalls reset live
+connections.
 """
 
 from __future__ import annotations

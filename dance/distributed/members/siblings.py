@@ -2,6 +2,8 @@
 
 They share a file without a name, in which each rank has a slot. A rank locks its slot, and the system
 releases that lock when the process ends.
+
+The number of a process would not tell, since it still exists until its parent has reaped the process.
 """
 
 from __future__ import annotations
