@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 import matplotlib
-import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, NullFormatter
 
@@ -26,8 +25,6 @@ from benchmarks.ddp import training
 from benchmarks.ddp.time_to_loss import list_times
 from benchmarks.findings import Findings
 from benchmarks.kernels.lossless import BARE_PACKET, WITH_CHECKSUM
-from benchmarks.lowrank.fixed_batch_table import find_speed, group_seeds, is_lone, name_run
-from benchmarks.lowrank.race_table import ALONE, choose_best_runs
 from benchmarks.paper import races
 from benchmarks.paper.cells import races as cell_races
 from benchmarks.paper.cells.report import group_runs, make_curve
@@ -175,72 +172,6 @@ def time_to_loss(results: Path) -> Figure:
     return figure
 
 
-def loss_by_time(results: Path) -> Figure:
-    """Returns the held-out loss over wall time on the middle link, as the mean of each method's seeds."""
-    stored = _read(results / "lowrank_wall_time.json")
-    figure = _figure("Two ranks over a link on which a message takes as long as a step", stored, 5.0)
-    colours = {
-        "dance.attach": OURS[0],
-        "lowrank": OURS[3],
-        "dance local SGD": OURS[1],
-        "one rank": OTHERS[0],
-        "PowerSGD": OTHERS[1],
-        "torchft DiLoCo": OTHERS[3],
-        "DDP": OTHERS[2],
-    }
-    by_task = _grouped(stored["records"], "task")
-    for axes, (task, records) in zip(
-        figure.subplots(1, len(by_task), squeeze=False)[0], by_task.items(), strict=True
-    ):
-        first = next(run for run in records if run["link"] == 1)
-        shown = [run for run in records if run["seconds"] == first["seconds"]]
-        shown = [run for run in shown if run["link"] == 1 or run["method"] == "one rank"]
-        for family, colour in colours.items():
-            runs = [run for run in shown if run["method"].startswith(family)]
-            if not runs:
-                continue
-            runs = choose_best_runs(runs)
-            times_s, losses = (np.mean([run[name] for run in runs], 0) for name in ("times_s", "losses"))
-            look = {
-                "lw": 2.6 if family == "dance.attach" else 1.4,
-                "ls": "--" if family == "one rank" else "-",
-            }
-            axes.plot(times_s, losses, color=colour, label=f"{losses[-1]:.2f}  {family}", **look)
-        title = f"{task}: {first['mbps']:.2g} Mbit/s, {1e3 * first['round_trip_s']:g} ms round trip"
-        axes.set(title=title, xlabel="seconds", ylabel="held-out loss (lower is better)")
-        axes.grid()
-        axes.legend(fontsize=8, loc="upper center", bbox_to_anchor=(0.5, -0.2), ncols=2)
-    return figure
-
-
-def fixed_batch(results: Path) -> Figure:
-    """Returns bars of each method's speed to a loss, with a dot for each seed. A hollow bar is a bound."""
-    stored = _read(results / "lowrank_fixed_batch.json")
-    race = Findings(**stored)
-    figure = _figure("Speed to the same loss at a fixed global batch", stored, 6.2)
-    by_title = defaultdict(list)
-    for runs in group_seeds(race.records):
-        if runs[0]["mbps"]:
-            by_title[f"two ranks; a message takes {runs[0]['link']:g} x a lone step"].append(runs)
-        elif is_lone(runs[0]) and name_run(runs[0]) != ALONE:
-            by_title["one rank with another recipe"].append(runs)
-    panels = figure.subplots(len(by_title), sharex=True, height_ratios=[*map(len, by_title.values())])
-    for axes, (title, groups) in zip(panels, by_title.items(), strict=True):
-        for runs in sorted(groups, key=lambda runs: find_speed(race, runs).factor):
-            name = name_run(runs[0])
-            speed = find_speed(race, runs)
-            colour = {"dance.attach": OURS[0], "dance": OURS[1]}.get(name.split()[0], OTHERS[2])
-            axes.barh(name, speed.factor, color=colour, edgecolor=colour, fill=not speed.bound)
-            factors = [find_speed(race, [run]).factor for run in runs]
-            if len(runs) > 1:
-                axes.plot(factors, [name] * len(runs), "k.", markersize=4)
-            axes.text(1.01, name, str(speed), va="center", transform=axes.get_yaxis_transform())
-        axes.axvline(1, color="black", linewidth=0.8)
-        axes.set_title(title, loc="left")
-    panels[-1].set_xlabel("relative to one rank with the look-ahead; dots are seeds")
-    return figure
-
-
 def paper(results: Path) -> Figure:
     """Returns each GAN method's distance over time, as the mean of its seeds."""
     stored = _read(results / "paper.json")
@@ -297,8 +228,6 @@ PLOTS: Sequence[Callable[[Path], Figure]] = (
     lossless,
     time_by_link,
     time_to_loss,
-    loss_by_time,
-    fixed_batch,
     paper,
     cells,
 )

@@ -12,7 +12,7 @@ import torch
 
 from benchmarks.lowrank import training
 from benchmarks.lowrank.tasks import TimedTask
-from benchmarks.wide_area import launch
+from benchmarks.testbed import launch
 
 
 @dataclass(frozen=True, kw_only=True)

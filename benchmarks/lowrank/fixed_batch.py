@@ -18,10 +18,9 @@ import dance.attaching  # noqa: F401  # once, instead of in every forked rank
 from benchmarks.findings import RESULTS, Findings, findings, heading, load, save, say
 from benchmarks.lowrank import cores, methods
 from benchmarks.lowrank.fixed_batch_table import CORES, GLOBAL_BATCH, find_lone_step_s, format_table
-from benchmarks.lowrank.race_table import UNLIMITED
+from benchmarks.lowrank.runs import UNLIMITED, Run, make_profile, measure_lone_runs, measure_pair
 from benchmarks.lowrank.tasks import FromScratch
 from benchmarks.lowrank.training import Curve
-from benchmarks.lowrank.wall_time import Run, make_profile, measure_lone_runs, measure_pair
 from benchmarks.markdown import write_page
 from benchmarks.testbed.ranks import end_on_sigterm
 from dance.cli.parsing import parse

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
+from typing import Any
 
 import numpy as np
 
 from benchmarks.findings import Findings
-from benchmarks.lowrank.race_table import ALONE, UNLIMITED, Record
+from benchmarks.lowrank.methods import ALONE
+from benchmarks.lowrank.runs import UNLIMITED
 from benchmarks.markdown import table
+
+Record = Mapping[str, Any]
 
 CORES = "cores"  # in place of a method, in the records of cores.py
 GLOBAL_BATCH = 64

@@ -23,7 +23,7 @@ from benchmarks.findings import RESULTS, Findings, findings, heading, say
 from benchmarks.lowrank import training
 from benchmarks.lowrank.tasks import FromScratch, TimedTask, UnderSgd
 from benchmarks.markdown import table, write_page
-from benchmarks.wide_area import launch
+from benchmarks.testbed import launch
 from dance.cli.parsing import parse
 
 MODULE = "benchmarks.lowrank.late_steps"

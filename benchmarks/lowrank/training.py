@@ -6,8 +6,8 @@ import copy
 import multiprocessing
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -36,11 +36,6 @@ class SharedClock:
         with self._times_s.get_lock():
             self._times_s[step] = self._times_s[step] or time.monotonic()
             return self._times_s[step] - self._times_s[0]
-
-    def measure_s(self) -> float:
-        """Returns the time since the first reading at any rank, for ranks that count their own steps."""
-        self.read_s(0)
-        return time.monotonic() - float(self._times_s[0])
 
 
 class StepCounter:
@@ -94,14 +89,11 @@ def train(
     rate: float,
     seed: int,
     global_batch: int | None = None,
-    decays: bool = True,
     num_points: int = 4,
-    during: AbstractContextManager[object] = _NO_CONTEXT,
-    before_step: Callable[[], object] = lambda: None,
 ) -> Curve:
-    """Trains with the task's optimizer or else AdamW, inside ``during``. Evaluations follow afterwards.
+    """Trains with the task's optimizer or else AdamW. Evaluations follow afterwards.
 
-    If the learning rate ``decays``, it falls to zero with the time. Without a ``global_batch``, each rank
+    The learning rate falls to zero with the time. Without a ``global_batch``, each rank
     takes one of the task's batches per step.
     """
     torch.manual_seed(seed)
@@ -116,22 +108,19 @@ def train(
     dist.barrier()
     start_s = time.monotonic()
     start_nbytes = tcp_bytes()
-    with during:
-        while (progress := clock.read_s(curve.steps) / seconds) < 1.0:
-            if progress * num_points >= len(snapshots) + 1:
-                snapshots.append(copy.deepcopy(model.state_dict()))
-                curve.times_s.append(time.monotonic() - start_s)
-            before_step()
-            curve.steps += 1
-            factor = 1.0 - progress if decays else 1.0
-            optimizer.param_groups[0]["lr"] = rate * min(curve.steps / task.warmup_steps, factor)
-            accumulate(method.module, next(steps))
-            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-            optimizer.zero_grad()
-            setting = method.after_step()
-            if isinstance(setting, str):
-                curve.settings[setting] = curve.settings.get(setting, 0) + 1
+    while (progress := clock.read_s(curve.steps) / seconds) < 1.0:
+        if progress * num_points >= len(snapshots) + 1:
+            snapshots.append(copy.deepcopy(model.state_dict()))
+            curve.times_s.append(time.monotonic() - start_s)
+        curve.steps += 1
+        optimizer.param_groups[0]["lr"] = rate * min(curve.steps / task.warmup_steps, 1.0 - progress)
+        accumulate(method.module, next(steps))
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+        setting = method.after_step()
+        if isinstance(setting, str):
+            curve.settings[setting] = curve.settings.get(setting, 0) + 1
     method.finish()
     snapshots.append(copy.deepcopy(model.state_dict()))
     curve.times_s.append(time.monotonic() - start_s)

@@ -11,12 +11,12 @@ from dance.base.transcript import announce
 from dance.base.write_text import format_seconds
 from dance.pace.clock import StepClock, Times
 
-# A lone machine can also take more steps with a smaller batch: in `benchmarks.lowrank.wall_time`, twice the
-# batch needs 1.3 times the examples. `benchmarks.lowrank.verdicts` compares this rule with the races.
+# A lone machine can also take more steps with a smaller batch. For a small Llama from scratch, a step on
+# twice the batch was worth 1.54 steps, so it needs 1.3 times the examples.
 MIN_PAYING_PROGRESS = 1.3
 _SMALL_BATCH_GAIN = 2.0  # of a lone rank in `benchmarks.lowrank.fixed_batch`
 # Of the time that counts as computing, what a lone machine would spend on each member's batch. The rest is
-# the update, DDP's copies, and the threads that send during the backward pass (benchmarks/lowrank/README.md).
+# the update, DDP's copies, and the threads that send during the backward pass.
 GRADIENT_SHARE = 0.9
 
 _LOG = logging.getLogger("dance.pace")

@@ -23,9 +23,9 @@ from processes import HANGS_S, forkserver
 
 import dance
 import dance.distributed as dd
+from benchmarks.testbed import launch
 from benchmarks.testbed.namespaces import why_unavailable
 from benchmarks.testbed.profiles import Profile
-from benchmarks.wide_area import launch
 from dance.base.tcp import monitor
 from dance.base.tcp.limits import Limit
 from dance.distributed import lifetime

@@ -25,9 +25,9 @@ from torch import nn
 
 import dance
 import dance.distributed as dd
+from benchmarks.testbed import launch
 from benchmarks.testbed.namespaces import Testbed, why_unavailable
 from benchmarks.testbed.profiles import Profile
-from benchmarks.wide_area import launch
 from dance.base.tcp import monitor as monitor_module
 from dance.base.tcp.limits import Limit
 from dance.base.tcp.meter import PathEstimate

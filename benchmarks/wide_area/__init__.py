@@ -1,1 +1,0 @@
-"""Training over links with long round trips and packet loss."""
