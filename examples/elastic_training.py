@@ -3,8 +3,21 @@
     export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1     # otherwise ranks look for each other where they were
     torchrun --standalone --max-restarts 9 --nproc-per-node 2 examples/elastic_training.py
 
-Kill one of its processes: all begin again where they last saved, and end with the same model. docs/elastic.md
-has the command for several machines, where training goes on with those that are left.
+Kill one of its processes: all begin again where they last saved, and end with the same model.
+
+On several machines, training goes on with those that are left. Run torchrun's store on a lasting server:
+
+    export RES_OPTIONS="timeout:1 attempts:1"       # avoids a stall of 10 s where reverse DNS does not answer
+    python -c "import time; from torch.distributed import TCPStore; \\
+      store = TCPStore('0.0.0.0', 29400, is_master=True, wait_for_workers=False); time.sleep(1e9)"
+
+Run this on each machine, after the first export above, both to begin and to join again. A machine counts as
+lost after 3 s of silence. One that is cut off blocks the others until the timeout of init_process_group.
+
+    torchrun --nnodes 1:4 --nproc-per-node 1 --max-restarts 99 \\
+      --rdzv-backend c10d --rdzv-endpoint SERVER:29400 --rdzv-id my-run \\
+      --rdzv-conf is_host=0,keep_alive_interval=1,keep_alive_max_attempt=3,last_call_timeout=1 \\
+      examples/elastic_training.py
 """
 
 import argparse

@@ -4,6 +4,8 @@ Ranks differ mostly in their residuals. Snapshots stay complete in checkpoint fo
 dictionaries, in a file that only rank 0 writes, and when the world size changes.
 
 This module must import without torch, so functions import it when they need it.
+
+``state_dict`` is never a collective, because programs call it at one rank.
 """
 
 from __future__ import annotations
@@ -177,6 +179,20 @@ class HasRankState:
 
         `load_state_dict` accepts it on every rank, also with another world size. It is as large as all parts
         together: with ``dst`` only that rank gets it, the others an empty dictionary.
+
+        Under DDP the ranks have equal models, so one file is enough:
+
+            residuals = state.full_state_dict(dst=0)
+            if torch.distributed.get_rank() == 0:
+                saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "dance": residuals}
+                torch.save(saved, "last.pt")
+
+        All ranks of the new run load it after ``attach``:
+
+            saved = torch.load("last.pt")
+            model.load_state_dict(saved["model"])
+            optimizer.load_state_dict(saved["optimizer"])
+            state.load_state_dict(saved["dance"])
         """
         states = _gather_states(self.state_dict(), self._state_group(), dst)
         return {"ranks": states} if states else {}
@@ -185,10 +201,18 @@ class HasRankState:
     def all_ranks(self) -> AllRanks:
         """This object with `full_state_dict` as its ``state_dict``, for trainers that save and load.
 
-        Example::
+        Every rank then briefly holds 4 bytes per parameter and rank. Passing the object itself avoids that,
+        but only the same number of ranks can load the result. Give it to Fabric, to Accelerate's
+        ``register_for_checkpointing``, or to torch.distributed.checkpoint:
 
-            accelerator.register_for_checkpointing(state.all_ranks)
-            dcp.save({"model": model.state_dict(), "compression": state.all_ranks}, checkpoint_id=folder)
+            import torch.distributed.checkpoint as dcp
+            dcp.save({"model": ddp.module.state_dict(), "compression": state.all_ranks}, checkpoint_id=folder)
+
+        Any number of ranks load that after ``attach``:
+
+            saved = {"model": ddp.module.state_dict(), "compression": state.all_ranks}
+            dcp.load(saved, checkpoint_id=folder)
+            ddp.module.load_state_dict(saved["model"])
         """
         return AllRanks(self)
 

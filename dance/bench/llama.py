@@ -1,4 +1,4 @@
-"""A whole step of "lowrank" on the shapes of Llama 3.2 1B, which checks the estimate in docs/lowrank.md."""
+"""A whole step of "lowrank" on the shapes of Llama 3.2 1B, to check the estimate of the manual."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class StepTimes:
 
     def describe(self) -> str:
         lines = [
-            f"A step of {CODEC} on a Llama of {self.numel:,} weights; docs/lowrank.md has our estimate:",
+            f"A step of {CODEC} on a Llama of {self.numel:,} weights; docs/other_models.md has our estimate:",
             f"  compression  {1e3 * self.compression_s:8.1f} ms, for {self.packet_nbytes / 1e6:.1f} MB; "
             f"the host enqueues it in {1e3 * self.host_s:.1f} ms",
             f"  look-ahead   {1e3 * self.look_ahead_s:8.1f} ms",

@@ -71,7 +71,7 @@ A summary follows the tables, with one line for each codec at the largest size.
 
 On a GPU the calls cycle through arrays of four times its L2 cache, and the output names the GPU, its driver
 and its clocks (docs/kernels.md). A step of lowrank on the shapes of a Llama follows, for comparison with the
-estimate in docs/lowrank.md.
+estimate in docs/other_models.md.
 
 Below 64Ki elements, Python's call overhead takes most of the time.
 

@@ -76,7 +76,7 @@ def add_rules(environment: MutableMapping[str, str], rules: RulesConfig, notice:
 def run(arguments: list[str], launcher_flags: Sequence[str] = ()) -> NoReturn:
     """Replaces this process by the program, which gets ``launcher_flags`` before its own arguments."""
     description = """Run any command, unchanged, with compressed torch.distributed calls in all ranks that it
-starts. By default no bit changes, and a fast link is left alone (docs/any_program.md).
+starts. By default no bit changes, and a fast link is left alone (docs/other_methods.md).
 
 examples:
   dance run torchrun --nproc-per-node 2 train.py --epochs 3

@@ -1,4 +1,4 @@
-"""Compressed gradients for DistributedDataParallel, with state by parameter name (docs/training.md).
+"""Compressed gradients for DistributedDataParallel, with state by parameter name (docs/other_methods.md).
 
 state = dance.ddp.attach(ddp_model, codec="lowrank", optimizer=optimizer)
 

@@ -52,6 +52,42 @@ class CompressionState(GroupMean):
     Each rank contributes gradient / world size, so the sum of all residuals is the outstanding update at any
     world size. A copy or pickle of a state is a snapshot that is not attached to a module.
 
+    Routine clipping and steps that a GradScaler skips need nothing. Loading other weights with
+    ``load_state_dict`` drops their residuals, unless you load this state too. After a rollback that writes to
+    the parameters directly, or loads a TorchScript module, call `forget_step`. A residual of 30 times the
+    usual size is dropped as a spike; after many gradients near zero, that also hits the first large ones.
+
+    If a script clears averaged gradients without an optimizer step, no part of them reaches a later step.
+    After two discards within 32 passes, those parameters travel in "int8" until 32 passes have had none. To
+    keep a coarser codec, run such passes under ``no_sync()``. Discards are found by the steps of a torch
+    optimizer that has the model's own parameters, so call `forget_step` if you update weights by hand.
+
+    A coarse codec spreads its error over a whole tensor. So a gradient travels in "int8" without feedback if
+    a hook zeroes some of its elements at all ranks, or if the forward pass masks weights that were zeroed
+    before the first step. A codec from ``rules`` is kept, and so is a dense one of 8 bits or more. HSDP
+    changes the codec of a whole sharded module, and a run with ``members`` that of a whole model. Under
+    ``torch.nn.utils.prune`` the weight keeps its zeros, but the unused elements of ``weight_orig`` drift.
+
+    A copy of the DDP module has the residuals, and sends uncompressed gradients until it is attached:
+
+        average = torch.optim.swa_utils.AveragedModel(ddp)
+        second = copy.deepcopy(ddp)
+        dance.ddp.attach(second, codec="int8")
+
+    These are the limits:
+
+    - Sparse, float64 and complex gradients are not compressed.
+    - With "topk" or "dgc" on N >= 3 ranks, the ratio is multiplied by N / (2 (N - 1)), so that a rank sends
+      about as much as it would to a single peer.
+    - DDP cannot continue after an error in the hook. Wrap the model again, and keep the residuals with
+      ``dance.ddp.attach(new, state=state)``.
+    - The hook cannot be combined with DDP's own mixed precision, or with optimizers that step during the
+      backward pass.
+    - With ``find_unused_parameters``, a parameter that no rank used in a step loses its residual, except
+      under "lowrank". Freeze it, or give it the codec "none".
+    - A resume is bit-exact only from the second step on. A rank that loads the state of another also gets its
+      offsets of BatchNorm, and learns its own again.
+
     Args:
         codec: The codec, policy, "lowrank" or `PowerSGD` of parameters without a rule. It may be changed
             between steps.
@@ -69,7 +105,7 @@ class CompressionState(GroupMean):
         hierarchical: Reduce exactly within each site, and compress only between sites.
         group: The sites, one in each row, as a 2-D `DeviceMesh` or as lists of the module's ranks. By default
             they are the machines of torchrun.
-        batch_norm: With "all-nodes" or "all-ranks", BatchNorm sees all ranks' batches (docs/batch_norm.md).
+        batch_norm: With "all-nodes" or "all-ranks", BatchNorm sees all ranks' batches (`dance.batch_norm`).
         report: Print after some steps, and at the end, how long a step computes and waits, and how much the
             other machines add. `stats` then has these figures too.
     """

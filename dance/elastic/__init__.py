@@ -1,4 +1,4 @@
-"""Checkpoints for any world size (docs/elastic.md).
+"""Checkpoints for any world size (docs/other_models.md).
 
 A checkpoint consists of *parts*: objects whose state is saved, such as the model.
 

@@ -57,6 +57,12 @@ class Checkpoints:
     are resharded, and the total residual is preserved. If a part has ``members``, each node saves and resumes
     independently, in ``path``/node-NUMBER, and all continue from the most advanced model.
 
+    Derive each batch from the step and the rank, so that a repeated step sees the same data. Outside of DDP,
+    pass a policy as a part too; `dance.distributed.policy` returns the one behind "auto". Save a `LocalSGD`
+    with ``members`` when its ``step`` returns True. Of a run of `dance.attach` with ``members``, only the
+    first rank of each machine keeps its random state. With local folders, the FSDP2 shards of a lost machine
+    are lost.
+
     Args:
         path: A shared folder, or a local one at each machine: ranks send each other missing files, with
             checksums and without pickle.

@@ -39,6 +39,12 @@ def attach(
 ) -> Compression:
     """Compresses the communication of FSDP2 modules. All ranks call it, after ``fully_shard``.
 
+    The optimizer updates exact shards (ZeRO++, Wang et al. 2023). Under bfloat16 mixed precision,
+    ``gather_codec="lossless"`` is exact. Over NCCL, one NaN in the weights turns all weights that are
+    gathered with it into NaN. Without replicas, masked and discarded gradients keep your codec; "int8" suits
+    both. Under HSDP the rate of "lowrank" is chosen as if nothing overlapped. Save the sharded model and
+    optimizer as you do without dance.
+
     Args:
         module: The model.
         codec: A codec, its string, a policy or "auto", for the gradients; under HSDP also "lowrank".

@@ -45,6 +45,11 @@ class ChocoGossip(HasRankState):
     Without ``members``, three or more processes with a TCP rendezvous survive the loss of a minority, but a
     lost one cannot rejoin. Under torchrun and `dance join` a lost rank ends the run.
 
+    It keeps two copies of the weights and one more per neighbour, or three in all with ``memory="sum"``.
+    Freeze layers before you construct it: one that is frozen later is still averaged, and gets the errors of
+    the codec. With ``members``, the nodes train on for up to 30 seconds while a round is late, and leave out
+    a node that has not answered for 45.
+
     Args:
         parameters: A module, ``module.named_parameters()``, or a mapping of names to float32 tensors, with
             equal names and shapes at all ranks. They are changed in place.
@@ -54,7 +59,7 @@ class ChocoGossip(HasRankState):
         group: The process group; None is the default one. A group without gloo gets a gloo twin.
         options: Further options.
         members: In place of ``group``: lost nodes are dropped, restarted ones copy a neighbour's model, and a
-            node with NaN or infinity in its weights returns to those of its last round (docs/elastic.md).
+            node with NaN or infinity in its weights returns to those of its last round.
 
     Raises:
         ValueError: The ranks differ in settings or model, or a parameter is not float32.

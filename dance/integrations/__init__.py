@@ -72,6 +72,56 @@ def attach(
     Call it at all ranks before training starts. Checkpoints then hold the model that all ranks share, and
     beside it a file of each rank's own state. In a single process it changes nothing.
 
+    The trainer's log gets ``dance/bytes_sent``, ``dance/ddp_bytes`` and the estimates of the link, and under
+    local SGD also ``dance/wait_s`` and ``dance/drift``. The logger "dance.integrations" prints a summary at
+    the start and at the end. A rank's file must be on its machine when you resume. Without it, or with
+    another number of ranks, the run continues from the model with zero residuals. To give another codec than
+    "lowrank" the look-ahead, pass ``look_ahead="auto"``.
+
+    If the ranks' data differ, an epoch is one pass over the largest dataset, and smaller ones repeat. Pass
+    ``own_data`` for streams that cannot be compared, and for equal examples in different orders. Datasets
+    that return other values whenever they are read are compared only by length. A resumed run divides the
+    data as its checkpoint records; under Accelerate, call ``load_state`` before the loader is prepared. Each
+    rank reads the whole of a shared stream, and keeps the batches that DDP would give it. With
+    ``dispatch_batches=False`` it reads only its own files of a stream of ``datasets``. Rank 0 sends its
+    examples to the others only with ``own_data=False`` or ``dispatch_batches=True``. If the streams differ in
+    length, end the loop after a fixed number of steps. Lightning does not divide streams.
+
+    Under local SGD these things change:
+
+    - The model is not wrapped in DDP. It has ``model.module`` all the same, and the names in its state have
+      no prefix.
+    - Gradients, their clipping, skipped steps and training metrics are each rank's own. Evaluation metrics,
+      and those that ReduceLROnPlateau or ModelCheckpoint reads, are equal at all ranks.
+    - The ranks average their models before each evaluation and checkpoint, and at the end. Accelerate also
+      does so in ``wait_for_everyone`` and ``get_state_dict``. Call `Attachment.sync` before you export the
+      model yourself, or evaluate without a prepared loader.
+    - When one rank gets SIGTERM or decides to stop, all stop at the step of the fastest. A Trainer with
+      ``enable_jit_checkpoint=True`` then saves, and Lightning calls ``on_exception`` or requeues under Slurm.
+      A round must be shorter than the time between SIGTERM and SIGKILL.
+    - Under transformers and Accelerate, FSDP2 runs within each site, and local SGD between the sites. A site
+      is a machine of torchrun, a replica of ParallelismConfig or DistributedConfig, or a row of your own
+      mesh.
+    - Extra steps take their batches from a second pass over the loader, and Lightning calls neither
+      ``on_train_batch_start`` nor ``on_train_batch_end`` for them. Under Accelerate, put ``if
+      attached.is_late: continue`` before the code that counts steps, gathers, evaluates or saves.
+    - With ``members``, each node reads its whole dataset, beginning with its own share, and evaluates its own
+      model. Under Accelerate, let ``attached.states[0].steps`` set the learning rate and end the loop.
+    - A collective in every step waits for the link, such as GRPO's rewards, or Lightning's ``max_time`` and
+      ``train_time_interval``.
+
+    These are the limits:
+
+    - Accelerate's own LocalSGD is ignored with ``every``. Without it, that class sends the whole model
+      uncompressed, so remove it.
+    - Large buffers are sent uncompressed. Lightning's ``validate``, ``test`` and ``predict`` broadcast the
+      whole model, and a trainer's own FSDP checkpoints may send it too.
+    - Accelerate fills the last step of a stream with repeated examples. ``gather_for_metrics`` cannot drop
+      them if the stream has no length, its loader has workers, and the model is in training mode or the run
+      has ``Members.per_machine()``.
+    - Lightning resumes exactly only from the end of an epoch, and without dropout. transformers cannot resume
+      a run with DistributedConfig.
+
     Example:
         >>> trainer = transformers.Trainer(model=model, args=args, train_dataset=data)
         >>> dance.integrations.attach(trainer, codec="lowrank")

@@ -23,7 +23,7 @@ TESTED = {
 }
 ANY_PROGRAM = (
     "to compress its collectives, call dance.integrations.compress_all() instead, or start it with "
-    "`dance run` (docs/any_program.md)"
+    "`dance run` (docs/other_methods.md)"
 )
 
 

@@ -75,6 +75,57 @@ class _ForwardedAttribute(Generic[_T]):
 class LocalSGD(HasRankState):
     """Averages a model over the ranks of ``group`` every ``every`` steps.
 
+    The method is local SGD (Stich 2019) with error feedback. Between two distant ranks a part takes two round
+    trips plus its bytes, and one more round trip for each further 4 MB. Below one bit per parameter there are
+    sparse codecs, such as "topk:ratio=0.0625,values=sign" with 0.44 bits, and ``low_rank``. ``scale_lr`` also
+    divides decoupled weight decay by its factor. A rank that is k times as fast as the slowest needs about k
+    times ``delay`` extra steps; its change is divided by the steps that it took (FedNova, Wang et al. 2020).
+
+    The ranks of each site can share one model, by FSDP2 or by DDP with ``mesh.get_group("within")``:
+
+        mesh = init_device_mesh("cuda", (num_sites, 8), mesh_dim_names=("between", "within"))
+        model = fully_shard(model, mesh=mesh["within"])
+
+    Muon (Jordan et al. 2024; torch 2.9 or newer) suits the matrices of a transformer's blocks:
+
+        lists = [each for each in model.modules() if isinstance(each, torch.nn.ModuleList)]
+        inner = [*dict.fromkeys(p for each in lists for p in each.parameters() if p.ndim == 2)]
+        others = [p for p in model.parameters() if all(p is not matrix for matrix in inner)]
+        muon = torch.optim.Muon(inner, lr=4e-3, adjust_lr_fn="match_rms_adamw")
+        optimizers = muon, torch.optim.AdamW(others, lr=4e-3)
+        local = LocalSGD(model, every=5, delay=1, codec="eden:bits=1", scale_lr=optimizers)
+
+    The shared weights and the residuals take 8 bytes per parameter on the model's device, and packets about
+    1. A delay of a quarter of ``every`` adds 1 over gloo and 3 over NCCL, and `diloco` adds 4. Another outer
+    optimizer than `OuterSGD`, or ``members``, adds 8.
+
+    You may put a moving average into the model between two steps, and the trained weights back. If you call
+    `sync` meanwhile or train on, as with a schedule-free optimizer, the ranks average those weights
+    uncompressed. Swaps of less than 5 % of the tensors, swaps after every step, and small rollbacks without
+    ``load_state_dict`` are taken for training. On a GPU, call `sync` after you write to ``.data``.
+
+    Pruned weights stay zero. Under a coarse codec or ``low_rank``, a parameter travels in "int8" if it has a
+    gradient hook or many zeros at all ranks, and once uncompressed when more of its weights become zero. The
+    ranks agree on such masks anew after a resume, which then need not be bit-exact. Masks are not noticed in
+    a sharded model, and on a GPU only by their hook or in the first round. There, and for rows that you
+    freeze after ``backward()``, keep the default codec, and zero the pruned weights after `step`.
+
+    These are the limits:
+
+    - If the ranks' data differ, the old residuals that ``sync_codec`` sends can make the model worse.
+    - `diloco` (Douillard et al. 2023) needs precise codecs, similar data and thousands of rounds. Only
+      `OuterSGD` gives equal bits on different CPUs.
+    - With a sparse codec under your own outer optimizer, the bytes grow with the number of ranks, and
+      momentum can diverge.
+    - DDP and ZeroRedundancyOptimizer are refused if they span the ranks that average, and so is a sharded
+      model with ``members``.
+    - A new or unfrozen layer is averaged uncompressed in its first round.
+    - ``every="auto"`` was tuned only on small models, in a simulator.
+    - A collective during an extra step, over NCCL or in another group, hangs until its timeout.
+    - A save at only one rank, or in an exception or signal handler, does not resume exactly. With ``members``
+      and your own files, call ``members.record_checkpoint(local.steps)`` after writing them, and load this
+      object last, by `rejoin`.
+
     Example:
         >>> local = LocalSGD(model, every=5, delay=1, codec="eden:bits=1", scale_lr=optimizer)
         >>> for batch in data:
@@ -120,7 +171,7 @@ class LocalSGD(HasRankState):
             or a machine of torchrun. All its ranks make a `LocalSGD`, also if ``group`` has one of each site.
         members: Replaces ``group`` for independently started nodes. Training continues when a node is lost; a
             restarted one copies the others' model and `steps`, so end the loop by `steps`. A node with
-            non-finite weights is reset to the shared model (docs/elastic.md).
+            non-finite weights is reset to the shared model, and leaves the third time in a row.
         min_nodes: With ``members``, the number of nodes below which the others wait for more.
         wait_s: With ``members``, the seconds that nodes wait for a new group; then `step` raises PeerError.
             They wait as long for the message of a node that is alive, and then regroup.

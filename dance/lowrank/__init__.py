@@ -1,4 +1,4 @@
-"""The codec "lowrank" and the look-ahead, which `dance.ddp` and `dance.fsdp` share (docs/lowrank.md).
+"""The codec "lowrank" and the look-ahead, which `dance.ddp` and `dance.fsdp` share (docs/other_models.md).
 
 Nothing here is public. Start with ``algorithm.py``, which has the whole method.
 

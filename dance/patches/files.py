@@ -60,6 +60,9 @@ def diff_files(
     Tensors are matched by name, dtype and size, also across shards; the log `dance.patches` warns if many
     have no match. A folder's other files are included, except `.git`.
 
+    Renamed and resized tensors are sent in full. If the process is killed, delete the folder ``*.partial``
+    beside ``out``.
+
     Args:
         old: The file or folder that the receiver has.
         new: The file or folder that `patch_files` restores.

@@ -35,6 +35,20 @@ class Follower:
     patches since then. Any others are overwritten by a full version. With FSDP2 or other DTensors, all ranks
     of the model create a follower and make each call together; only the first one downloads.
 
+    In an inference server, pass views of the engine's tensors under the published names, which
+    `checkpoint_views` gives for a transformers model:
+
+    - For fused tensors, pass slices such as ``{"q_proj.weight": qkv[:q]}``, which may be transposed.
+    - For a padded vocabulary, pass ``embedding[:vocabulary]``. If it was padded and then sharded, pass a
+      DTensor of the padded shape, and name it in ``padded``.
+    - Under tensor parallelism, pass ``DTensor.from_local(shard, mesh, [Shard(0)])`` for each shard or slice.
+    - If you cannot view the tensors, follow with a copy, and pass the changes on: ``changed`` suits SGLang,
+      and ``on_change`` suits vLLM.
+
+    It needs room for one full version in TMPDIR, and `apply` takes up to an eighth of the model's size in
+    memory. HTTP needs the package aiohttp, and S3 the permission s3:GetObject. A broken download begins its
+    file again. With ``subset`` the patches of the whole model are still downloaded.
+
     Args:
         weights: A module, or a mapping of names to torch or NumPy tensors or views, with the publisher's
             names, shapes and dtypes. Any device, and any sharding.

@@ -32,6 +32,11 @@ class Publisher:
 
     It keeps one copy of the weights in CPU memory. With DDP, use rank 0 alone. Gather a sharded model first.
 
+    By default the store takes the room of about six full versions. A URL with ``s3://`` needs the package
+    s3fs, and the permissions s3:GetObject and s3:PutObject. To clean up, it uses s3:DeleteObject,
+    s3:ListBucket, s3:ListBucketMultipartUploads and s3:AbortMultipartUpload. Except in folders and on S3, a
+    second publisher may be noticed only at the next version.
+
     Args:
         weights: A module, or a mapping of names to torch or NumPy tensors; read again at each `publish`.
         to: A folder, an fsspec URL, or a gloo process group whose other ranks are followers. After a restart

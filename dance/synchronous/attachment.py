@@ -36,6 +36,9 @@ def attach(
     It sends nothing: the first step joins the run, with whatever the script has loaded by then. When
     ``backward()`` returns, the gradients are the mean, unless it is under ``run.no_sync()``.
 
+    Each process is a node, and needs LOCAL_RANK to find its GPU. Choose batches by the step and
+    ``members.node``, and save at every node.
+
     Args:
         model: The model, without a DDP wrapper.
         optimizer: Its optimizer, or a list of them.

@@ -2,7 +2,15 @@
 
 Clients send the change of their weight matrices as packets, and keep the residuals in their state for the
 next round. Vectors and integers, such as biases and BatchNorm's statistics, are sent as they are.
-docs/integrations.md shows the use. It is tested with Flower 1.42.
+It is tested with Flower 1.42. Copy this file into your app, and use it like this:
+
+    from flower_compression import Compressed, compress
+
+    @app.train(mods=[compress])             # at the client
+    def train(message, context):
+        ...                                 # your training, unchanged
+
+    strategy = Compressed()                 # at the server, in place of FedAvg
 """
 
 import numpy as np

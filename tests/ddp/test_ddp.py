@@ -289,7 +289,7 @@ def _transport_and_noise(rank: int) -> dict[str, bool]:
     twice = [backward(ddp, coefficients(rank, 0)) for _ in range(2)]
     answers["noise"] = not torch.equal(twice[0]["conv.weight"], twice[1]["conv.weight"])
 
-    # Torch makes an error of its own class of what a hook's future holds; docs/training.md says so.
+    # Torch makes an error of its own class of what a hook's future holds; `CompressionState` says so.
     ddp = wrap(Terms())
     dance.ddp.attach(ddp, "int8", min_bytes=0).codec = ("int8", "int4")[rank]  # after ranks have compared
     with pytest.raises(RuntimeError) as caught:

@@ -18,10 +18,12 @@ from pathlib import Path
 
 import pytest
 import torch
+from docstrings import list_examples
 from processes import HANGS_S, run_ranks
 from released import fitted, manual
 
 from dance import cli
+from dance.ddp import CompressionState
 
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
@@ -134,7 +136,15 @@ def test_a_block_of_python_runs_by_itself(code, tmp_path, request):
 
 @pytest.mark.processes
 def test_gossip_sends_few_bytes(tmp_path):
-    sent, raw = bytes_of(run(tmp_path, block("docs/training.md", "dance.ChocoGossip("))[0][0])
+    sent, raw = bytes_of(run(tmp_path, block("docs/other_methods.md", "dance.ChocoGossip("))[0][0])
+    assert raw > 10 * sent > 0
+
+
+@pytest.mark.processes
+def test_local_sgd_ends_with_one_model_and_sends_few_bytes(tmp_path):
+    (printed, first), (_, second) = run(tmp_path, block("docs/other_methods.md", "import LocalSGD"))
+    sent, raw = bytes_of(printed)
+    assert first == second
     assert raw > 10 * sent > 0
 
 
@@ -171,16 +181,16 @@ def test_a_block_prints_what_its_comments_say(code, capsys):
 
 @pytest.mark.processes
 def test_a_resumed_script_ends_as_an_uninterrupted_one(tmp_path):
-    page = "docs/saving.md"
-    script = block(page, "saved.resume()")
+    script = block("docs/other_models.md", "saved.resume()")
+    save, load = list_examples(CompressionState.full_state_dict)
     assert "saved.resume(), 40" in script
     for name in ("whole", "stopped"):
         (tmp_path / name).mkdir()
-    whole = run(tmp_path / "whole", script, block(page, "full_state_dict(dst=0)"))
+    whole = run(tmp_path / "whole", script, save)
     assert run(tmp_path / "stopped", script.replace("saved.resume(), 40", "saved.resume(), 25")) != whole
     assert run(tmp_path / "stopped", script) == whole
     untrained = script.partition("\nsaved = ")[0]
-    assert run(tmp_path / "whole", untrained, block(page, 'torch.load("last.pt")')) == whole
+    assert run(tmp_path / "whole", untrained, load) == whole
 
 
 @pytest.mark.processes

@@ -68,7 +68,7 @@ def _trainer(rank: int, lines: str, folder: str) -> tuple[Any, ...]:
 def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) -> None:
     if find_spec("transformers") is None:
         pytest.skip("transformers is not installed")
-    blocks = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/attach.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/other_models.md").read_text(), re.DOTALL)
     (diff,) = (each for each in blocks if "transformers.Trainer(" in each)
     lines = "\n".join(line[2:] for line in diff.splitlines() if not line.startswith("-"))
     first, second = (rank.found for rank in at_ranks(_trainer, lines, str(tmp_path)))
@@ -82,7 +82,7 @@ def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) 
 @pytest.mark.slow
 def test_the_script_of_attach_prints_what_the_text_says(tmp_path: Path) -> None:
     launcher = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"
-    printed = run(block("docs/attach.md", "dance.attach"), tmp_path, *launcher).stderr
+    printed = run(block("docs/other_models.md", "DistributedSampler"), tmp_path, *launcher).stderr
     assert "optimizer.step() now keeps the weights a few updates ahead" in printed
     assert re.search(r"2 ranks train on [\d.]+ times as many examples per second", printed)
 

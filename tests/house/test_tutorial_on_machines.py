@@ -1,4 +1,4 @@
-"""docs/tutorial.md as printed, on two network namespaces with a slow link, a delay and loss between them."""
+"""docs/other_models.md as printed, on two network namespaces whose link is slow, delayed and lossy."""
 
 import os
 import re
@@ -17,7 +17,7 @@ from benchmarks.testbed.profiles import Profile
 
 pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
 
-PAGE = (Path(__file__).parents[2] / "docs" / "tutorial.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "other_models.md").read_text()
 LINK = Profile(up_mbps=10, down_mbps=10, round_trip_s=0.04, loss=0.003)
 RAW_NBYTES = 4 * (2 * 64 * 512 + 512 + 64)  # of the gradients of a step
 STEPS_PER_EPOCH = 4096 // 128 // 2
@@ -38,7 +38,7 @@ def apply_diff(script, diff):
 
 
 class Machines:
-    """Each has a folder, in which it runs the commands of one section."""
+    """Each has a folder, in which it runs the commands of one section: 0, 1 or 2."""
 
     def __init__(self, bed, folder):
         self.bed = bed
@@ -46,13 +46,13 @@ class Machines:
         self.processes = {}
 
     def start(self, section, node):
-        [script] = list_blocks("python")
-        for diff in list_blocks("diff")[:section]:
-            script = apply_diff(script, diff)
+        script = list_blocks("python")[0]
+        if section == 2:
+            script = apply_diff(script, list_blocks("diff")[0])
         folder = self.folder / str(node)
         folder.mkdir(exist_ok=True)
         (folder / "train.py").write_text(script)
-        command = list_blocks("sh")[section].splitlines()[node].replace("FIRST", self.bed.address(0))
+        command = list_blocks("sh")[min(section, 1)].splitlines()[node].replace("FIRST", self.bed.address(0))
         environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         environment.pop("GLOO_SOCKET_IFNAME", None)
         with (folder / "log").open("w") as log:
@@ -104,13 +104,13 @@ def read_losses(log):
 def test_two_machines_train_with_a_fraction_of_the_bytes(machines):
     machines.start(0, 0)
     machines.join(0)
-    lone_losses = read_losses(machines.read(0))
+    local_losses = read_losses(machines.read(0))
     for node in (0, 1):
         machines.start(1, node)
     for node in (0, 1):
         machines.join(node)
     losses = read_losses(machines.read(0))
-    assert len(losses) == len(lone_losses) == 3
+    assert len(losses) == len(local_losses) == 3
     assert losses == sorted(losses, reverse=True)
     assert "optimizer.step()" in machines.read(0)
     assert re.search(r"2 machines train on [\d.]+ times as many examples per second", machines.read(0))

@@ -1,18 +1,18 @@
-"""The Flower recipe of the manual, as it is printed, in Flower's own loop over rounds."""
+"""The Flower recipe, as its docstring prints it, in Flower's own loop over rounds."""
 
 from __future__ import annotations
 
-import re
+import importlib
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from docstrings import list_examples
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "integrations.md"
 ROUNDS = 3
 STEP = 0.01  # the most that a client changes a weight in a round
 
@@ -70,9 +70,8 @@ def test_the_recipe_compresses_weights_and_keeps_batch_norm_exact(monkeypatch) -
     TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1  # as Flower's runtime does
     monkeypatch.syspath_prepend(ROOT / "examples" / "flower")
     recipe = {"app": ClientApp()}
-    section = PAGE.read_text().split("## Flower")[1].split("\n## ")[0]
-    for block in re.findall(r"```python\n(.*?)```", section, re.DOTALL):
-        exec(block, recipe)
+    (example,) = list_examples(importlib.import_module("flower_compression"))
+    exec(example, recipe)
 
     expected, plain_nbytes = federate([], FedAvg)
     arrays, nbytes = federate([recipe["compress"]], recipe["Compressed"])

@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from docstrings import list_examples
 from processes import run_once
 from trainers import hide_deepspeed
 
 from benchmarks.outside import tcp_bytes
 from dance import PeerError
 from dance.integrations import attach
+from dance.local_sgd import LocalSGD
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -471,8 +473,7 @@ def test_a_lost_rank_ends_the_others_and_leaves_the_last_checkpoint_whole() -> N
 def test_the_muon_recipe_finds_the_inner_matrices() -> None:
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    page = (Path(__file__).parents[2] / "docs" / "local_sgd.md").read_text()
-    line = next(each for each in page.splitlines() if each.startswith("inner = "))
+    _, recipe = list_examples(LocalSGD)
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2, "num_hidden_layers": 2}
     # GPT-2 has four matrices a block, Llama seven.
     for model, count in (
@@ -480,7 +481,7 @@ def test_the_muon_recipe_finds_the_inner_matrices() -> None:
         (LlamaForCausalLM(LlamaConfig(vocab_size=50, **sizes)), 14),
     ):
         names = {"torch": torch, "model": model}
-        exec(line, names)
+        exec(recipe.partition("others = ")[0], names)
         outer = model.get_input_embeddings().weight, model.get_output_embeddings().weight
         assert len(names["inner"]) == count
         assert {*names["inner"]}.isdisjoint(outer)

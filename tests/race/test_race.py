@@ -13,7 +13,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
-from processes import run_once, run_ranks
+from processes import run_once
 from torch import nn
 
 import dance
@@ -230,32 +230,11 @@ def test_times_to_the_target() -> None:
     assert [each.gain for each in found] == pytest.approx([1.0, 1.0, 0.0])
 
 
-def block(words: str, page: Path = RACE_PAGE) -> str:
-    """The Python block of a page of the manual that contains ``words``."""
-    blocks = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
+def block(words: str) -> str:
+    """The Python block of the race's page that contains ``words``."""
+    blocks = re.findall(r"```python\n(.*?)```", RACE_PAGE.read_text(), re.DOTALL)
     (found,) = (each for each in blocks if words in each)
     return str(found)
-
-
-def follow_guide(rank: int, local_sgd: str) -> tuple[Any, int, int]:
-    """What local SGD has learned, and its bytes, sent and uncompressed."""
-    torch.manual_seed(rank)
-    model = torch.nn.Linear(1000, 100)
-    batch = torch.randn(32, 1000), torch.randint(100, (32,))
-    names: dict[str, Any] = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
-    names.update(batches=40 * [batch], loss=torch.nn.functional.cross_entropy)
-    exec(local_sgd, names)
-    local = names["local"]
-    return model.weight.detach().numpy(), local.bytes_sent, local.raw_bytes
-
-
-@pytest.mark.processes
-@pytest.mark.slow
-def test_the_loop_of_the_guide_runs() -> None:
-    ranks = run_ranks(follow_guide, 4, block("import LocalSGD", DOCS / "local_sgd.md"))
-    for weight, sent, raw in ranks:
-        np.testing.assert_array_equal(weight, ranks[0][0])
-        assert 0 < sent < raw
 
 
 def test_the_command_takes_a_strategy_of_ones_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

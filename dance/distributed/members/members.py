@@ -58,6 +58,19 @@ class Members:
     background thread sends its heartbeats, and `allow` extends their deadline.
 
     ``group_timeout`` is the timeout of the groups' operations; None uses torch.distributed's default.
+
+    ``group.joined`` names the nodes that need the model. Call `regroup` also when `waiting` names a node. A
+    collective of your own fails if a node is lost or joins during it, except after `per_machine`.
+
+    If all nodes are lost, or have saved and closed, start them again in any order. They wait up to a minute
+    for each other, and longer for the node with the newest checkpoint, unless DANCE_ABSENT_NODES names it. A
+    node that starts after the run has ended raises `dance.errors.RunEndedError`: after a minute, or after 10
+    seconds if the others have called ``close(finished=True)``. The nodes wait ten minutes for a lost store,
+    and in gossip one. If the store is lost together with all nodes, a restart needs all of them.
+
+    If a node dies between a save and its next heartbeat, the others do not know of that checkpoint. If its
+    own kernel aborts a connection during a write, as ``ss -K`` does, gloo can crash or freeze it; start it
+    again.
     """
 
     def __init__(
@@ -95,6 +108,11 @@ class Members:
         0, which survives when rank 0 is killed (see `dance.distributed.members.host`). Under srun, Slurm's
         variables stand in for those that are not set.
 
+        The store has no password, and listens only at MASTER_ADDR, which must be the same at all nodes. It
+        listens on all interfaces if that address is not rank 0's own, as behind NAT, or is a host name that
+        resolves to loopback there, as on Debian. torchrun's own store always listens on all interfaces. Rank
+        0 should not be preemptible. Its store keeps the port for ten minutes after the last heartbeat.
+
         Raises:
             ValueError: A variable is missing.
         """
@@ -118,6 +136,33 @@ class Members:
         ``dist.get_world_size()`` then return the launcher's numbers, whichever machines are present.
         torchrun, srun and ``dance join`` tell which ranks share a machine; with only RANK and WORLD_SIZE,
         each process is one.
+
+        Machines may differ in their number of ranks. Behind NAT, give ``dance join`` the flag ``--ranks``.
+        While all machines are present, torch.distributed gives the results of DDP, also in groups from
+        ``dist.new_group``. While one is absent:
+
+        - In a sum, each absent rank counts with the mean of the others. In a gather, it appears with the
+          value of the first rank that is present.
+        - An absent source of a broadcast, a scatter or an ``all_to_all`` causes a ValueError. Within the loop
+          and under trainers, the first rank that is present broadcasts in place of rank 0.
+        - ``dist.barrier`` waits for the live ranks. Without a trainer, it raises PeerError at a machine that
+          has lost a rank. Within the loop, a machine whose first rank holds the GIL for ``timeout_s`` may
+          count as lost.
+        - ``torch.distributed.checkpoint.save`` writes a whole checkpoint. Ranks that name the same folder
+          must share a disk.
+
+        Before the loop, a returning machine gets the results that the same calls had at the start of the run,
+        which the store keeps in memory. So let each machine find its latest checkpoint by itself. Any other
+        call before its first step gets a warning, and the results of that machine's ranks.
+
+        Within the loop, barriers, and reductions and broadcasts from rank 0 of up to 1 MiB, wait for the late
+        directions. A machine that makes such a call alone leaves the run. They compute in float64, so
+        broadcast or gather integers above 2^53. Other calls, and all under a trainer, go through the store. A
+        small one takes one or two round trips, and goes on with a warning if a rank leaves it out.
+
+        ``dist.send``, ``dist.recv`` and ``neighbor_exchange`` are refused, and without a trainer so is
+        ``async_save``. The collectives of `dance.distributed` do not compress in these groups. Before torch
+        2.13, ``dist.new_group`` takes no ``backend``.
 
         Raises:
             ValueError: A variable is missing, or there is a default process group already.

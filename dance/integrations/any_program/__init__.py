@@ -1,4 +1,4 @@
-"""Compresses the messages of any torch.distributed program, below its calls (docs/any_program.md).
+"""Compresses the messages of any torch.distributed program, below its calls (docs/other_methods.md).
 
 `compression` has `compress_all`, and `launched` calls it in the processes of `dance run`. A call of the
 program then passes these modules:

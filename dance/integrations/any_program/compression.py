@@ -21,6 +21,29 @@ def compress_all(
     Call it at the same point in all ranks, before or after ``init_process_group``. It applies to float32,
     float16 and bfloat16 tensors of at least 64 KiB. A further call replaces the rules until it is undone.
 
+    Change the rules only while no other thread communicates. ``dance run`` applies the same ones; if a
+    launcher starts ranks over SSH, put it inside, as in ``deepspeed --module dance run train.py``. By default
+    "lossless" is used below 1.5 Gbit/s and not from 3 Gbit/s on, and in between a policy decides for
+    collectives. Copies are never lossy, because checkpoints use these calls. The tensors of a coalesced sum
+    share no block, and small ones travel exactly. NaN and infinity stay visible to a GradScaler.
+
+    These are the limits:
+
+    - If the launcher is not srun and sets neither LOCAL_WORLD_SIZE nor LOCAL_SIZE, set LOCAL_WORLD_SIZE,
+      which tells which ranks share a machine.
+    - A lossy codec has no error feedback, and also rounds large tensors of counts. Uninitialized padding can
+      corrupt the values next to it; only that of DeepSpeed ZeRO-3 is cleared.
+    - The program must wait for every ``irecv``, and receive floating-point tensors into floating-point
+      tensors.
+    - If one rank passes split sizes to an all-to-all, or captures a collective in a CUDA graph, all must.
+    - With more than two ranks, lossless sums are added in float32 in the order of the ranks, and can be
+      rounded differently than gloo's.
+    - Over NCCL, compressed calls overlap with computing under FSDP2 and DeepSpeed, but not under DDP; use
+      `dance.ddp.attach` there.
+    - With torch 2.6, functional collectives do not raise the error of a compressed call.
+    - vLLM, and DeepSpeed's shared memory between CPU ranks, bypass PyTorch's dispatcher, and stay
+      uncompressed.
+
     Example:
         >>> with dance.integrations.compress_all(sums="int8") as compression:
         ...     dist.all_reduce(torch.randn(1 << 20))

@@ -15,6 +15,40 @@ from dance.synchronous.training_state import Stateful
 class SynchronousAttachment(Attachment):
     """One node of a run in which all step on their mean gradient.
 
+    Under Accelerate the loop is this; divide the steps by any accumulation:
+
+        attached = dance.attach(accelerator, members=members)
+        model, optimizer, scheduler, loader = accelerator.prepare(model, optimizer, scheduler, loader)
+        for batch in attached.batches(loader, steps=epochs * len(loader)):
+            ...
+
+    Returning nodes copy the weights, the optimizer, the scheduler, the loss scale, the step and the state of
+    early stopping. Node 0 saves as usual, and each other node into a subfolder such as ``out/node-0002``. Any
+    node's checkpoint resumes with any number of nodes. The log has the number of nodes as ``dance/ranks``.
+
+    Only rank 0 is the main process, which runs the trackers, ``save_model`` and uploads; ``is_main_process``,
+    ``is_world_process_zero()`` and ``args.should_save`` hold there. To act at each machine, test
+    ``is_local_main_process`` or ``is_local_process_zero()``, or pass ``save_on_each_node=True``. If training
+    ends without the first machine, the first one that is left becomes the main process, but gets no trackers.
+
+    With `dance.attach`, each machine is a node, and the script gets the ranks, collectives and sharded
+    loaders of DDP. Epochs become the number of steps that DDP would take, so a run reads fewer examples while
+    a machine is away. An evaluation over a prepared loader or ``get_eval_dataloader()`` then lacks that
+    machine's examples, but ``trainer.evaluate`` and ``trainer.predict`` read all examples at each rank. With
+    ``load_best_model_at_end``, a machine that lacks the best checkpoint copies the weights from another. A
+    further Trainer in the script is a single process. Within a Trainer's own methods, such as
+    ``compute_loss``, ``args.world_size`` is 1, and only torch.distributed reaches the other ranks.
+    ``torch.distributed.checkpoint`` writes a whole checkpoint at each machine, so give each its own folder.
+
+    With `dance.integrations.attach` and ``Members.from_env()``, each process is a node, whose trainer is a
+    single process; its ``process_index`` is the node's number. This also takes streams, different data at
+    each node, and ``min_nodes``. Give a Trainer ``max_steps``, and use none of its collectives before
+    ``attach``. The nodes that are present divide each epoch in the order of ``data_seed``, but a node with
+    data of its own continues where it stopped. Each evaluates the whole evaluation set, and logs its own
+    loss. Each reads the whole of a stream, and the run waits while a returning node reads up to its position.
+    With too few nodes a Trainer saves, waits ``wait_s`` for more, and raises PeerError; under Accelerate,
+    pass ``save``.
+
     Attributes:
         states: Its `dance.synchronous.ElasticRun`; empty until training begins.
     """

@@ -100,6 +100,34 @@ class ElasticRun:
 
     When ``backward()`` returns, the gradients are the mean over the machines that are present.
 
+    The ranks of a machine add up their gradients exactly, and its first rank sends one compressed copy. If
+    one of them dies, the whole machine is lost. The others repeat the all-reduce with the gradients that they
+    have, so no batch is computed twice, and only that machine's residual is lost. A returning machine, or a
+    new one, copies the state and replays the steps that it has missed while the others train. They wait for
+    the whole state instead if those steps outgrow both the state and 256 MiB (4 MiB with late directions), or
+    if a message takes as long as a step. All weights are sent too if the processors round differently, or if
+    the script changes gradients other than by scaling them. Meanwhile one peer holds a further copy of the
+    state on the CPU.
+
+    The nodes compare their weights every ten steps. One that differs takes the state of the others. It leaves
+    with ValueError the third time in a row, and at once if its script steps differently. A node that is alive
+    but sends no gradient is awaited for 30 minutes, and left out 450 seconds later.
+
+    To train in stages, number their epochs in a row, and pass the optimizers of all stages to ``attach``.
+    Between stages you can change the loader, unfreeze layers and register a new scheduler. A returning
+    machine passes over the loops that have ended, and runs the code between them.
+
+    These are the limits:
+
+    - Gradients leave after the backward pass, and only their late directions overlap with computing.
+    - Buffers that change are averaged without compression: in every step under `dance.attach`, and in every
+      tenth under `dance.synchronous.attach`.
+    - The DDP wrapper sends nothing itself. With ``gradient_as_bucket_view=True``, remove it to save its
+      buckets. The automatic rate rises only as far as the free GPU memory allows.
+    - With several GradScalers, the residuals are off by a factor of two after a change of scale, until they
+      are sent.
+    - If a machine never returns, torchrun waits five minutes for it at the end.
+
     Attributes:
         members: The nodes of the run. ``members.node`` is this machine.
     """
@@ -216,6 +244,15 @@ class ElasticRun:
         The batches of an absent machine are left out, so an epoch always has the same steps. A machine that
         returns continues at the index of the others. Outside of `epochs`, each loop is the run's next epoch.
 
+        A plain DataLoader skips to that index without loading the earlier examples. Any other iterable is
+        read up to it, while the other machines wait. So put progress bars outside, as in
+        ``tqdm(run.enumerate(loader))``. A wrapper that reads ahead must be inside, because taking the next
+        batch ends a step. All ranks need the same accumulation, and must agree on a ``continue``.
+
+        Only the index is restored, so the order must follow from the epoch, as with a DistributedSampler. Do
+        not also restore the position of a stateful loader. A resume after a ``break`` continues that epoch;
+        to shorten every epoch, pass ``itertools.islice(loader, count)``.
+
         Args:
             loader: Any iterable. As under DDP, all ranks need equally many batches.
             start: The index of the epoch's first batch.
@@ -261,6 +298,12 @@ class ElasticRun:
 
         The machines that are present divide the examples that nobody has read yet, and all end together. Each
         may have its own batch size, and accumulate as many batches as it likes.
+
+        The loader is rebuilt: its workers do not persist, and the epoch seeds its order. A subclass with its
+        own ``__iter__``, and a custom sampler that gives each rank different examples, need `enumerate`. The
+        last step of an epoch has smaller batches, and repeats examples if it must complete an accumulation.
+        Step schedulers once per epoch, since the number of steps varies. After a ``continue`` the rank gets
+        another batch.
 
         Args:
             loader: A DataLoader over the whole dataset, with or without a DistributedSampler.
@@ -357,6 +400,15 @@ class ElasticRun:
         """Takes the place of ``backward()`` at a rank that has no loss, as after running out of memory.
 
         The gradients are then the mean of the others, so go on to clip and step as usual.
+
+        Compute the loss in a function, so that its activations can be freed. Under `steps`, a plain
+        ``continue`` would cost a copy of the state from another machine. Write this instead:
+
+            try:
+                compute_loss(batch).backward()
+            except torch.OutOfMemoryError:
+                run.skip_batch()
+            optimizer.step()
 
         Args:
             model: The one whose pass is left out, if the models have separate passes.
