@@ -84,7 +84,7 @@ MODULES = [
 # Names that need torch, and so are not in the `__all__` of a module that does without it.
 LAZY_NAMES = {"dance": ["attach"]}
 # Scripts that the page of a module shows before its members.
-EXAMPLES = {"dance.distributed.exchange": "exchange_ring.py"}
+EXAMPLES = {"dance.distributed.exchange": "exchange_ring.py", "dance.elastic": "elastic_training.py"}
 # Classes whose other methods serve the package itself.
 STATE = "state_dict, full_state_dict, load_state_dict, all_ranks, forget_step"
 METHODS = {
@@ -92,7 +92,7 @@ METHODS = {
     "Packet": "dtype, payload, nbytes, indices, check_finite, header, to_bytes, from_bytes, from_parts",
     "CompressionState": f"codec, stats, rescale, close, {STATE}",
     "ElasticRun": (
-        "epochs, batches, steps, begin_step, end_step, register, no_sync, skip_batch, mean, step, "
+        "epochs, enumerate, batches, steps, begin_step, end_step, register, no_sync, skip_batch, mean, step, "
         "steps_done, nodes, weight, stats, close, state_dict, load_state_dict"
     ),
     "LocalSGD": f"step, sync, stats, add_optimizer, done, in_sync, members, nodes, close, rejoin, {STATE}",
