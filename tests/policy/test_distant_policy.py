@@ -30,6 +30,7 @@ class DistantWorld(World):
     ("mbps", "numel", "is_coarse"),
     [(1000, 120_000, False), (10, 1_000_000, True)],
 )
+@pytest.mark.usefixtures("simulated_speeds")
 def test_precision_is_given_up_only_where_bytes_are_the_cost(
     mbps: float, numel: int, is_coarse: bool, budget_s: float | None
 ) -> None:
@@ -38,6 +39,7 @@ def test_precision_is_given_up_only_where_bytes_are_the_cost(
     assert {relative_error(codec) > 0.02 for codec in codecs[20:]} == {is_coarse}
 
 
+@pytest.mark.usefixtures("simulated_speeds")
 def test_the_agreed_link_survives_a_resume() -> None:
     policies = [Auto(), Auto()]
     drive(DistantWorld(trace=steady(1000)), iter(policies).__next__, 120_000, calls=8)
@@ -48,6 +50,7 @@ def test_the_agreed_link_survives_a_resume() -> None:
     assert (link.is_lower_bound, link.latency_s, link.packet_loss) == (True, 0.15, 0.01)
 
 
+@pytest.mark.usefixtures("simulated_speeds")
 def test_without_meters_the_kernel_gives_the_rate() -> None:
     policies = [Auto(), Auto()]
     drive(DistantWorld(trace=steady(1000), is_gloo=False), iter(policies).__next__, 120_000, calls=8)

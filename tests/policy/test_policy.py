@@ -221,6 +221,7 @@ def test_the_objective_may_be_named() -> None:
     assert chosen.cost.encode_s > 0.0
 
 
+@pytest.mark.usefixtures("simulated_speeds")
 def test_a_log_of_calls_has_predicted_beside_measured(tmp_path: Path) -> None:
     logs = iter([tmp_path / "0.jsonl", tmp_path / "1.jsonl"])
     drive(World(trace=steady(100.0)), lambda: CallLog(Auto(), next(logs)), 1 << 18, calls=12)

@@ -6,31 +6,20 @@ import json
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby, product
-from typing import Any
 
 import numpy as np
 import pytest
-from policy_world import SPEEDS, Drive, World, drive, steady, steps
+from policy_world import Drive, World, drive, steady, steps
 
 import dance
 from dance.bandwidth import LinkEstimate, Trace
 from dance.bandwidth.trace import cellular, markov, walk
 from dance.codecs import Codec
-from dance.codecs.speed import CodecSpeed
 from dance.policy import Auto, Fixed, Outcome, Policy, Send
 from dance.policy.base import ask
 from dance.policy.candidates import MAX_GRADIENT_ERROR
 
-
-@pytest.fixture(autouse=True)
-def speeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Codec speeds measured at the start are wrong by 30 % and by 20 %."""
-
-    def measure(codec: Codec, **_: Any) -> CodecSpeed:
-        encode_s, decode_s = SPEEDS[codec.name]
-        return CodecSpeed(encode_s=1.3 * encode_s, decode_s=0.8 * decode_s)
-
-    monkeypatch.setattr("dance.codecs.speed.measure_speed", measure)
+pytestmark = pytest.mark.usefixtures("simulated_speeds")
 
 
 def totals_s(

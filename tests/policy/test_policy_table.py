@@ -109,6 +109,7 @@ def test_no_file_and_no_json(tmp_path: Path) -> None:
         read_calibration(tmp_path / "x.json")
 
 
+@pytest.mark.usefixtures("simulated_speeds")
 def test_a_table_follows_the_link() -> None:
     trace = steps((5e4, 0.2), (50.0, 200.0))
     done = drive(
@@ -171,6 +172,7 @@ def test_per_layer_asks_the_first_pattern_that_matches() -> None:
     assert policy.explain(Send(kind="all_reduce", target="x.bias", round=2, numel=9)).chosen.codec == "bf16"
 
 
+@pytest.mark.usefixtures("simulated_speeds")
 def test_per_layer_policies_learn_each_from_their_own_calls() -> None:
     def make() -> PerLayer:
         return PerLayer({"*.bias": "bf16"}, default=Auto())
