@@ -2,6 +2,7 @@
 
 chardet guesses the code page, because charset-normalizer took some short UTF-8 tables for Windows-1252. A
 repeated key of JSON is refused, since json and msgspec would silently keep its last value.
+Reports are written by json, because msgspec fails on a file name that is not UTF-8.
 """
 
 from __future__ import annotations
