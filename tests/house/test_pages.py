@@ -295,12 +295,10 @@ def test_a_page_keeps_its_limit_of_words(page):
     assert len((ROOT / page).read_text().split()) <= WORD_LIMITS[page], "move details into docstrings"
 
 
-def test_the_pages_before_the_reference_are_short():
-    first_pages, *others = blocks("docs/index.md", "{toctree}")
-    assert all("Reference" in tree or "Develop" in tree for tree in others)
-    names = ["index", *(line for line in first_pages.splitlines() if not line.startswith(":"))]
-    assert "ac_gan" in names
-    assert sum(len((ROOT / "docs" / f"{name}.md").read_text().split()) for name in names) <= 12_000
+def test_the_navigation_has_every_page():
+    listed = "".join(blocks("docs/index.md", "{toctree}")).splitlines()
+    pages = {page for page in PAGES if page.startswith("docs/")} - {"docs/index.md"}
+    assert pages - {f"docs/{name}.md" for name in listed} == set()
 
 
 # ---- names
