@@ -18,20 +18,30 @@ from pathlib import Path
 
 import pytest
 import torch
+from docstrings import list_examples
 from processes import HANGS_S, run_ranks
 from released import fitted, manual
 
 from dance import cli
+from dance.ddp import CompressionState
 
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
-PAGES += ["benchmarks/race.md", "csrc/spec/format.md", "csrc/spec/numerics.md"]
+PAGES += ["benchmarks/race.md", *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("csrc/spec/*.md"))]
 # The tutorials run in test_tutorial_on_machines.py, sites/test_tutorial.py and gan/one_shot/test_by_hand.py.
 FIRST_STEPS = ["README.md", "docs/index.md"]
 WORD_LIMITS = {
     "docs/index.md": 1300,
     "docs/collectives.md": 1700,
     "docs/bandwidth.md": 1600,
+    "docs/kernels.md": 900,
+    "docs/ac_gan.md": 1900,
+    "docs/gan_methods.md": 1700,
+    "docs/privacy.md": 1900,
+    "docs/results.md": 1100,
+    "docs/other_models.md": 1900,
+    "docs/other_methods.md": 1700,
+    "docs/patches.md": 600,
     "docs/fit.md": 2300,
     "docs/folders.md": 1400,
     "docs/publish.md": 800,
@@ -129,7 +139,15 @@ def test_a_block_of_python_runs_by_itself(code, tmp_path, request):
 
 @pytest.mark.processes
 def test_gossip_sends_few_bytes(tmp_path):
-    sent, raw = bytes_of(run(tmp_path, block("docs/training.md", "dance.ChocoGossip("))[0][0])
+    sent, raw = bytes_of(run(tmp_path, block("docs/other_methods.md", "dance.ChocoGossip("))[0][0])
+    assert raw > 10 * sent > 0
+
+
+@pytest.mark.processes
+def test_local_sgd_ends_with_one_model_and_sends_few_bytes(tmp_path):
+    (printed, first), (_, second) = run(tmp_path, block("docs/other_methods.md", "import LocalSGD"))
+    sent, raw = bytes_of(printed)
+    assert first == second
     assert raw > 10 * sent > 0
 
 
@@ -166,16 +184,16 @@ def test_a_block_prints_what_its_comments_say(code, capsys):
 
 @pytest.mark.processes
 def test_a_resumed_script_ends_as_an_uninterrupted_one(tmp_path):
-    page = "docs/saving.md"
-    script = block(page, "saved.resume()")
+    script = block("docs/other_models.md", "saved.resume()")
+    save, load = list_examples(CompressionState.full_state_dict)
     assert "saved.resume(), 40" in script
     for name in ("whole", "stopped"):
         (tmp_path / name).mkdir()
-    whole = run(tmp_path / "whole", script, block(page, "full_state_dict(dst=0)"))
+    whole = run(tmp_path / "whole", script, save)
     assert run(tmp_path / "stopped", script.replace("saved.resume(), 40", "saved.resume(), 25")) != whole
     assert run(tmp_path / "stopped", script) == whole
     untrained = script.partition("\nsaved = ")[0]
-    assert run(tmp_path / "whole", untrained, block(page, 'torch.load("last.pt")')) == whole
+    assert run(tmp_path / "whole", untrained, load) == whole
 
 
 @pytest.mark.processes
@@ -277,12 +295,10 @@ def test_a_page_keeps_its_limit_of_words(page):
     assert len((ROOT / page).read_text().split()) <= WORD_LIMITS[page], "move details into docstrings"
 
 
-def test_the_pages_before_the_reference_are_short():
-    first_pages, *others = blocks("docs/index.md", "{toctree}")
-    assert all("Reference" in tree or "Develop" in tree for tree in others)
-    names = ["index", *(line for line in first_pages.splitlines() if not line.startswith(":"))]
-    assert "ac_gan" in names
-    assert sum(len((ROOT / "docs" / f"{name}.md").read_text().split()) for name in names) <= 12_000
+def test_the_navigation_has_every_page():
+    listed = "".join(blocks("docs/index.md", "{toctree}")).splitlines()
+    pages = {page for page in PAGES if page.startswith("docs/")} - {"docs/index.md"}
+    assert pages - {f"docs/{name}.md" for name in listed} == set()
 
 
 # ---- names
