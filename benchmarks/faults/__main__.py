@@ -36,7 +36,7 @@ class Config(Trial):
     """What is injected into what, and how often."""
 
     modes: tuple[str, ...] = ("local SGD", "gossip")
-    """Ways to train: those, or gan (AC-GAN) or experts, whose nodes take long to start."""
+    """Ways to train: those, or gan (AC-GAN), whose nodes take long to start."""
     faults: tuple[str, ...] = tuple(each.name for each in FAULTS)
     """Names of faults, as the table has them."""
     tries: int = 10

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 Say = Callable[..., None]  # (rounds so far, the nodes that are there, anything else)
@@ -70,8 +69,11 @@ def gan(
 
     told: called after each round for what else to say. settings: others of the run.
     """
-    from dance.gan import RunConfig, run
-    from dance.gan.builtin.output.reports import Reports
+    from dance.gan import AttachedGan, RunConfig, run
+    from dance.gan import attach as attach_gan
+    from dance.gan.builtin import training
+    from dance.gan.builtin.d_node import DNode
+    from dance.gan.builtin.step import GNode
 
     os.environ |= {
         "RANK": str(node),
@@ -80,22 +82,32 @@ def gan(
         "MASTER_PORT": str(port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",  # node 0 shall not make one
     }
-    show_progress = Reports.show_progress
+    train, end_round = DNode.train, GNode.end_round
+    gans: list[AttachedGan] = []
 
-    def show(reports: Reports, rounds_done: int) -> None:
-        show_progress(reports, rounds_done)
-        rendezvous = reports._session.rendezvous
-        assert rendezvous is not None
-        say(rounds_done, rendezvous.recovery.roster.nodes, told())
+    def tell(rounds_done: int) -> None:
+        say(rounds_done, gans[-1].stats()["nodes"], told())
 
-    Reports.show_progress = show  # type: ignore[method-assign, assignment]
+    def attach(*values: Any, **options: Any) -> AttachedGan:
+        gans.append(attach_gan(*values, **options))
+        return gans[-1]
+
+    def train_and_tell(d_node: DNode, round_index: int, *values: Any) -> None:
+        train(d_node, round_index, *values)
+        tell(round_index + 1)
+
+    def end_round_and_tell(g_node: GNode) -> None:
+        end_round(g_node)
+        tell(gans[-1].step + 1)
+
+    training.attach = attach  # type: ignore[attr-defined]
+    DNode.train = train_and_tell  # type: ignore[method-assign, assignment]
+    if node == 0:
+        GNode.end_round = end_round_and_tell  # type: ignore[method-assign, assignment]
     wanted = {"layout": "model-parallel", "evaluate_every": 0, "evaluate_images": 16, "checkpoint_every": 5}
     wanted |= {"d_nodes": len(nodes) - 1, "rounds": 10_000_000, "local_steps": every}
     run(RunConfig(**{**wanted, **settings}), progress=False)
 
 
-GANS: dict[str, Callable[..., None]] = {
-    "gan": gan,
-    "experts": partial(gan, algorithm="experts", layout="adaptive"),
-}
+GANS: dict[str, Callable[..., None]] = {"gan": gan}
 MODES = {"local SGD": local_sgd, "gossip": gossip, **GANS}

@@ -2,6 +2,7 @@
 
 A process that is started again finds the plan and all that was gathered, so it takes the same steps as at
 first. A plan is *open* until a node has stopped or failed, or the hub is done.
+Requests to stop take this way too, so that they reach a node whose main thread waits in C++.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from dance.gan.builtin.stopping import Stop
 
 SILENT_S = 10.0  # without a sign of life, after which nobody waits for a node that is not needed
 _BEAT_S = 0.5
+_ANSWER_S = 5.0  # for the rounds that the others have begun; Docker kills 10 s after its signal
 _FIRST_POLL_S = 0.01
 _LAST_POLL_S = 0.25
 _LONG_WAIT_S = 10.0  # after which a node says what it waits for
@@ -78,6 +80,8 @@ class Meeting:
         self._stop = stop
         self._launch_id = ""
         self._num_gathers = 0
+        self._last_round: int | None = None
+        self._lock = threading.Lock()
         self._failure: str | None = None
         self._beats: dict[int, tuple[bytes | None, float]] = {}  # the latest of a node, and when it was new
         self._is_closed = threading.Event()
@@ -226,6 +230,22 @@ class Meeting:
         beat, _ = self._beats.get(node, (None, 0.0))
         return int(beat.split()[0]) if beat else 0
 
+    def may_begin(self, round_index: int, list_nodes: Callable[[], Iterable[int]]) -> bool:
+        """After a stop, the nodes that train go on to the latest round that any of them has begun."""
+        with self._lock:
+            if not self._stop.is_requested:
+                self.rounds_done = round_index + 1
+                return True
+        if self._last_round is None:
+            keys = [f"last/{node}" for node in list_nodes()]
+            deadline_s = time.monotonic() + _ANSWER_S
+            for _ in self.poll():
+                answers = list(map(self.read, keys))
+                if all(answers) or time.monotonic() > deadline_s:
+                    break
+            self._last_round = max(int(answer or 0) for answer in answers)
+        return round_index < self._last_round
+
     def _read_failure(self) -> str | None:
         if self._failure is None and (text := self.read("failure")):
             self._failure = text.decode(errors="replace")
@@ -237,15 +257,16 @@ class Meeting:
             self.post(f"beat/{self.node}", f"{self.rounds_done} {secrets.token_hex(4)}".encode())
             is_hub_lost = self.node != HUB and self.measure_silence_s(HUB) > SILENT_S
             has_failed = self._read_failure() is not None
-            if self._stop.is_requested:
-                self.post("stop", b"yes")
-            should_stop = self.read("stop") is not None
+            should_stop = self._stop.is_requested or self.read("stop") is not None
             if self._is_closed.is_set():
                 return
             if has_failed or (is_hub_lost and self._stop.is_requested):
                 self._stop.abort()
             elif should_stop:
-                self._stop.request()
+                with self._lock:  # From now on `rounds_done` stays as it is.
+                    self._stop.request()
+                self.post("stop", b"yes")
+                self.post(f"last/{self.node}", str(self.rounds_done).encode())
             self._is_closed.wait(_BEAT_S)
 
 

@@ -107,10 +107,14 @@ class Pauses:
             return 1  # A hub that alone has the generator can return only if it has saved.
         return min(find_next_pause(self._config, self.rounds_done), self._last_round)
 
-    def _should_pause(self) -> bool:
+    def _should_pause(self, round_index: int) -> bool:
+        meeting = self._session.meeting
+        if meeting is None:
+            return self._session.stop.is_requested or self._is_spent()
+        return not meeting.may_begin(round_index, lambda: self._gan.stats()["nodes"]) or self._is_spent()
+
+    def _is_spent(self) -> bool:
         config = self._config
-        if self._session.stop.is_requested:
-            return True
         if config.virtual_seconds is not None and self._session.usage.seconds >= config.virtual_seconds:
             return True
         return (
@@ -180,7 +184,7 @@ class _Loader(Generic[_T]):
     draw: Callable[[int], _T]
     get_rounds_done: Callable[[], int]
     find_end: Callable[[], int]
-    should_pause: Callable[[], bool]
+    should_pause: Callable[[int], bool]
     next_round: int = 0
     end_round: int | None = None
 
@@ -189,5 +193,5 @@ class _Loader(Generic[_T]):
         while True:
             self.next_round = max(self.next_round, self.get_rounds_done()) + 1
             yield self.draw(self.next_round - 1)
-            if self.next_round >= self.end_round or self.should_pause():
+            if self.next_round >= self.end_round or self.should_pause(self.next_round):
                 return

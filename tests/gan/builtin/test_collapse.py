@@ -13,12 +13,11 @@ import torch
 
 from dance.cli import main
 from dance.data import ImageData, load
-from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
-from dance.gan.builtin.run import train
 from dance.gan.builtin.output import collapse
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.output.report import read_metrics
+from dance.gan.builtin.run import train
 from dance.gan.scores import evaluator
 from dance.gan.scores.classifier import FeatureNetwork
 from dance.gan.scores.evaluator import NOT_MEASURED, Evaluator
@@ -75,7 +74,7 @@ def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
     assert "do not trust this FID: it compares only 200 images" in printed
     assert "FID rose" in json.loads((tmp_path / "summary.json").read_text())["collapsed"]
     assert torch.equal(load_generator(tmp_path / "best").sample(10), good)
-    with pytest.raises(DanceError, match="only a generator"):
+    with pytest.raises(ValueError, match="only a part of a run"):
         train(RunConfig(resume=str(tmp_path / "best")))
 
 

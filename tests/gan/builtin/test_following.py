@@ -123,7 +123,7 @@ def test_a_file_of_settings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
         ('{"d_nods": 3}', "did you mean 'd_nodes'"),
         ('{"acgan": {"perod": 3}}', "did you mean 'acgan.period'"),
         ('{"rounds": "many"}', "rounds: expected a whole number, got 'many'"),
-        ("[1]", "expected settings by name"),
+        ("[1]", "expected an object, got [1]"),
         ("{", "line 1"),
     ):
         file.write_text(text)

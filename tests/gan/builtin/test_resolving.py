@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from dance.gan.builtin.config.specs import SPECS
 
 import dance.gan
 from dance import cli
+from dance.cli.help import describe_default
 from dance.gan import ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
 from dance.gan.builtin.config import ALGORITHMS
-from dance.gan.builtin.config.defaults import default_text
-from dance.gan.builtin.config.specs import SPECS
 from dance.gan.builtin.launch.resolving import Images, resolve
 from dance.gan.builtin.models.build import d_learning_rate, g_learning_rate
 
@@ -148,7 +148,10 @@ def test_a_flag_with_its_printed_default_changes_neither_algorithm_nor_model(
         for field in fields(settings):
             if field.name == "algorithm" or field.default in (None, (), False, MISSING):  # none is printed
                 continue
-            text, found = default_text(field, str(field.default)), chosen(prefix + field.name)
+            text, found = (
+                describe_default(prefix + field.name, str(field.default)),
+                chosen(prefix + field.name),
+            )
             if text.startswith("default: "):
                 assert (found.algorithm, found.model) == (usual.algorithm, usual.model), field.name
             elif not text.startswith("default for networks: "):

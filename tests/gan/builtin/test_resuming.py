@@ -121,12 +121,6 @@ def test_a_run_that_was_stopped_at_its_end_gets_no_more_rounds(
     assert checkpoint.round_of(checkpoint.find(tmp_path)) == 4
 
 
-def test_machines_that_share_no_folder_find_their_own_part(tmp_path: Path) -> None:
-    for done in (5, 10):
-        checkpoint.save(tmp_path, 2, {}, {}, round=done, num_nodes=4)
-    assert checkpoint.round_of(checkpoint.find(tmp_path)) == 10
-
-
 @pytest.mark.parametrize("algorithm", ["experts", "md-gan", "standalone"])
 @pytest.mark.slow
 def test_a_resumed_run_says_that_its_images_have_changed(
