@@ -1,4 +1,4 @@
-"""Write scikit-learn's digits as PNG files into one folder per node: the data of docs/train/tutorial.md.
+"""Write scikit-learn's digits as PNG files into one folder per node: the data of docs/train.md.
 
     python examples/digits_as_png.py runs/photos --nodes 4
 

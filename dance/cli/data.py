@@ -32,7 +32,7 @@ def _list_datasets(arguments: list[str]) -> int:
         print(f"{name:<15}{title}")
         print(f"{'':<15}`dance data fetch {name}` downloads them if need be, and names their folders")
     print("\nYour own data: --data PATH of a folder of images (sub-folders are classes) or a file of arrays")
-    print("(.npz, .npy, .pt ...); see docs/train/data.md. --partition folders: one folder per node.")
+    print("(.npz, .npy, .pt ...); see help(dance.data.load). --partition folders: one folder per node.")
     return 0
 
 

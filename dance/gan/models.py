@@ -1,4 +1,4 @@
-"""Your own networks in `dance.gan.run` (docs/train/tutorial.md)."""
+"""Your own networks in `dance.gan.run` (docs/train.md)."""
 
 from dance.gan.builtin.models import Models
 

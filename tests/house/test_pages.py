@@ -28,27 +28,10 @@ from dance.ddp import CompressionState
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
 PAGES += ["benchmarks/race.md", *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("csrc/spec/*.md"))]
-# The tutorials run in test_tutorial_on_machines.py, sites/test_tutorial.py and gan/one_shot/test_by_hand.py.
+# Other commands run in test_tutorial_on_machines.py, sites/test_tutorial.py and one_shot/test_by_hand.py.
 FIRST_STEPS = ["README.md", "docs/index.md"]
-WORD_LIMITS = {
-    "docs/index.md": 1300,
-    "docs/collectives.md": 1700,
-    "docs/bandwidth.md": 1600,
-    "docs/kernels.md": 900,
-    "docs/ac_gan.md": 1900,
-    "docs/gan_methods.md": 1700,
-    "docs/privacy.md": 1900,
-    "docs/results.md": 1100,
-    "docs/other_models.md": 1900,
-    "docs/other_methods.md": 1700,
-    "docs/patches.md": 600,
-    "docs/fit.md": 2300,
-    "docs/folders.md": 1400,
-    "docs/publish.md": 800,
-    "docs/sites.md": 900,
-    "docs/reference.md": 1650,
-}
-"""The pages whose blocks of Python are all whole programs, and the most words that each may have."""
+GUIDES = ["ARCHITECTURE.md", "CONTRIBUTING.md"]
+MANUAL = [page for page in PAGES if page.startswith("docs/")]
 
 
 def blocks(page, *languages):
@@ -118,12 +101,16 @@ def uses_networks(code):
     return "dance.gan.fit(" in code or "dance.gan.styled" in code
 
 
+def is_slow(page, code):
+    return uses_networks(code) or page in ("docs/own_idea.md", "docs/train.md")
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "code",
     [
-        pytest.param(code, id=f"{page}-{number}", marks=[pytest.mark.slow] if uses_networks(code) else [])
-        for page in WORD_LIMITS
+        pytest.param(code, id=f"{page}-{number}", marks=[pytest.mark.slow] if is_slow(page, code) else [])
+        for page in MANUAL
         for number, code in enumerate(blocks(page, "python"), 1)
     ],
 )
@@ -290,15 +277,15 @@ def test_the_commands_of_the_first_steps_run(tmp_path, monkeypatch, capsys):
                 assert printed.out
 
 
-@pytest.mark.parametrize("page", WORD_LIMITS)
-def test_a_page_keeps_its_limit_of_words(page):
-    assert len((ROOT / page).read_text().split()) <= WORD_LIMITS[page], "move details into docstrings"
+def test_the_manual_keeps_its_limits_of_words():
+    words = {page: len((ROOT / page).read_text().split()) for page in (*MANUAL, *GUIDES)}
+    assert {page: count for page, count in words.items() if count > 2500} == {}, "move details to docstrings"
+    assert sum(words[page] for page in MANUAL) <= 26_000
 
 
 def test_the_navigation_has_every_page():
     listed = "".join(blocks("docs/index.md", "{toctree}")).splitlines()
-    pages = {page for page in PAGES if page.startswith("docs/")} - {"docs/index.md"}
-    assert pages - {f"docs/{name}.md" for name in listed} == set()
+    assert {*MANUAL} - {f"docs/{name}.md" for name in listed} == {"docs/index.md"}
 
 
 # ---- names
@@ -342,6 +329,15 @@ def resolve(name):
         return pkgutil.resolve_name(name)
     except AttributeError:  # a module that its package does not import
         return importlib.import_module(name)
+
+
+def test_the_pages_that_the_source_names_exist():
+    sources = [
+        path for folder in ("dance", "examples", "benchmarks") for path in (ROOT / folder).rglob("*.py")
+    ]
+    named = {page for path in sources for page in re.findall(r"\b(?:docs|csrc)/[\w/]+\.md", path.read_text())}
+    assert "docs/ac_gan.md" in named
+    assert {page for page in named if not (ROOT / page).exists()} == set()
 
 
 def test_the_messages_that_troubleshooting_quotes_are_in_the_source():

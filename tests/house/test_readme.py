@@ -95,10 +95,8 @@ def test_encode_by_hand(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_train_from_python(tmp_path: Path) -> None:
-    script = block("docs/train/algorithms.md", "result.bytes_sent")
-    assert "rounds=2000" in script
-    printed = run(
-        script.replace("rounds=2000", "rounds=210"), tmp_path
-    ).stdout.split()  # models are exchanged every 200
-    assert int(printed[-1]) > 25 * int(printed[-2]) > 0  # one bit, scales and a sketch: 27
-    assert (tmp_path / "runs" / "private" / "samples.png").is_file()
+    script = block("docs/train.md", "result.bytes_sent")
+    assert "rounds=300" in script
+    printed = run(script.replace("rounds=300", "rounds=20"), tmp_path).stdout.split()
+    assert int(printed[-1]) > 7 * int(printed[-2]) > 0  # 3 bits for the gossip, which is most of the traffic
+    assert (tmp_path / "runs" / "first" / "samples.png").is_file()

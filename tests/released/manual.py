@@ -109,10 +109,10 @@ PAGES = {
     "encode": ("docs/collectives.md", "encode_feedback", 1),
     "publish": ("docs/patches.md", "import Follower, Publisher", 1),
     "diff": ("docs/patches.md", "import apply, diff", 1),
-    "run": ("docs/train/algorithms.md", "result.bytes_sent", 1),
+    "run": ("docs/train.md", "result.bytes_sent", 1),
 }
 """Today's whole programs in the manual: the page, words that only its block contains, and the ranks."""
-_SHORTER = ("rounds=2000", "rounds=4")  # the only edit of those blocks
+_SHORTER = ("rounds=300", "rounds=4")  # the only edit of those blocks
 _SCRIPT_VARIABLES: dict[str, object] = {}
 _SHOWN = ("README.md", "PACKAGE.md", "docs/**/*.md", "csrc/spec/*.md", "docs/*.ipynb", "examples/*.py")
 

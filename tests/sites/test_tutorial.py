@@ -1,4 +1,4 @@
-"""The commands of docs/train/tutorial.md on three machines with NAT, as a user without root.
+"""The commands of docs/train.md on three machines with NAT, as a user without root.
 
 With DANCE_TUTORIAL_WHOLE=1 all of them run as written; else only the default, with fewer rounds.
 """
@@ -25,7 +25,7 @@ from benchmarks.testbed.namespaces import NatTestbed
 pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
-BLOCKS = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / "train" / "tutorial.md").read_text(), re.DOTALL)
+BLOCKS = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / "train.md").read_text(), re.DOTALL)
 MACHINES = ("hub", "clinic-a", "clinic-b")
 WHOLE = "DANCE_TUTORIAL_WHOLE" in os.environ
 USER = 54321  # without a name, as in many containers

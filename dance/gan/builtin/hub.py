@@ -36,7 +36,7 @@ class Verdict(NamedTuple):
 
 @dataclass(frozen=True)
 class Weighting:
-    """A joint loss of several discriminators that judge the same batch; docs/train/algorithms.md has each.
+    """A joint loss of several discriminators that judge the same batch (docs/train.md).
 
     ``loss`` is the generator's mean loss of logits (n, 1).
     """

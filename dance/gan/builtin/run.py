@@ -82,7 +82,7 @@ def run(
     named: Collection[str] = (),
     choose: bool = False,
 ) -> Result:
-    """Trains a generator and writes the run's folder (docs/train/runs.md).
+    """Trains a generator and writes the run's folder (docs/train.md).
 
     Several nodes run in local processes, unless they are simulated or torchrun has started them. Under
     torchrun an initialised process group is used and kept: a script that trains several GANs should make one.

@@ -1,4 +1,4 @@
-"""Several generators and weighted feedback, against autograd on the formulas of docs/train/algorithms.md."""
+"""Several generators and weighted feedback, against autograd on the published formulas."""
 
 from __future__ import annotations
 

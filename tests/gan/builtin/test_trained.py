@@ -216,18 +216,15 @@ def test_points_are_no_pictures(tmp_path: Path) -> None:
 def test_the_manual_opens_the_generator_of_a_default_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    text = (Path(__file__).parents[3] / "docs/train/runs.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/train.md").read_text()
     section = text.partition("## Use the generator")[2].partition("\n## ")[0]
-    blocks = re.findall(r"```python\n(.*?)```", section, re.S)
-    assert len(blocks) == 2
+    (block,) = re.findall(r"```py\n(.*?)```", section, re.S)
     monkeypatch.chdir(tmp_path)
     flags = ["--d-nodes", "2", "--evaluate-images", "20", "--evaluate-accuracy", "off", "--simulate"]
     assert cli.main(["train", *flags, "--out", "runs/first"]) == 0
     names: dict[str, Any] = {}
-    for block in blocks:
-        exec(block, names)
-        assert names["images"].shape == (16, 1, 8, 8)
-        monkeypatch.chdir(tmp_path / "runs/first")
+    exec(block, names)
+    assert names["images"].shape == (16, 1, 8, 8)
     assert "algorithm: gaussians" in capsys.readouterr().out  # as in the quickstart
 
 

@@ -86,7 +86,7 @@ class RunConfig:
     """Rounds to train. Without --algorithm, it selects networks instead of gaussians."""
 
     data: str = "digits"
-    """Name of a dataset (dance data list), a folder of images, or a file of arrays (docs/train/data.md)."""
+    """Name of a dataset (dance data list), a folder of images, or a file of arrays (docs/train.md)."""
     partition: str = "iid"
     """Split of the images over the D-Nodes: iid, classes:2 (two classes per node), dirichlet:0.2 (skewed),
     or folders (each D-Node reads DATA/node-1, DATA/node-2, ... itself; FID compares with DATA/test)."""
@@ -116,7 +116,7 @@ class RunConfig:
 
     epsilon: Finite | None = None
     """Privacy budget per image: a node's messages are (epsilon, delta)-differentially private. 1 is strong
-    and 10 is weak (docs/train/privacy.md). It selects --algorithm moments, where it defaults to 1. Other
+    and 10 is weak (docs/privacy.md). It selects --algorithm moments, where it defaults to 1. Other
     algorithms give no guarantee."""
     delta: Finite = 1e-5
     """Additive term of the guarantee of --epsilon. Keep it well below 1 / (images per node)."""
@@ -130,7 +130,7 @@ class RunConfig:
     """Network architecture: mlp, dcgan (from 8 x 8 pixels), sngan (residual, made for 32 x 32) or painter (28
     to 128 pixels; it needs a pretrained ResNet-18). By default, photographs get the painter."""
     generator: str | None = None
-    """Replace the model's generator: mlp, dcgan, sngan, or yours as module:name (docs/train/tutorial.md)."""
+    """Replace the model's generator: mlp, dcgan, sngan, or yours as module:name (docs/train.md)."""
     discriminator: str | None = None
     """Replace the model's discriminator: mlp, dcgan, sngan, or yours as module:name."""
     d_norm: Literal["none", "spectral", "layer"] | None = None

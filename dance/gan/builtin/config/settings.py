@@ -25,7 +25,7 @@ PAINTER = "painter"
 PAINTER_SIDES = range(28, 129)
 SCHEMES = get_args(Weights)
 # The remedy that errors suggest for networks that `dance.gan.run` does not support.
-USE_ATTACH = "train in your own loop with dance.gan.attach (docs/own_gan.md)"
+USE_ATTACH = "train in your own loop with dance.gan.attach (docs/ac_gan.md)"
 
 # The settings that say where a run writes, and when it ends, evaluates and saves, but not how it trains.
 OUTPUT_AND_BUDGET_FIELDS = (
@@ -115,7 +115,7 @@ class AcganConfig:
     """Rounds in which each weight of the discriminators is gossiped once (H). By default it suits the links
     and the networks."""
     feedback_weights: Weights = "mean"
-    """How a G-Node weights the feedback of the D-Nodes (docs/train/algorithms.md). All schemes but mean
+    """How a G-Node weights the feedback of the D-Nodes (docs/train.md). All schemes but mean
     send every D-Node the same images."""
     weight_sharpness: NonNegative = 1.0
     """Lambda of the weights f2a and gman: 0 weighs all discriminators equally; large values keep only the

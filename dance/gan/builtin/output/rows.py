@@ -20,7 +20,7 @@ from dance.gan.scores.evaluator import NOT_MEASURED, Evaluation
 
 _MAX_RATES = 32  # A row lists only the slowest links.
 REPORT = "report"  # These messages exist only to write metrics.jsonl, so no total includes them.
-# The content of each kind of message; docs/train/privacy.md says what each may reveal.
+# The content of each kind of message; docs/privacy.md says what each may reveal.
 _CONTENTS = {
     "image": "generated images",
     "feedback": "gradients of its discriminator's loss at generated images",
