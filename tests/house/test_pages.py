@@ -102,7 +102,7 @@ def uses_networks(code):
 
 
 def is_slow(page, code):
-    return uses_networks(code) or page in ("docs/own_idea.md", "docs/train.md")
+    return uses_networks(code) or page == "docs/train.md"
 
 
 @pytest.mark.processes
@@ -111,6 +111,7 @@ def is_slow(page, code):
     [
         pytest.param(code, id=f"{page}-{number}", marks=[pytest.mark.slow] if is_slow(page, code) else [])
         for page in MANUAL
+        if page != "docs/own_idea.md"  # test_own_idea.py runs it
         for number, code in enumerate(blocks(page, "python"), 1)
     ],
 )

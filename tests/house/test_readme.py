@@ -98,5 +98,5 @@ def test_train_from_python(tmp_path: Path) -> None:
     script = block("docs/train.md", "result.bytes_sent")
     assert "rounds=300" in script
     printed = run(script.replace("rounds=300", "rounds=20"), tmp_path).stdout.split()
-    assert int(printed[-1]) > 7 * int(printed[-2]) > 0  # 3 bits for the gossip, which is most of the traffic
+    assert int(printed[-1]) > 3.5 * int(printed[-2]) > 0  # no default codec is finer than int8
     assert (tmp_path / "runs" / "first" / "samples.png").is_file()
