@@ -6,12 +6,18 @@ variant_runs.tar.xz has further runs in the format of version 0.13, with setting
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import socket
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import torch
+from processes import HANGS_S
 from released import archives, repeats
 from released.run_states import State, read_earlier, read_present
 from torch import Tensor
@@ -172,3 +178,34 @@ def test_workers_that_were_saved_between_two_means_all_count_in_the_next(run: Pa
     first, second = before[1]["theta"], before[2]["theta"]
     error = after[1]["theta"] - (first + second) / 2
     assert error.norm() < 0.5 * ((second - first) / 2).norm()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("run", ["0.13.0/runs/md-gan"], indirect=True)
+def test_each_machine_converts_its_own_files(run: Path, tmp_path: Path) -> None:
+    before = read_by_rank(run)
+    machines = [tmp_path / f"machine-{rank}" for rank in before]
+    for rank, machine in enumerate(machines):
+        shutil.copytree(run, machine / "run")
+        for path in [path for path in (machine / "run").rglob("*") if path.is_file()]:
+            is_own = path.stem == f"node-{rank:03}" if path.stem.startswith("node-") else rank == 0
+            if not is_own:
+                path.unlink()
+    command = [sys.executable, "-m", "dance", "train", "--resume", "run", "--rounds", "9", "--no-simulate"]
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1]), "WORLD_SIZE": "3"}
+    with ExitStack() as stack:
+        started = []
+        for rank, machine in enumerate(machines):
+            variables = os.environ | group | {"RANK": str(rank)}
+            started.append(
+                stack.enter_context(subprocess.Popen([*command, *STILL], cwd=machine, env=variables))
+            )
+            stack.callback(started[-1].kill)
+        assert [process.wait(HANGS_S) for process in started] == [0, 0, 0]
+    after = {rank: read_present(machine)[rank] for rank, machine in enumerate(machines)}
+    check_resumed(before, after, local_steps=1)
+    torch.testing.assert_close(after[0]["w"], before[0]["w"])
+    for rank in (1, 2):
+        torch.testing.assert_close(after[rank]["theta"], before[rank]["theta"])
