@@ -207,5 +207,5 @@ def test_each_machine_converts_its_own_files(run: Path, tmp_path: Path) -> None:
     after = {rank: read_present(machine)[rank] for rank, machine in enumerate(machines)}
     check_resumed(before, after, local_steps=1)
     torch.testing.assert_close(after[0]["w"], before[0]["w"])
-    for rank in (1, 2):
-        torch.testing.assert_close(after[rank]["theta"], before[rank]["theta"])
+    for rank, peer in ((1, 2), (2, 1)):  # an epoch has three rounds, so they swap after the ninth
+        torch.testing.assert_close(after[rank]["theta"], before[peer]["theta"])

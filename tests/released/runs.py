@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import pickle
 import shutil
 from pathlib import Path
@@ -66,9 +65,5 @@ def find_losses(folder: Path, again: Path) -> list[str]:
 
 
 def _read_nodes(folder: Path) -> contents.Leaves:
-    leaves = {}
-    for path in folder.glob("node-*.safetensors"):
-        meta = json.loads(path.with_suffix(".json").read_text())["meta"]
-        state = {"tensors": contents.read(path), "algorithm": meta["algorithm"]}
-        leaves |= contents.list_leaves(state, path.stem)
-    return leaves
+    states = {path.stem: contents.read(path) for path in folder.glob("node-*.safetensors")}
+    return contents.list_leaves(states)

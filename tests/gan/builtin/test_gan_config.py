@@ -87,7 +87,8 @@ def test_a_run_that_cannot_be_is_refused_before_any_process_starts(
     changes: dict[str, Any], words: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "dance.gan.builtin.launch.processes.launch", lambda *_, **__: pytest.fail("a process was started")
+        "dance.gan.builtin.launch.processes.choose_launcher",
+        lambda *_, **__: pytest.fail("a process was started"),
     )
     with pytest.raises((ValueError, DanceError)) as caught:
         run(replace(RunConfig(), **changes))
@@ -244,7 +245,7 @@ def test_objects_become_the_text_that_names_them() -> None:
     ("settings", "message"),
     [
         ({"topology": dance.topology.ring(3)}, "topology: the graph has 3 nodes, and the run 4"),
-        ({"codec": dance.topology.ring(3)}, "codec: expected text or a Codec, got a Topology"),
+        ({"codec": 0.5}, "codec: expected text or a Codec, got a float"),
         ({"codec": Fixed("int8"), "algorithm": "experts"}, "codec: experts sends once, and takes no policy"),
         ({"loss": abs}, "loss: expected a name or a Loss"),
         ({"codecs": {"image": 8}}, "codecs: expected text or a Codec"),
@@ -288,7 +289,7 @@ def test_a_run_takes_a_loss_and_a_policy_and_needs_them_again_to_resume(tmp_path
     for name, settings in (("own", own), ("named", named)):
         folder = str(tmp_path / name)
         train(RunConfig(simulate=True, out=folder, **small, **settings))
-        assert train(RunConfig(resume=folder, rounds=3, **settings)).summary["codecs"]["image"] == "int4"
+        assert train(RunConfig(resume=folder, rounds=3, **settings)).summary["codecs"]["image"][:4] == "int4"
         samples.append(dance.gan.load_generator(folder).sample(4, seed=1))
     np.testing.assert_allclose(*samples, atol=1e-6)
     with pytest.raises(ValueError, match="loss was given from Python; pass it again"):

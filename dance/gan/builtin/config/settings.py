@@ -112,10 +112,10 @@ class AcganConfig:
     sectors: bool = False
     """In the model parallel layout, use --sectors, and send no discriminators."""
     period: PositiveInt | None = None
-    """Rounds in which each weight of the discriminators is gossiped once (H). By default it suits the links
-    and the networks."""
+    """Rounds between two averages or gossips of the discriminators (H). By default it is every round, and
+    with --codec auto it suits the links."""
     feedback_weights: Weights = "mean"
-    """How a G-Node weights the feedback of the D-Nodes (docs/train.md). All schemes but mean
+    """How the hub weights the feedback of the D-Nodes (docs/train.md). All schemes but mean
     send every D-Node the same images."""
     weight_sharpness: NonNegative = 1.0
     """Lambda of the weights f2a and gman: 0 weighs all discriminators equally; large values keep only the

@@ -213,7 +213,11 @@ def _list_acgan_rules(config: RunConfig) -> Iterator[_Rule]:
         yield "acgan.sectors", config.conditional, reason.format("--conditional")
     if config.layout != "model-parallel":
         remedy = "use --layout model-parallel, or drop it"
-        yield "g_nodes", config.g_nodes > 1, f"data parallel workers have their own generators; {remedy}"
+        yield (
+            "g_nodes",
+            config.g_nodes > 1,
+            f"data parallel workers have one generator each, got {config.g_nodes}; {remedy}",
+        )
         reason = f"{weights} is for images that travel, and data parallel workers send none; {remedy}"
         yield "acgan.feedback_weights", weights != "mean", reason
     if config.layout == "data-parallel":
