@@ -37,7 +37,7 @@ class TrainConfig:
 def train(arguments: list[str]) -> int:
     description = """Train a generator on nodes that keep their images and send compressed messages. Each
 node is a process: on this machine, at a site (--invitation) or under torchrun or srun; --simulate runs all in
-one process, with the same results. The --out folder receives samples (latest.png at every evaluation),
+one process. The --out folder receives samples (latest.png at every evaluation),
 metrics, checkpoints and the generator. Ctrl-C saves the run. Prefer it to `dance fit` for the least
 traffic, for private or offline runs, and for baselines.
 

@@ -4,10 +4,10 @@
     learning   `learn` and `dance learn`: a site's own network, from the samples of `fit`
     clearing   `check` and `clear`: the tests of drawn samples before their publication
     attached   `attach`: AC-GAN and other methods in your own script
-    builtin    `run` and `dance train`: an engine of its own, with further algorithms; it gets only repairs
+    builtin    `run` and `dance train`: a program on `attach`, with the published algorithms and their networks
     one_shot   its methods that send a few messages once: experts, Gaussians, private sums, offline runs
 
-`attached` and `builtin` do not load each other. All share `scores`, `common`, `noise` and `skew`.
+All share `scores`, `common`, `noise` and `skew`.
 `loading` opens the generator of a saved run, and `sampling` writes its images.
 `by_hand` and `models` have the public names for offline runs, and for your own networks in `run`.
 The *skew* says how much of the differences between the nodes' updates
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from dance.base.lazy import offer_lazily
 
-# `attach` and `run` do not load each other, and settings need no torch.
+# `attach` does not load `run`, and settings need no torch.
 if TYPE_CHECKING:
     from dance.gan import by_hand as by_hand
     from dance.gan import models as models

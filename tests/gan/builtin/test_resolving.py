@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import json
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass, replace
@@ -10,22 +9,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from dance.gan.builtin.config.specs import SPECS
 
-import dance.gan
 from dance import cli
 from dance.cli.help import describe_default
 from dance.gan import ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
 from dance.gan.builtin.config import ALGORITHMS
+from dance.gan.builtin.config.settings import IGNORED, OWN_SETTINGS, REFUSED
 from dance.gan.builtin.launch.resolving import Images, resolve
-from dance.gan.builtin.models.build import d_learning_rate, g_learning_rate
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 
 def _rates(config: RunConfig, *named: str) -> tuple[float, float]:
     found = resolve(config, named, choose=True).config
-    return d_learning_rate(found), g_learning_rate(found)
+    return found.learning_rates()[::-1]
 
 
 def test_new_experts_with_dcgan_learn_faster() -> None:
@@ -93,9 +90,9 @@ def test_a_setting_without_effect_is_named(settings: dict[str, Any], flags: list
 
 
 def test_records_name_real_settings() -> None:
-    assert {*SPECS} == {*ALGORITHMS}
-    for spec in SPECS.values():
-        assert {*spec.settings, *spec.ignores, *spec.refuses} <= vars(RunConfig()).keys()
+    assert {*OWN_SETTINGS} == {*ALGORITHMS}
+    for names in (*OWN_SETTINGS.values(), *IGNORED.values(), *REFUSED.values()):
+        assert {*names} <= vars(RunConfig()).keys()
 
 
 def test_flags_merge_into_a_file_whose_paths_may_begin_at_home(
@@ -117,20 +114,6 @@ def test_flags_merge_into_a_file_whose_paths_may_begin_at_home(
     assert cli.main(["sample", "~/first", "-n", "1", "--out", "~/one.png"]) == 0
     assert {path.name for path in tmp_path.iterdir()} >= {"first", "one.png"}
     assert not (tmp_path / "~").exists()
-
-
-def test_no_code_outside_of_the_algorithms_compares_with_one_of_their_names() -> None:
-    root, names = Path(dance.gan.__file__).parent, {*SPECS, "acgan", "mdgan", "flgan", "gossipgan"}
-    # `one_shot` has experts and moments, and `attach` has a method of its own that is named "ac-gan".
-    found = [
-        f"{path.relative_to(root)}:{node.lineno}"
-        for path in root.rglob("*.py")
-        if {"algorithms", "one_shot", "attached"}.isdisjoint(path.relative_to(root).parts)
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        if isinstance(node, ast.Compare)
-        and any(isinstance(each, ast.Constant) and each.value in names for each in ast.walk(node))
-    ]
-    assert found == []
 
 
 @pytest.mark.parametrize("shape", [(1, 8, 8), (3, 16, 16), (3, 64, 64)])

@@ -322,10 +322,11 @@ class Links:
             for kind, numel in numels.items()
         }
         leaves = []
-        for index, (tensor, kind) in enumerate(tensors_with_kinds):
-            seed = derive_seed(
-                0, step=self._progress.step, sender=self.node, key=f"{peer} {index}", phase=kind
-            )
+        counts: dict[str, int] = defaultdict(int)  # so that no seed depends on what else the message has
+        for tensor, kind in tensors_with_kinds:
+            key = f"{peer} {counts[kind]}"
+            counts[kind] += 1
+            seed = derive_seed(0, step=self._progress.step, sender=self.node, key=key, phase=kind)
             leaves.append(Leaf(tensor, kind, codecs.get(kind), seed))
         return outlines, leaves
 

@@ -1,9 +1,9 @@
-"""The output of a run: checkpoints, metrics, pictures, progress.
+"""The output of a run: its generator, metrics, pictures and progress. Begin with `reports`.
 
-folder, report, rows            the evaluation of a run, its files, and the lines of metrics.jsonl
-checkpoint, finished            checkpoints, and the generator in those of node 0
-trained, collapse               its loading and export, and the best one
+reports, rows, usage            what a run reports at node 0, each node's part in that, and its counters
+folder, report, collapse        the evaluation of a run, its files, and the best generator
+checkpoint, finished, trained   the files of a round, the generator in those of node 0, its loading and export
 progress, following, commands   the line of an evaluation, live evaluations, and recommended commands
-migration                       the checkpoints of earlier releases
+migration                       the metadata of earlier releases
 judging                         `evaluate`, which scores by DINOv2
 """

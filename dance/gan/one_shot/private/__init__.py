@@ -9,6 +9,8 @@ two sides, and method.py sends their messages. masks.py has the secure sums, and
 the stated guarantee. account.py adds up runs, which ledger.py records. Related:
 noisy means of random features (DP-MERF, Harder et al. 2021) and noisy covariances (Dwork et al. 2014).
 
+A few sums need less noise, traffic and computing than DP-SGD, which is no more accurate.
+
 Terms:
 
 - A *stage* is one of the few sums that each node sends in a run, with the hub's answer.
