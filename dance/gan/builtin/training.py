@@ -14,6 +14,7 @@ from dance.codecs.packet import derive_seed
 from dance.gan.attached import AttachedGan, attach
 from dance.gan.builtin import hub
 from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_switch_round
+from dance.gan.builtin.config import HUB
 from dance.gan.builtin.flat_state import pack_generator
 from dance.gan.builtin.models.build import build_discriminator, net_shape
 from dance.gan.builtin.models.losses import choose_loss
@@ -37,12 +38,28 @@ def train(session: Session) -> None:
         if switch_round is None:
             rank.train(None, session.checkpoints)
             return
-        row = next((row for row in SECOND_ROWS if (session.checkpoints / row).is_dir()), None)
+        row = _find_second_row(session)
         if row is None:
             if rank.train(None, session.checkpoints, until=switch_round):
                 return
             row = rank.decision.row
+            if session.meeting is not None:
+                session.meeting.post("second row", row.encode())
         rank.train(row, session.checkpoints / row, first_round=switch_round)
+
+
+def _find_second_row(session: Session) -> str | None:
+    """Returns the row that the adaptive layout has chosen, if any. The hub tells nodes that are new."""
+    row = next((row for row in SECOND_ROWS if (session.checkpoints / row).is_dir()), None)
+    meeting = session.meeting
+    if meeting is None:
+        return row
+    if session.node == HUB:
+        if row is not None:
+            meeting.post("second row", row.encode())
+        meeting.post("row is posted", b"yes")
+    meeting.wait_for(lambda: meeting.read("row is posted"), f"node {HUB}")
+    return next((row for row in SECOND_ROWS if row.encode() == meeting.read("second row")), None)
 
 
 class _OutlierGuard:

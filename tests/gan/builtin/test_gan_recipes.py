@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -164,6 +165,23 @@ def test_a_run_in_parts_has_the_bits_of_a_whole_one(
     assert torch.equal(*(load_generator(config.folder).sample(4) for config in (part, whole)))
     summary = json.loads((part.folder / "summary.json").read_text())
     assert (summary["rounds"], summary.get("switched")) == (12, switched)
+
+
+def resume_apart(rank: int, config: RunConfig, folder: Path) -> None:
+    """Each node has its own folder, and the last one has lost it."""
+    config = replace(config, out=str(folder / str(rank)), resume="auto")
+    train_at_rank(rank, [replace(config, rounds=8)], noise_images([20, 20]), None)
+    if rank == 2:
+        shutil.rmtree(config.folder)
+    train_at_rank(rank, [replace(config, rounds=10)], noise_images([20, 20]), None)
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_a_node_without_checkpoints_joins_the_layout_that_was_chosen(tmp_path: Path) -> None:
+    run_ranks(resume_apart, 3, replace(QUIET, layout="adaptive", acgan=SWITCHES), tmp_path)
+    summary = json.loads((tmp_path / "0" / "summary.json").read_text())
+    assert (summary["rounds"], summary["switched"]) == (10, 6)
 
 
 class Exploding(nn.Linear):
