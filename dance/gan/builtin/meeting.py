@@ -156,6 +156,18 @@ class Meeting:
         self.gather(torch.zeros(1, dtype=torch.int64))
         self.post("begun", b"yes")
 
+    def renew_members(self) -> None:
+        """Replaces the members that an `attach` has closed, once all other live nodes have closed theirs."""
+        if self.members is None:
+            return
+        self.post(f"closed/{self.node}", b"yes")
+        self.wait_for(
+            lambda: all(self.read(f"closed/{n}") or self.measure_silence_s(n) > SILENT_S for n in self.nodes),
+            "the end of the first layout",
+        )
+        with without_store_logging():
+            self.members = Members.from_env()
+
     def _read_open_plan(self) -> bytes | None:
         text = self._notices.read("plan")
         if text is None:

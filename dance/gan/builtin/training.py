@@ -45,6 +45,7 @@ def train(session: Session) -> None:
             row = rank.decision.row
             if session.meeting is not None:
                 session.meeting.post("second row", row.encode())
+                session.meeting.renew_members()
         rank.train(row, session.checkpoints / row, first_round=switch_round)
 
 

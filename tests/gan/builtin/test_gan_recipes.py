@@ -206,3 +206,11 @@ def test_an_outlier_does_not_reach_the_other_nodes(outlier: float | None, tmp_pa
     train_in_processes(config, images=images, models=Models(discriminator=Exploding(32, 1)))
     last_line = json.loads((tmp_path / "metrics.jsonl").read_text().splitlines()[-1])
     assert (last_line["d_loss"] + last_line["g_loss"] < 10) == (outlier is not None)
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_processes_that_survive_faults_switch_their_layout_too(tmp_path: Path) -> None:
+    config = replace(QUIET, layout="adaptive", acgan=SWITCHES, rounds=8, out=str(tmp_path))
+    summary = train(config, data=name_nodes(noise_images([20, 20]))).summary
+    assert (summary["rounds"], summary["switched"], summary["lost_nodes"]) == (8, 6, [])
