@@ -27,11 +27,13 @@ with needed_by(__name__):
     from dance.distributed.exchange.traffic import Count as Count
     from dance.distributed.exchange.traffic import Meters as Meters
     from dance.distributed.exchange.traffic import Traffic
+    from dance.distributed.exchange.traffic import raw_nbytes as raw_nbytes
 
 # `gan.attach` needs only `Channels`.
 if TYPE_CHECKING:
     from dance.distributed.exchange.emulated import EmulatedLink as EmulatedLink
     from dance.distributed.exchange.process_group import ProcessGroupExchange
+    from dance.distributed.exchange.simulated import Flow as Flow
     from dance.distributed.exchange.simulated import SimulatedExchange
 else:
     __getattr__, __dir__ = offer_lazily(
@@ -39,7 +41,7 @@ else:
         {
             "emulated": ["EmulatedLink"],
             "process_group": ["ProcessGroupExchange"],
-            "simulated": ["SimulatedExchange"],
+            "simulated": ["Flow", "SimulatedExchange"],
         },
     )
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from dance.distributed.exchange.traffic import Traffic
+from dance.distributed.exchange import Traffic
 from dance.gan.attached.base.rules import Layout
 from dance.gan.attached.saving.outside import Players, Progress, save_rank
 from dance.gan.builtin.adaptive import find_switch_round

@@ -10,7 +10,7 @@ from typing import Any, Generic, SupportsFloat, TypeVar
 
 from dance.base.outbox import take_sent
 from dance.base.records import convert
-from dance.distributed.exchange.traffic import Count
+from dance.distributed.exchange import Count
 from dance.gan.attached import AttachedGan
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.output.finished import FinishedGenerator

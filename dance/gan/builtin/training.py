@@ -164,6 +164,8 @@ class _Rank:
         fits = self.g_node.fits
         if isinstance(self.d_node, PainterNode):
             fits[self.number] = self.d_node.fit
+        if gan.is_main and len(fits) >= self.config.d_nodes:  # It may have returned within an epoch.
+            return
         answers = gan.ask(
             lambda rank: rank + self.number not in fits,
             lambda is_missing: encode_fit(fits[self.number]) if is_missing else None,
@@ -177,7 +179,8 @@ class _Rank:
         config = self.config
         g_node, d_node = self.g_node, self.d_node
         if d_node is None:
-            list(gan.samples(None, inputs=tuple))
+            for _ in gan.samples(None, inputs=tuple):  # `list` would wait for the length.
+                pass
             return
         randn = gan.randn if config.sectors or config.acgan.sectors else torch.randn
         guard = _OutlierGuard(d_node.discriminator, config.outlier)

@@ -18,8 +18,7 @@ from typing import Any
 import torch
 
 from dance.base.records import convert
-from dance.distributed.exchange import Expected, Message, SimulatedExchange
-from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
+from dance.distributed.exchange import Expected, Message, Meters, SimulatedExchange, Traffic, raw_nbytes
 from dance.errors import PeerError
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.simulation import parse_computing

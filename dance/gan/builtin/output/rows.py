@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypedDict
 
 from dance.base.files import write_atomic
 from dance.base.write_text import format_bytes
-from dance.distributed.exchange.traffic import Count, Meters, Traffic
+from dance.distributed.exchange import Count, Meters, Traffic
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.output.commands import RUN
 from dance.gan.builtin.process import say

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from dance.distributed.exchange.traffic import Count
+from dance.distributed.exchange import Count
 
 
 class Usage:

@@ -17,8 +17,7 @@ from torch import Tensor
 
 from dance.codecs import Codec, Uncompressed
 from dance.codecs.packet import Packet, derive_seed
-from dance.distributed.exchange import Count, SimulatedExchange
-from dance.distributed.exchange.simulated import Flow
+from dance.distributed.exchange import Count, Flow, SimulatedExchange
 from dance.gan.attached.base.codecs import LIMITS, MODEL, Codecs, Tolerance, check_gossip_codec
 from dance.gan.attached.coding.columns import Leaf
 from dance.gan.attached.coding.encoder import Encoder, encode_messages

@@ -18,7 +18,7 @@ from dance.base.threads import use_torch_threads
 from dance.base.write_text import escape_invisible
 from dance.data import ImageData, load
 from dance.data.common.images import format_shape
-from dance.distributed.exchange.traffic import Count
+from dance.distributed.exchange import Count
 from dance.errors import DanceError
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.defaults import with_model_defaults
