@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import statistics
 import sys
+import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -24,11 +25,7 @@ from torch import Tensor, nn
 import dance
 from benchmarks.markdown import command_of, table, write_page
 from dance.data import ImageData, load
-from dance.distributed.exchange import SimulatedExchange
-from dance.gan import RunConfig
-from dance.gan.builtin.data.node_data import divide_into_parts
-from dance.gan.one_shot.private.method import Moments
-from dance.gan.one_shot.private.terms import apply_implied_settings
+from dance.gan import RunConfig, load_generator, run
 from dance.gan.scores.usefulness import membership
 
 RESULTS = Path(__file__).parents[1] / "results"
@@ -115,25 +112,23 @@ def part_of(data: ImageData, count: int, seed: int) -> ImageData:
 
 def measured(config: Config, data: ImageData, epsilon: float, seed: int) -> tuple[float, float, float]:
     """Returns the accuracy of a run, kB sent by a node, and the membership test's answer."""
-    run = apply_implied_settings(
-        RunConfig(
-            epsilon=epsilon,
-            d_nodes=8,
-            partition=config.partition,
-            seed=seed,
-            simulate=True,
-            num_classes=data.num_classes,
-            secure_sums=config.secure_sums,
-        )
-    )
     if config.images is not None:
         data = part_of(data, 8 * config.images, seed)
-    exchange = SimulatedExchange(9)
-    nodes = Moments(run, exchange, divide_into_parts(run, data))
-    nodes.begin()
-    sent = sum(count.sent_bytes for (node, _), count in exchange.counts.items() if node)
-    found = membership(nodes.generator.sample(5000), data)
-    return accuracy(nodes.generator.module(), data, seed), sent / 8e3, math.nan if found is None else found
+    settings = RunConfig(
+        algorithm="moments",
+        epsilon=epsilon,
+        d_nodes=8,
+        partition=config.partition,
+        seed=seed,
+        simulate=True,
+        secure_sums=config.secure_sums,
+    )
+    with tempfile.TemporaryDirectory() as folder:
+        summary = run(replace(settings, out=folder), data=data, progress=False).summary
+        generator = load_generator(folder)
+    sent = sum(sum(kinds.values()) for node, kinds in summary["bytes_sent_by_node"].items() if node != "0")
+    found = membership(generator.sample(5000), data)
+    return accuracy(generator, data, seed), sent / 8e3, math.nan if found is None else found
 
 
 def main(config: Config) -> None:

@@ -6,7 +6,6 @@ message has the codec that "auto" chooses on a slow link. Counts begin after a f
 
 from __future__ import annotations
 
-import itertools
 import logging
 from collections.abc import Callable
 
@@ -19,9 +18,7 @@ from torch import nn
 import dance
 from benchmarks.gpu_counts.count import Count
 from dance.distributed.exchange import ProcessGroupExchange
-from dance.gan import AcganConfig, RunConfig, attach
-from dance.gan.builtin.algorithms.base import build
-from dance.gan.builtin.data.node_data import NodeData
+from dance.gan import attach
 
 RATIO = "PCIe bytes per network byte"
 WAITS = "host waits per step"
@@ -44,7 +41,6 @@ def _measure_at_rank(rank: int) -> list[Count]:
     counts = []
     for layout in ("model-parallel", "data-parallel"):
         counts += _measure_attach(rank, layout)
-        counts += _measure_runner(rank, layout)
     gossip_counts = _measure_gossip()
     return counts if rank == 0 else gossip_counts + counts
 
@@ -114,30 +110,3 @@ def _measure_attach(rank: int, layout: str) -> list[Count]:
     counts = _count_epoch(f"`gan.attach`, {layout}, {_name_role(rank)}", train_epoch, get_network_nbytes)
     gan.close()
     return counts
-
-
-def _measure_runner(rank: int, layout: str) -> list[Count]:
-    config = RunConfig(
-        algorithm="ac-gan",
-        layout=layout,
-        d_nodes=_WORLD_SIZE - 1,
-        g_widths=(192,),
-        d_widths=(192,),
-        latent=_LATENT,
-        batch_size=_BATCH_SIZE,
-        codec="int8",
-        acgan=AcganConfig(sync_period=_STEPS),
-        device=str(_GPU),
-    )
-    images = torch.rand(_STEPS * _BATCH_SIZE, *_IMAGE_SHAPE)
-    exchange = ProcessGroupExchange()
-    algorithm = build(config, exchange, [NodeData(images=images)] * config.d_nodes)
-    round_indices = itertools.count()
-
-    def train_epoch() -> None:
-        for _ in range(_STEPS):
-            algorithm.round(next(round_indices))
-
-    return _count_epoch(
-        f"`dance train`, {layout}, `int8`, {_name_role(rank)}", train_epoch, lambda: _sum_traffic(exchange)
-    )

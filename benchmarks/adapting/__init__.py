@@ -1,1 +1,0 @@
-"""Whether the automatic choice of a rate reaches a given quality sooner than the fixed ones."""
