@@ -3,7 +3,6 @@
 import os
 import runpy
 import signal
-from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,14 +14,16 @@ import torch
 import torch.distributed as dist
 from own_gans import d_loss, descend, mlp
 from processes import run_ranks, wait_for
-from tiny_gan import BASE, parts
+from tiny_gan import BASE, SHAPE, d_node_of, name_nodes, parts
 from torch.nn.functional import softplus
 from torch.nn.utils import parameters_to_vector
 
-from dance.distributed.exchange import SimulatedExchange
 from dance.distributed.members import Members
 from dance.gan import attach
-from dance.gan.builtin.algorithms.acgan import ModelParallel
+from dance.gan.builtin.models.weights import read_weights
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.run import train as run_without_export
+from dance.gan.builtin.step import GNode
 
 AcGan = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "plain_ac_gan.py"))["AcGan"]
 make_sgd = partial(torch.optim.SGD, lr=0.2)
@@ -172,16 +173,16 @@ def test_a_killed_site_returns_to_the_ring():
 
 
 @pytest.mark.usefixtures("one_thread")
-def test_the_model_parallel_layout_of_run_equals_it():
-    config = replace(BASE, codec="none", d_nodes=4, topology="ring", r1=0.0, beta1=0.0)
+def test_a_simulated_run_on_a_ring_equals_it(tmp_path):
+    config = replace(BASE, codec="none", d_nodes=4, topology="ring", r1=0.0, beta1=0.0, rounds=8)
     config = replace(config, g_optimizer="sgd", d_optimizer="sgd", g_learning_rate=0.2, d_learning_rate=0.2)
-    config = replace(config, acgan=replace(config.acgan, step_size=0.5, order="fresh"))
-    nodes = ModelParallel(config, SimulatedExchange(5), parts(config))
-    g_node, d_nodes = nodes.generators[0], list(nodes.discriminators.values())
-    plain = AcGan(deepcopy(g_node.net.module), deepcopy(d_nodes[0].net.module), 4, make_sgd)
-    for index in range(8):
-        noises = [g_node._draw_noise(index, d_node.node, config.batch_size) for d_node in d_nodes]
+    images = parts(config)
+    d_nodes = [d_node_of(config, own, node) for node, own in enumerate(images, 1)]
+    plain = AcGan(GNode(config, SHAPE).generator, d_nodes[0].discriminator, 4, make_sgd)
+    for index in range(config.rounds):
+        noises = [d_node.draw_inputs(index)[0] for d_node in d_nodes]
         plain.train_round(noises, [d_node.batches.batch(index) for d_node in d_nodes])
-        nodes.round(index)
-    for node, network in zip([g_node, *d_nodes], [plain.generator, *plain.discriminators], strict=True):
-        torch.testing.assert_close(flatten(node.net.module), flatten(network), rtol=0, atol=1e-6)
+    config = replace(config, simulate=True, partition="folders", image_range=(-1, 1), evaluate_images=16)
+    run_without_export(replace(config, out=str(tmp_path)), data=name_nodes(images))
+    weights = checkpoint.load(checkpoint.find(tmp_path), 0).tensors["w"]
+    torch.testing.assert_close(weights, read_weights(plain.generator), rtol=0, atol=1e-6)
