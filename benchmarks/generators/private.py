@@ -16,6 +16,7 @@ import sys
 import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
@@ -123,10 +124,11 @@ def measured(config: Config, data: ImageData, epsilon: float, seed: int) -> tupl
         simulate=True,
         secure_sums=config.secure_sums,
     )
+    lines: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as folder:
-        summary = run(replace(settings, out=folder), data=data, progress=False).summary
+        run(replace(settings, out=folder), data=data, progress=False, on_evaluation=lines.append)
         generator = load_generator(folder)
-    sent = sum(sum(kinds.values()) for node, kinds in summary["bytes_sent_by_node"].items() if node != "0")
+    sent = sum(sum(kinds.values()) for node, kinds in lines[-1]["bytes_sent_by_node"].items() if node != "0")
     found = membership(generator.sample(5000), data)
     return accuracy(generator, data, seed), sent / 8e3, math.nan if found is None else found
 

@@ -62,8 +62,11 @@ def make_data(config: RunConfig, shape: tuple[int, ...] = SHAPE) -> dict[str, An
 
 
 def train_in(folder: Path, config: RunConfig, **changes: Any) -> dict[str, Any]:
+    """Returns the last line of metrics.jsonl, at node 0."""
     config = replace(config, out=str(folder), **changes)
-    return train(config, data=make_data(config)).summary
+    lines: list[dict[str, Any]] = [{}]
+    train(config, data=make_data(config), on_evaluation=lines.append, named=changes)
+    return lines[-1]
 
 
 def read_generator(folder: Path) -> Tensor:
@@ -81,13 +84,13 @@ def train_rows_at_rank(rank: int, folder: Path) -> None:
     with as_rank(rank, QUIET):
         for row in ROWS:
             train_in(folder / row, make_exact(row), simulate=False)
-        train_in(folder / "resumed", make_exact("md-gan"), simulate=False, resume=str(folder / "resumed"))
+        train_in(folder / "resumed", make_exact("fl-gan"), simulate=False, resume=str(folder / "resumed"))
 
 
 @pytest.mark.processes
 def test_the_engine_agrees_without_compression_and_lag(tmp_path: Path) -> None:
     """Each of 11 rounds rounds weights below 1 a few times by 6e-8. The rows differ by far more."""
-    train_in(tmp_path / "real" / "resumed", make_exact("md-gan"), rounds=8)
+    train_in(tmp_path / "real" / "resumed", make_exact("fl-gan"), rounds=6)
     run_ranks(train_rows_at_rank, 4, tmp_path / "real")
     for row in ROWS:
         train_in(tmp_path / row, make_exact(row))
@@ -96,11 +99,8 @@ def test_the_engine_agrees_without_compression_and_lag(tmp_path: Path) -> None:
     assert {row: error for row, error in errors.items() if not error < 2e-6} == {}
     rows = torch.stack(list(simulated.values())).flatten(1)
     assert torch.pdist(rows, p=torch.inf).min() > 2e-5
-    # Real processes continue a simulation's checkpoints. Only their pairs of sites begin anew.
-    begun = read_generator(tmp_path / "real" / "resumed")
-    assert (begun - simulated["md-gan"]).abs().max() < 0.1 * (
-        simulated["ac-gan"] - simulated["sectors"]
-    ).abs().max()
+    resumed = read_generator(tmp_path / "real" / "resumed")  # by real processes, from a simulation
+    torch.testing.assert_close(resumed, simulated["fl-gan"], rtol=0, atol=2e-6)
 
 
 @pytest.mark.parametrize("row", [*ROWS, "gossip-gan in int4"])
@@ -134,7 +134,7 @@ def test_a_run_resumes_with_more_nodes(row: str, tmp_path: Path) -> None:
     second = train_in(tmp_path, config, resume=str(tmp_path), d_nodes=5)
     assert len(second["bytes_sent_by_node"]) == 5 + config.has_hub
     assert second["virtual_s"] > first["virtual_s"]
-    assert second["rounds"] == 11
+    assert second["round"] == 11
 
 
 @pytest.mark.parametrize("row", ["ac-gan", "md-gan", "fl-gan"])

@@ -104,20 +104,23 @@ class ModelParallel(Layout):
         fakes = network.post("sample", {(HUB, node): samples[node] for node in self.sites})
         network.deliver()
 
-        # 2. Each site trains its discriminator on its own images.
+        # 2. Each site trains its discriminator on its own images. Unless it awaits the gossip, it judges the
+        # samples at once, while its weights are in the processor's cache.
+        awaits_gossip = gossips and step % self.sharing.every == 0
+        verdicts = {}
         for node, site in self.sites.items():
             with network.computing(node, UPDATE):
                 site.d_node.train(round_index, fakes[HUB, node], inputs[node], partial(network.match, node))
+                site.d_node.optimizer.zero_grad()  # The next site reuses that memory.
+            if not awaits_gossip:
+                verdicts[node] = self._judge(node, fakes[HUB, node], inputs[node])
 
         # 3. The discriminators gossip. They lead, as in a Stackelberg game.
-        if gossips and step % self.sharing.every == 0:
+        if awaits_gossip:
             self.sharing.exchange(step)
+            verdicts = {node: self._judge(node, fakes[HUB, node], inputs[node]) for node in self.sites}
 
         # 4. Each site returns its feedback, and orders its next batch. A mean or a swap travels alongside.
-        verdicts = {}
-        for node in self.sites:
-            with network.computing(node, FEEDBACK):
-                verdicts[node] = self._judge(node, fakes[HUB, node], inputs[node])
         feedback = network.post("feedback", {(node, HUB): verdicts[node].gradient for node in self.sites})
         for node, verdict in verdicts.items():
             network.post_order(node, inputs[node], verdict.logits)
@@ -150,10 +153,11 @@ class ModelParallel(Layout):
         """Without weights, the gradient is that of the generator's loss, and no logits are needed."""
         d_node = self.sites[node].d_node
         num_images = len(d_node.batches.images)
-        if not self._is_weighted:
-            return Verdict(torch.empty(0), d_node.compute_feedback(fakes, inputs), num_images)
-        logits = d_node.score(fakes.requires_grad_(), inputs)
-        [gradient] = torch.autograd.grad(logits.sum(), fakes)
+        with self.network.computing(node, FEEDBACK):
+            if not self._is_weighted:
+                return Verdict(torch.empty(0), d_node.compute_feedback(fakes, inputs), num_images)
+            logits = d_node.score(fakes.requires_grad_(), inputs)
+            [gradient] = torch.autograd.grad(logits.sum(), fakes)
         return Verdict(logits.detach().flatten(), gradient, num_images)
 
     def _follow(self, samples: Mapping[int, Tensor], verdicts: Mapping[int, Verdict]) -> None:
@@ -192,6 +196,7 @@ class DataParallel(Layout):
                 d_node.train(round_index, fakes, inputs)
                 torch.autograd.backward(fakes, d_node.compute_feedback(fakes, inputs))
                 g_node.step()
+                d_node.optimizer.zero_grad()  # The next site reuses that memory.
         if (round_index + 1 - self.first_round) % self.sharing.every == 0:
             self._exchange(round_index + 1)
 
