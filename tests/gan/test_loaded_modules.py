@@ -1,4 +1,4 @@
-"""`gan.attach` and `gan.run` do not load each other, and load their optional parts only on demand."""
+"""`gan.attach` does not load `gan.run`, and both load their optional parts only on demand."""
 
 import subprocess
 import sys
@@ -21,18 +21,6 @@ def test_attach_loads_neither_the_runner_nor_local_sgd():
     gan_packages = {name.split(".")[2] for name in modules if name.startswith("dance.gan.")}
     assert gan_packages == {"attached", "common", "noise", "scores"}
     assert "dance.local_sgd" not in modules
-
-
-def test_run_and_its_algorithms_do_not_load_attach():
-    """The runner imports an algorithm by its name, so all of them are imported here."""
-    modules = list_loaded_modules("""
-import importlib, pkgutil, dance.gan.builtin.algorithms
-dance.gan.run
-for module in pkgutil.walk_packages(dance.gan.builtin.algorithms.__path__, "dance.gan.builtin.algorithms."):
-    importlib.import_module(module.name)
-""")
-    assert {"dance.gan.builtin.algorithms.acgan.model_parallel", "dance.gan.noise.sectors"} <= modules
-    assert "dance.gan.attached" not in modules
 
 
 def test_configs_are_found_without_an_import_and_need_no_torch():

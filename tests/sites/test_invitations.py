@@ -187,10 +187,10 @@ def site(**settings: Any) -> SiteJob:
 
 
 def test_every_setting_is_shared_or_known_to_stay_local() -> None:
-    local = {"data", "partition", "out", "resume", "table", "public_test"}
+    local = {"data", "partition", "out", "resume", "public_test"}
     local |= {"threads", "device", "timeout"}
     simulated = {"simulate", "links", "compute", "stragglers", "stack"}
-    simulated |= {"virtual_seconds", "evaluate_megabytes"}
+    simulated |= {"evaluate_megabytes"}
     assert {each.name for each in fields(RunConfig)} - {*SHARED} == local | simulated
 
 
@@ -215,7 +215,7 @@ def test_a_site_takes_the_settings_and_keeps_its_paths() -> None:
     [
         *(
             {name: "elsewhere"}
-            for name in ("data", "out", "resume", "table", "links", "partition", "unknown")
+            for name in ("data", "out", "resume", "links", "partition", "unknown")
         ),
         *(
             {name: "module:function"}
