@@ -15,15 +15,13 @@ Terms:
 **Begin with `ac_gan/`**, the method that the README uses. The files at this level are what
 a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
 
-    batches, loader_sizes, continued_loader   an epoch's iterator, its length, and the data of skipped steps
-    launchers, stages, state                  connecting the ranks, attaching again, and a script's own saves
-    generator_losses, step_watch              the generator's own losses, and what precedes any optimizer step
-    history                                   the bytes, rate and bits of each step
-    untrained_discriminator, rescue           a refused save at a rank 0 without data, and its generator
+    batches, launchers             an epoch's iterator with its length, and connecting the ranks
+    generator_losses, step_watch   the generator's own losses, and what precedes any optimizer step
+    history, rescue                the bytes, rate and bits of each step, and a refused save at a server
 
-Each folder imports only those below it:
+Each of these imports only those below it:
 
-    methods               one file or folder for each value of ``method``, and their registry
+    methods               the table of the values of ``method``
     ac_gan                the G-Node and the D-Nodes of the model parallel layout
     data_parallel         the sites that hold both networks
     saving                checkpoints
@@ -39,33 +37,32 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from typing import Literal, get_args
+from typing import Literal
+from weakref import WeakKeyDictionary
 
 from torch import nn
 from torch.optim import Optimizer
 
 from dance.bandwidth.link import LinksLike
-from dance.base.patching import PatchSet
 from dance.base.spelling import choose_min_nodes
 from dance.distributed.members import Members
-from dance.gan.attached import stages
+from dance.gan.attached.ac_gan.stub import stand_ins
 from dance.gan.attached.base import arguments
 from dance.gan.attached.base.codecs import Setting
 from dance.gan.attached.base.graphs import Graphs
-from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.rules import BatchNormSetting, Choice, Layout, Rule, resolve_unshared
+from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.rules import BatchNormSetting, Layout, Options, Rule
 from dance.gan.attached.base.sector_marks import SectorKind
-from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.groups import runs_alone
-from dance.gan.attached.cluster.notes import open_notes
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.launchers import connect_from_environment
-from dance.gan.attached.methods import MethodName, make_spec, resolve_default
-from dance.gan.scores.at_sites.board import Board
+from dance.gan.attached.methods import MethodName, find_spec
 from dance.topology import Topology
 
 __all__ = ["AttachedGan", "attach"]
+
+_STAGES: WeakKeyDictionary[AttachedGan, ModelSet] = WeakKeyDictionary()  # each with its generators
 
 
 def attach(
@@ -116,9 +113,9 @@ def attach(
             steps on the mean gradient of all sites. "md-gan", "fl-gan" and "gossip-gan" are the published
             baselines. One line in the log says what the method does.
         pipeline: By how many steps `AttachedGan.samples` requests samples ahead, so that sites, links and the
-            G-Node work at the same time: a lag from 0 to 16, or "auto" for the least lag that pays on the
+            hub work at the same time: a lag from 0 to 16, or "auto" for the least lag that pays on the
             measured links. A loop over `AttachedGan.batches` has no lag.
-        layout: "model-parallel", the default: rank 0 is the G-Node, which alone holds the generator. The
+        layout: "model-parallel", the default: rank 0 is the hub, which alone holds the generator. The
             other ranks are sites, which get samples, return their gradients, and share their discriminators.
             "data-parallel": every rank with data trains a whole GAN, and local SGD averages them.
         codec: "auto" chooses by the measured links. A codec such as "int8" is used for every kind of tensor
@@ -136,6 +133,7 @@ def attach(
         topology: The graph of the gossip: a name of `dance.topology.named` such as "torus", or a `Topology`
             with a node for each site. By default AC-GAN has a ring, and "gossip-gan" random pairs.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.
+            It counts in the feedback and the sectors, but not in the gossip.
         noise_only: The generator's only argument is standard normal noise, which the losses do not use. The
             first call of a batch then also fetches the later ones, with other noise, which saves round trips.
         members: The nodes of a run that drops lost sites and takes them back. By default they come from the
@@ -147,7 +145,7 @@ def attach(
             it sends them. Each site decides for itself.
         checkpoints: A folder, shared or local, in which this rank saves after every epoch, every five
             minutes, and when the script fails or is stopped. A run resumes from it, at `AttachedGan.epoch`.
-        extra_steps: The most steps that the G-Node takes without a slow site. In the data parallel layout,
+        extra_steps: The most steps that the hub takes without a slow site. In the data parallel layout,
             the most batches that a site adds to the epoch's while a round waits. Results depend on timing.
         sectors: The sectors of `AttachedGan.randn`, for a script that loads its own checkpoint: "halves" if
             that was trained with version 0.5, and otherwise "directions". By default the optimizers tell, or
@@ -165,7 +163,8 @@ def attach(
             feedback arrives. Its memory then hardly grows with sites and lag, and the gradients are the same.
         patience_s: The others go on without a site that is so many seconds later than half
             of them, and it catches up by itself. Choose more than a step takes. Results depend on timing,
-            and the script must call no collectives, since a site may skip whole epochs.
+            and the script must call no collectives, since a site may skip whole epochs. Meanwhile gossip
+            pauses; after a minute of silence the site counts as lost.
         await_hub: With ``checkpoints``, sites wait ten minutes for a rank 0 that was killed.
             This option lets them also wait for one whose script has raised an error, or was interrupted.
         fill_links: With `AttachedGan.match`, images take as many bits as cross each link in
@@ -194,104 +193,61 @@ def attach(
     """
     generators = arguments.make_model_set("generator", generator, g_optimizer)
     discriminators = arguments.make_model_set("discriminator", discriminator, d_optimizer)
-    method, pipeline, is_default = resolve_default(method, layout, pipeline)
-    spec = make_spec(method)
-    layout = spec.choose_layout(layout)
-    arguments.check_no_sync_batch_norm("generator", generators, spec.sync_batch_norm_remedy)
-    arguments.check_no_sync_batch_norm("discriminator", discriminators, spec.sync_batch_norm_remedy)
-    min_nodes = choose_min_nodes(min_nodes, "min_sites", min_sites)
-    arguments.check_arguments(
-        weight,
-        every=every,
-        min_nodes=min_nodes,
-        extra_steps=extra_steps,
-        patience_s=patience_s,
-        sectors=sectors,
-    )
-    if not isinstance(share_data, bool):  # a text such as "no" must not count as consent
-        raise ValueError(f"attach: expected share_data to be True or False, got {share_data!r}")
+    spec, pipeline = find_spec(method, layout, pipeline)
     codecs, gradient_codec = spec.parse_codec(codec)
-    choice = Choice(
-        name=method,
-        layout=layout,
+    options = Options(
+        name=spec.name,
+        layout=spec.layout,
         resolve=spec.resolve,
-        pipeline=pipeline,
-        every=every,
-        may_average=is_default and (every, topology, extra_steps, patience_s) == (None, None, 0, None),
-        batch_norm="all-sites" if batch_norm == "all-nodes" else batch_norm,
-        without=arguments.parse_rules(without),
-    )
-    choice = spec.adapt(arguments.add_batch_norms(choice, generators, discriminators))
-    options = arguments.Options(
-        choice=choice,
         codecs=codecs,
         gradient_codec=gradient_codec,
-        codec_text=str(gradient_codec if spec.averages_gradients else codecs),
+        graphs=Graphs(topology),
+        pipeline=pipeline,
+        every=every,
+        batch_norm="all-sites" if batch_norm == "all-nodes" else batch_norm,
+        without=arguments.parse_rules(without),
         noise_only=noise_only,
-        main_has_data=bool(main_has_data) or layout == "data-parallel",
+        main_has_data=bool(main_has_data) or spec.layout == "data-parallel",
         extra_steps=extra_steps,
-        min_nodes=min_nodes,
+        min_nodes=choose_min_nodes(min_nodes, "min_sites", min_sites),
         sectors=sectors,
-        recompute=bool(recompute),
+        recompute=recompute,
         patience_s=patience_s,
-        fill_links=bool(fill_links),
-        independent_samples=bool(independent_samples),
+        fill_links=fill_links,
+        independent_samples=independent_samples,
         check_inputs=check_inputs,
-        await_hub=bool(await_hub),
+        await_hub=await_hub,
         share_data=share_data,
         has_checkpoints=checkpoints is not None,
-        graphs=Graphs(topology),
+        may_average=method != spec.name
+        and (every, topology, extra_steps, patience_s) == (None, None, 0, None),
     )
-    arguments.check_hub_options(options)
-    arguments.check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
+    arguments.check_options(options, weight)
     spec.check(options)
-    if topology is not None and not spec.has_topology:
-        raise ValueError(
-            f'attach: method="{method}" does not gossip; leave out topology, or pass "gossip-gan"'
-        )
-    if layout == "model-parallel":
+    if options.is_model_parallel:
         arguments.check_one_generator(generators, discriminators)
-
-    stages.end_earlier_stages(generators)
+    options = arguments.add_batch_norms(
+        options, generators, discriminators, spares_replicas=spec.spares_replicas
+    )
+    _end_earlier_stages(generators)
     if members is None:
         # The result stays None unless the run is fault-tolerant.
         members = connect_from_environment(checkpoints)
-    is_alone = runs_alone(members)
-    if is_alone:
-        options = replace(options, choice=replace(choice, resolve=resolve_unshared), main_has_data=True)
+    if runs_alone(members):
+        options = replace(options, resolve=None, main_has_data=True)
     else:
-        arguments.check_optimizers_take_hooks(generators + discriminators)
-        arguments.check_scripted_generator(choice, generators)
-
+        arguments.check_can_share(options, generators, discriminators)
     builder = RoleBuilder(spec, generators, discriminators, options, members, links)
-    with builder.leave_on_error(), arguments.name_tensors_in_errors(generators, discriminators):
-        if checkpoints is not None:
-            builder.load_checkpoint(checkpoints)
-        lengths = None
-        board = None
-        notes = None
-        if not is_alone:
-            notes = open_notes(builder.rank, members)
-            lengths = LoaderLengths(builder.rank, members, notes)
-            board = Board(builder.rank, notes, members, patience_s)
-        start = builder.agree_with_peers()
-        role = builder.make_role()
-    builder.resume(role, start)
-
-    patches = PatchSet()
-    if builder.rank == MAIN_RANK and not is_alone:
-        # Rank 0 may take no steps of its own, but the script steps its schedulers there, too.
-        patches.ignore_warnings(r"Detected call of `lr_scheduler\.step\(\)` before")
-    gan = AttachedGan(
-        role,
-        builder,
-        weight,
-        lengths=lengths,
-        board=board,
-        lasting_notes=None if members is None else notes,
-        patches=patches,
-        # The saved position within the epoch does not apply to a rank that has joined a run in progress.
-        resumed_batches=0 if role.has_joined else start.position.batch,
-    )
-    stages.record_stage(gan, generators)
+    gan = AttachedGan(builder.build(checkpoints), builder, weight)
+    _STAGES[gan] = generators
     return gan
+
+
+def _end_earlier_stages(generators: ModelSet) -> None:
+    """Closes the GANs that train a part of ``generators``, and makes a remote generator a plain one again."""
+    tensors = set(generators.tensors())
+    for gan, earlier_generators in list(_STAGES.items()):
+        if not tensors.isdisjoint(earlier_generators.trained_parameters()):
+            gan.close()
+    for tensor in generators.tensors():
+        stand_ins.release(tensor)

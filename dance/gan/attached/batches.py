@@ -76,6 +76,7 @@ class LoaderLengths:
         self._length_texts: dict[int, str] = {}  # by rank; this cache outlasts a restart of the store
         self._changed_epoch = 0  # in which the length of this rank's loader last changed
         self._changed_s = -math.inf
+        self._longest: dict[tuple[int, int], int] = {}  # by the epoch and the length of this rank's loader
         self._store.set(f"loader/{rank}", "")  # an earlier run may have used this store
 
     def publish(self, epoch: int, length: int | None) -> None:
@@ -91,21 +92,17 @@ class LoaderLengths:
             self._store.set(f"loader/{self._rank}", f"{epoch} {text}")
             self._length_texts[self._rank] = text
 
-    def find_longest(self, ranks: tuple[int, ...]) -> int:
-        """Returns the greatest length among ``ranks``.
-
-        Raises TypeError, as `len` does, if a loader has none.
-        """
-        self._wait_for_lengths(ranks)
-        lengths = []
-        for rank in ranks:
-            text = self._length_texts.get(rank, "0")  # a lost rank may have published none
-            if text == _UNSIZED:
+    def find_longest(self, epoch: int, own_length: int, ranks: tuple[int, ...]) -> int:
+        """Returns the greatest length among ``ranks``. Like `len` it raises TypeError if one has none."""
+        if (epoch, own_length) not in self._longest:
+            self._wait_for_lengths(ranks)
+            texts = {rank: self._length_texts.get(rank, "0") for rank in ranks}  # a lost rank may have none
+            if unsized_ranks := [rank for rank in ranks if texts[rank] == _UNSIZED]:
                 raise TypeError(
-                    f"attach: the epoch has no length, because the loader of rank {rank} has none"
+                    f"attach: the epoch has no length, because the loader of rank {unsized_ranks[0]} has none"
                 )
-            lengths.append(int(text))
-        return max(lengths)
+            self._longest = {(epoch, own_length): max(map(int, texts.values()))}
+        return self._longest[epoch, own_length]
 
     def _wait_for_lengths(self, ranks: Sequence[int]) -> None:
         """Polls the store until the lengths of all live ``ranks`` are known."""

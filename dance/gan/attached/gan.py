@@ -10,6 +10,8 @@ import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
+from copy import deepcopy
+from functools import partial
 from typing import Any, Literal, TypeVar, cast
 
 import torch
@@ -20,36 +22,33 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from dance.base.patching import PatchSet
 from dance.batch_norm import SampleNorms
 from dance.distributed.connections import link_stats
-from dance.distributed.members import NoteStore
 from dance.errors import PeerError
-from dance.gan.attached.base.arguments import check_one_of, find_averaged_optimizer
+from dance.gan.attached.base.arguments import check_one_of, unwrap_optimizer
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.generator_turn import GeneratorTurn
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
+from dance.gan.attached.base.loaders import count_samples, get_length
+from dance.gan.attached.base.rng import get_random_state, set_random_state
+from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Notices, Role
 from dance.gan.attached.base.sampler import Sampler
-from dance.gan.attached.batches import Batches, LoaderLengths
+from dance.gan.attached.batches import Batches
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.private_world import find_script_group
-from dance.gan.attached.diagnostics.habits import refuse_idle_loop, refuse_main_in_body
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
 from dance.gan.attached.history import History
-from dance.gan.attached.loader_sizes import LoaderSizes, get_length
 from dance.gan.attached.loop import Loop
-from dance.gan.attached.rescue import Rescue
+from dance.gan.attached.rescue import Rescue, allow_saving, forbid_saving
 from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.attached.saving.script_state import ScriptState
-from dance.gan.attached.state import GanState, capture_state, check_state, restore_state
 from dance.gan.attached.step_watch import StepWatch
-from dance.gan.attached.untrained_discriminator import allow_saving, forbid_saving
 from dance.gan.common.torch_defaults import use_eval_mode
-from dance.gan.scores.at_sites.board import Board
 from dance.gan.scores.at_sites.evaluator import Evaluation, Evaluator, Moment
 from dance.gan.scores.at_sites.summary import Dinov2Features, Summarizer
 from dance.gan.scores.at_sites.table import Scores
 
+_STATE_VERSION = 1
 _T = TypeVar("_T")
 
 
@@ -60,69 +59,53 @@ class AttachedGan:
         rank: This rank. Use it to choose the site's data and seed.
     """
 
-    def __init__(
-        self,
-        role: Role,
-        builder: RoleBuilder,
-        weight: float | str,
-        *,
-        lengths: LoaderLengths | None,
-        board: Board | None,
-        lasting_notes: NoteStore | None,
-        resumed_batches: int,
-        patches: PatchSet,
-    ) -> None:
+    def __init__(self, role: Role, builder: RoleBuilder, weight: float | str) -> None:
         self.rank = builder.rank
         self._builder = builder
-        self._generators = builder.generators
-        self._discriminators = builder.discriminators
-        self._generator = self._generators.modules[0]
-        self._turn = GeneratorTurn(self._generator, self._generators.trained_parameters())
+        self._generator = builder.generators.modules[0]
+        self._turn = GeneratorTurn(self._generator, builder.generators.trained_parameters())
         self._rescue = Rescue(self._generator)
         self._inputs: object = None
-        self._spec = builder.spec
-        self._layout = builder.options.layout
         self._weight = weight
-        self._lengths = lengths
-        self._board = board
-        self._lasting_notes = lasting_notes  # of a run to which sites can return
-        self._checkpoints = builder.checkpoints
-        self._resumed_batches = resumed_batches  # of the first epoch, before the checkpoint was saved
+        self._is_served = builder.options.is_model_parallel
         self._is_main = self.rank == MAIN_RANK
-        self._is_alone = builder.is_alone
-        self._attendance = builder.attendance or Attendance()
+        self._has_peers_as_main = self._is_main and not builder.is_alone
+        self._attendance = Attendance() if builder.cluster is None else builder.cluster.attendance
         self._is_closed = False
         self._has_served = role.has_joined
         self._has_trained_here = False
-        self._sample_norms = SampleNorms(self._discriminators.modules)
+        self._notices = Notices()
+        self._sample_norms = SampleNorms(builder.discriminators.modules)
         self._take_role(role)
         self._history = History(role)
         if builder.link is not None:
             builder.link.restart_trace(self._history.start_s)
-        g_optimizer = self._generators.optimizers[0] if self._layout == "model-parallel" else None
+        g_optimizer = builder.generators.optimizers[0] if self._is_served else None
         self._losses = GeneratorLosses(lambda: self._role.generator_step, g_optimizer)
         self._dinov2 = Dinov2Features(role.models.device)
-        self._evaluator = Evaluator(self.rank, board, is_served=self._layout == "model-parallel")
-        self._patches = patches
+        self._evaluator = Evaluator(self.rank, builder.board, is_served=self._is_served)
+        self._patches = PatchSet()
+        if self._has_peers_as_main:  # it may take no steps of its own, but the script steps its schedulers
+            self._patches.ignore_warnings(r"Detected call of `lr_scheduler\.step\(\)` before")
         # The hook is global, since it also looks for optimizers that the script has not passed.
         self._patches.on_undo(register_optimizer_step_pre_hook(self._before_step).remove)
         atexit.register(self._close_at_exit)
         if not role.takes_data and role.progress.step > 0:
-            forbid_saving(self._discriminators, self._rescue)
+            forbid_saving(builder.discriminators, self._rescue)
 
     def _take_role(self, role: Role) -> None:
         """Builds all that belongs to a role. Rank 0 takes a second one if it becomes a site."""
         role.sectors.rank = self.rank
         self._role = role
         self._match = torch.compiler.disable(role.match)  # type: ignore[no-untyped-call]
-        self._progress = role.progress
-        models = self._generators + self._discriminators
-        self._script = ScriptState(role, models, self._checkpoints, self._lasting_notes)
-        self._loop = Loop(role, self._script, self._sample_norms, self._checkpoints, self._resumed_batches)
-        self._sizes = LoaderSizes(role, self._loop, self._lengths, self._weight)
-        is_served = self._layout == "model-parallel"
-        joint_models = self._generators if is_served else role.models
-        joint_optimizers = () if self._is_alone else joint_models.optimizers
+        builder = self._builder
+        lasting_notes = None if builder.members is None else builder.notes  # sites can return to such a run
+        self._script = ScriptState(role, builder.models, builder.checkpoints, lasting_notes)
+        self._loop = Loop(
+            role, self._script, self._sample_norms, builder.checkpoints, builder.resumed_batches
+        )
+        joint_models = builder.generators if self._is_served else role.models
+        joint_optimizers = () if builder.is_alone else joint_models.optimizers
         self._steps = StepWatch(role, self._loop, joint_optimizers, self._rescue_generator)
 
     def _before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
@@ -130,7 +113,7 @@ class AttachedGan:
         self._history.record_if_due()  # rank 0 steps its optimizer even if it runs no loop
 
     def _rescue_generator(self) -> str:
-        has_unsaved_work = self.rank == MAIN_RANK and self._progress.step > 0 and self._checkpoints is None
+        has_unsaved_work = self.rank == MAIN_RANK and self.step > 0 and self._builder.checkpoints is None
         return self._rescue.save() if has_unsaved_work else ""
 
     def _become_site(self) -> None:
@@ -145,6 +128,40 @@ class AttachedGan:
         self._take_role(self._builder.add_main_site(self._role))
         self._history.role = self._role
 
+    def _publish_length(self, loader: Iterable[object] | None, length: int | None) -> Callable[[], int]:
+        """Tells the other ranks the length of ``loader``, and returns the function that finds the epoch's."""
+        length = self._loop.batch_counts.find_length(loader, length)
+        if self._builder.lengths is not None and not self._is_closed:
+            self._builder.lengths.publish(self.epoch, length if self._role.takes_data else 0)
+        return partial(self._count_batches, length)
+
+    def _count_batches(self, length: int | None) -> int:
+        if length is None:
+            raise TypeError("attach: the epoch has no length, because the loader has none")
+        lengths = self._builder.lengths
+        return (
+            length
+            if lengths is None
+            else lengths.find_longest(self.epoch, length, self._role.stats()["nodes"])
+        )
+
+    def _compute_weight(self, loader: Iterable[object], length: int | None) -> float:
+        """Returns this rank's share: 0 without data, and otherwise the ``weight`` of `attach`."""
+        if length == 0:
+            return 0.0
+        if not isinstance(self._weight, str):
+            return self._weight
+        if num_samples := count_samples(loader):
+            return num_samples
+        if length is None:
+            raise ValueError('attach: weight="data" needs a loader with a length; pass its number of samples')
+        self._notices.log_once(
+            "samples",
+            f'weight="data" cannot count the samples of a {type(loader).__name__}, and takes its {length} '
+            "batches. Unless all sites do so with equal batches, pass the number of samples as weight",
+        )
+        return length
+
     def _open_loader(self, loader: Iterable[object] | None) -> int | None:
         """Returns the length of ``loader``, if it has one."""
         length = 0 if loader is None else get_length(loader)
@@ -157,9 +174,13 @@ class AttachedGan:
         """Whether this is rank 0, which has the generator in either layout."""
         if self._loop.missed_end is not None:  # the script is about to save an outdated generator
             raise self._loop.missed_end
-        main_has_data = self._is_alone or self._role.is_main_a_site
+        main_has_data = self._builder.is_alone or self._role.is_main_a_site
         if self._loop.in_body and not main_has_data and self.rank != MAIN_RANK:
-            refuse_main_in_body()
+            raise ValueError(
+                "attach: this loop reads gan.is_main, but rank 0 has no data and never runs the loop's body, "
+                "so code under `if gan.is_main:` would run nowhere. Move it after the loop over gan.batches, "
+                f"or into a hook of g_optimizer's step; or {GIVE_MAIN_DATA}"
+            )
         return self._is_main
 
     @is_main.setter
@@ -187,7 +208,7 @@ class AttachedGan:
 
         It is equal at all ranks, also after a resume or a return. An extra step repeats the last number.
         """
-        return self._progress.step
+        return self._role.progress.step
 
     def randn(self, *size: int | Sequence[int], **options: Any) -> Tensor:
         """Draws the generator's noise from this site's sector of the standard normal distribution.
@@ -223,6 +244,7 @@ class AttachedGan:
         Every rank with a loader is a site. It yields nothing at the others, which serve or follow the sites.
 
         ``len(gan.batches(loader))`` is the length of a whole epoch, and does not begin one.
+        If you keep the iterator and stop early, call its ``close()`` before you save.
 
         Args:
             loader: This site's batches, with or without a length; None at a rank without data.
@@ -230,10 +252,10 @@ class AttachedGan:
         Raises:
             PeerError: A rank was lost, and the run cannot continue without it.
             RunEndedError: The others have ended the run while this rank was away.
-            ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
+            ValueError: The sites were resumed but rank 0 was not, or the only process has no loader.
         """
         length = self._open_loader(loader)
-        return Batches(self._run_epoch(loader, length, None), self._sizes.publish_length(loader, length))
+        return Batches(self._run_epoch(loader, length, None), self._publish_length(loader, length))
 
     def samples(
         self,
@@ -247,6 +269,8 @@ class AttachedGan:
         With a pipeline, as by default, it reads the loader and calls ``inputs`` some steps ahead, and copies
         the tensors that they reuse. Otherwise it just calls the generator, or the first one of a list. If the
         script freezes it between two steps, or sets it to eval mode, the call has the state of its last turn.
+        A loader without a length that ends before the others sits out ``lag + 1`` steps. Feedback in flight
+        is dropped when a site is lost or returns.
 
         Args:
             loader: This site's batches, with or without a length; None at a rank without data.
@@ -266,7 +290,7 @@ class AttachedGan:
         sampler = Sampler(self._generator, inputs, autocast, self._turn)
         length = self._open_loader(loader)
         batches = self._run_epoch(loader, length, sampler)
-        return Batches(self._add_samples(batches, sampler), self._sizes.publish_length(loader, length))
+        return Batches(self._add_samples(batches, sampler), self._publish_length(loader, length))
 
     def match(
         self,
@@ -333,7 +357,7 @@ class AttachedGan:
 
             save_image(gan.preview(fixed_noise), "samples.png")
         """
-        if self._is_closed and self._layout == "model-parallel" and self.rank != MAIN_RANK:
+        if self._is_closed and self._is_served and self.rank != MAIN_RANK:
             raise ValueError(
                 "attach: this GAN is closed, and only rank 0 has the generator; call gan.preview before "
                 "gan.close(), or under `if gan.is_main:`"
@@ -462,38 +486,42 @@ class AttachedGan:
                 "last epoch"
             )
         self._steps.begin_epoch()
-        if not self._role.takes_data and not self._has_served:
-            self._builder.check_serving()
+        cluster = self._builder.cluster
+        if cluster is not None and not self._role.takes_data and not self._has_served:
+            cluster.check_min_nodes(len(cluster.group.nodes) - 1)
             self._has_served = True
-        if self.rank == MAIN_RANK and self._layout == "model-parallel" and not self._is_alone:
+        if self._has_peers_as_main and self._is_served:
             self._guard_discriminator(is_trained=length != 0)
-        if loader is None and self._is_alone:
+        if loader is None and self._builder.is_alone:
             raise ValueError(
                 "attach: the loader is None, and no other rank has data, since this process runs alone; "
                 "give it a loader, or start sites with torchrun --nproc-per-node 3"
             )
-        if self.rank == MAIN_RANK and not self._is_alone and self._steps.report is None:
+        if self._has_peers_as_main and self._steps.report is None:
             self._steps.report = Report(self._role)
-        self._attendance.begin(self._progress.step)
-        may_serve = self._is_main and self._layout == "data-parallel"
+        self._attendance.begin(self.step)
+        may_serve = self._is_main and not self._is_served
         if loader is None:
             loader = ()
-        elif length == 0 and not (may_serve and isinstance(loader, (list, tuple))):
-            self._sizes.name_empty_loader()
+        elif length == 0 and self._role.takes_data and not (may_serve and isinstance(loader, (list, tuple))):
+            self._loop.batch_counts.name_empty_loader()
         self._role.use_sampler(sampler)
-        if self._board is not None:
-            self._board.pass_epoch(self._loop.next_epoch)
-        yield from self._loop.run(loader, length, self._sizes.compute_weight(loader, length))
-        if self._checkpoints is not None and self.has_data and not self._steps.has_trained():
-            refuse_idle_loop()
+        if self._builder.board is not None:
+            self._builder.board.pass_epoch(self._loop.next_epoch)
+        yield from self._loop.run(loader, length, self._compute_weight(loader, length))
+        if self._builder.checkpoints is not None and self.has_data and not self._steps.has_trained():
+            raise ValueError(
+                "attach: this loop over gan.batches has trained nothing, but counts in gan.epoch, so a "
+                "resumed run would end early; loop over a validation loader directly"
+            )
 
     def _guard_discriminator(self, *, is_trained: bool) -> None:
         """At rank 0, refuses a save of the discriminator unless an epoch of this run has trained it here."""
         self._has_trained_here |= is_trained
         if self._has_trained_here:
-            allow_saving(self._discriminators)
+            allow_saving(self._builder.discriminators)
         else:
-            forbid_saving(self._discriminators, self._rescue)
+            forbid_saving(self._builder.discriminators, self._rescue)
 
     def add_generator_loss(self, function: LossFunction) -> None:
         """Adds a loss that needs the generator itself, such as StyleGAN2's path length penalty.
@@ -519,6 +547,10 @@ class AttachedGan:
         All sites call it before each step of each optimizer. From the first call on, reading a gradient no
         longer averages it. Outside of the loop over `batches`, that is the only effect.
 
+        A parameter that no site has used is skipped. Masked gradients, and those that are often discarded,
+        travel in int8. Without this call, a gradient with NaN becomes all NaN under compression, and those
+        that are assigned from `torch.autograd.grad` are averaged only in the step.
+
         Args:
             optimizer: One of those that `attach` has got.
 
@@ -532,12 +564,18 @@ class AttachedGan:
             torch.nn.utils.clip_grad_norm_(discriminator.parameters(), 1.0)
             d_optimizer.step()
         """
-        if not self._spec.averages_gradients:
+        if not self._builder.spec.averages_gradients:
             raise ValueError(
-                f'attach: method="{self._spec.name}" does not average gradients; pass method="synchronous", '
-                "or leave out gan.average_gradients"
+                f'attach: method="{self._builder.spec.name}" does not average gradients; pass '
+                'method="synchronous", or leave out gan.average_gradients'
             )
-        self._role.average_gradients(find_averaged_optimizer(optimizer, self._role.models))
+        optimizer = unwrap_optimizer(optimizer)
+        if optimizer not in self._role.models.optimizers:
+            raise ValueError(
+                f"attach: gan.average_gradients got a {type(optimizer).__name__} that attach has not got; "
+                "pass one of the optimizers of the generator or the discriminator"
+            )
+        self._role.average_gradients(optimizer)
 
     def register_for_checkpointing(self, **objects: Stateful) -> None:
         """Adds objects to the ``checkpoints`` of `attach`, and loads them if the run has resumed.
@@ -559,8 +597,8 @@ class AttachedGan:
                     f"attach: expected {name} to have state_dict and load_state_dict, got a "
                     f"{type(target).__name__}; pass each scheduler or module under a name of its own"
                 )
-        if self._checkpoints is not None:
-            self._checkpoints.register(objects)
+        if self._builder.checkpoints is not None:
+            self._builder.checkpoints.register(objects)
         self._role.share_objects(objects)
 
     def state_dict(self) -> dict[str, Any]:
@@ -572,7 +610,21 @@ class AttachedGan:
             ValueError: It was called inside the loop over `batches`.
         """
         self._ensure_between_epochs("state_dict")
-        return dict(capture_state(self._role, self._loop, self._layout, self.rank))
+        role = self._role
+        return {
+            **self._identify_state(),
+            "epoch": role.progress.epoch,
+            "step": role.progress.step,
+            "sectors": role.sectors.state_dict(),
+            "random": get_random_state(role.models.device),
+            "role": deepcopy(role.state_dict()),
+            "batch_counts": dict(self._loop.batch_counts.corrections),
+            # The interval follows the arguments and the links.
+            "method": {name: value for name, value in role.method.to_dict().items() if name != "every"},
+        }
+
+    def _identify_state(self) -> dict[str, object]:
+        return {"version": _STATE_VERSION, "layout": self._builder.options.layout, "rank": self.rank}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resumes from this rank's `state_dict`; bit for bit, unless the codec is "auto".
@@ -587,10 +639,27 @@ class AttachedGan:
         """
         self._ensure_between_epochs("load_state_dict")
         state = convert_gan_state(state)
-        check_state(state, self._spec, self._layout, self.rank)
+        for name, value in self._identify_state().items():
+            if state.get(name) != value:
+                raise ValueError(
+                    f"attach: the state has {name} {state.get(name)!r}, expected {value!r}; load what "
+                    "gan.state_dict() returned at this rank, with the same layout"
+                )
+        self._builder.spec.check_can_continue(state["method"]["name"])
         if "generator" in state["role"]:  # which only the state of a site has
             self._become_site()
-        restore_state(cast(GanState, state), self._role, self._loop)
+        role = self._role
+        if state["sectors"] is not None:
+            role.sectors.load_state_dict(state["sectors"])
+        role.load_state_dict(deepcopy(state["role"]))
+        self._loop.batch_counts.corrections.update(state["batch_counts"])
+        set_random_state(state["random"], role.models.device)
+        if role.has_joined:  # it cannot move ahead of the run, and skips the epochs before that of the others
+            role.progress.epoch = min(state["epoch"], role.run_epoch)
+        else:
+            role.progress.epoch = state["epoch"]
+            role.progress.step = state["step"]
+            role.run_epoch = 0
         self._history.restart()
 
     def _ensure_between_epochs(self, name: str) -> None:
@@ -617,11 +686,14 @@ class AttachedGan:
             ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
             AC-GAN adds its present ``lag`` and ``gossip_every``, and at rank 0 ``site_wait_s``.
         """
+        role = self._role
         return {
-            "method": self._role.method.to_dict(),
+            "method": role.method.to_dict(),
             "steps": self.step,
-            "step_shares": self._compute_step_shares(),
-            **self._role.stats(),
+            "step_shares": self._attendance.compute_shares(
+                self.step, role.sectors.weights, role.missed_steps
+            ),
+            **role.stats(),
             **link_stats(find_script_group()),
         }
 
@@ -636,10 +708,6 @@ class AttachedGan:
         history: a resumed run continues ``step``, and counts seconds and bytes from 0.
         """
         return self._history.read()
-
-    def _compute_step_shares(self) -> dict[int, float]:
-        sites = self._role.sectors.weights
-        return self._attendance.compute_shares(self._progress.step, sites, self._role.missed_steps)
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""
@@ -663,9 +731,8 @@ class AttachedGan:
         if self._is_closed:
             return
         self._is_closed = True
-        self._sizes.close()
-        if self._board is not None:
-            self._board.pass_epoch(math.inf)
+        if self._builder.board is not None:
+            self._builder.board.pass_epoch(math.inf)
         atexit.unregister(self._close_at_exit)
         self._patches.undo()
         try:

@@ -9,20 +9,16 @@ epoch's end.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import Any, TypeVar
 
 from dance.batch_norm import SampleNorms
 from dance.errors import PeerError, RunEndedError
-from dance.gan.attached.base.loaders import BatchCounts, BatchSource, EpochReader, Marker
+from dance.gan.attached.base.loaders import BatchCounts, BatchSource, ContinuedLoader, EpochReader, Marker
 from dance.gan.attached.base.role import LOG, Position, Role
-from dance.gan.attached.continued_loader import ContinuedLoader
 from dance.gan.attached.diagnostics.habits import COUNT_STEPS, IdleEpochs
 from dance.gan.attached.diagnostics.stalls import CollectiveWatch
+from dance.gan.attached.saving.checkpoints import Checkpoints
 from dance.gan.attached.saving.script_state import ScriptState
-from dance.gan.common.trees import find_tensors
-
-if TYPE_CHECKING:
-    from dance.gan.attached.saving.checkpoints import Checkpoints
 
 _T = TypeVar("_T")
 
@@ -55,7 +51,7 @@ class Loop:
         self._script = script
         self._checkpoints = checkpoints
         self._resumed_batches = resumed_batches
-        self._continued_loader = ContinuedLoader[object]()
+        self._continued_loader = ContinuedLoader[Any]()
         self._first_step: int | None = None  # of the running epoch
         self._exit_position: Position | None = None  # if the script has left its last loop early
         self._must_report_exit = False  # whether the peers have yet to learn that it has left
@@ -88,24 +84,22 @@ class Loop:
             # The first call restores the random state and the schedulers of a loaded checkpoint.
             self._script.begin_epoch(self._get_position())
             self._save_epoch()  # again, since the script has stepped its schedulers and drawn samples
-            count = self.batch_counts.find(loader, length)
-            until_step = self._begin_epoch(count.length, weight)
+            key = self.batch_counts.make_key(loader, length)
+            length = self.batch_counts.find_length(loader, length)
+            until_step = self._begin_epoch(length, weight)
             if until_step is not None:
-                loader = self._continue_loader(loader, count.length)
-                reader = self._role.wrap_reader(EpochReader(loader, count), until_step)
-                yield from self._run_epoch(reader, count.length, until_step)
+                if self._role.skips_steps and length != 0:  # it goes on where the last epoch has left it
+                    self._continued_loader.set_loader(loader, length)
+                    loader = self._continued_loader
+                reader = self._role.wrap_reader(
+                    EpochReader(loader, length, self.batch_counts, key), until_step
+                )
+                yield from self._run_epoch(reader, length, until_step)
         except (Exception, KeyboardInterrupt):
             self.save_networks()
             raise
         finally:
             self.is_working = False
-
-    def _continue_loader(self, loader: Iterable[_T], length: int | None) -> Iterable[_T]:
-        """Returns ``loader``, from where the last epoch has left it if this rank may skip steps."""
-        if not self._role.skips_steps or length == 0:
-            return loader
-        self._continued_loader.set_loader(loader, length)
-        return cast(Iterable[_T], self._continued_loader)
 
     def _begin_epoch(self, length: int | None, weight: float) -> int | None:
         """Begins an epoch with the other ranks.
@@ -164,7 +158,8 @@ class Loop:
                 self._end_epoch()
                 return
             if self._role.was_absent:
-                self._catch_up()
+                self._role.was_absent = False
+                self._script.skip_steps()
                 has_skipped = True
             if has_skipped and length and not is_done and progress.step >= until_step:
                 expected_step = progress.step
@@ -183,12 +178,7 @@ class Loop:
                     return
                 self._leave_body()
             expected_step = progress.step + 1
-            self._role.count_step()
-
-    def _catch_up(self) -> None:
-        """Moves the schedulers to the step at which this rank has returned."""
-        self._role.was_absent = False
-        self._script.skip_steps()
+            progress.step += 1
 
     def _enter_body(self, batch: object) -> None:
         """Records that the script is about to train on ``batch``."""
@@ -202,9 +192,7 @@ class Loop:
             self._role.guard.set_batch(batch)
         self._script.begin_batch()
         self._watch.enter_body()
-        tensor = next(find_tensors(batch), None)
-        if tensor is not None and tensor.dim() > 0:
-            self._role.sectors.shapes.batch_size = len(tensor)
+        self._role.note_batch_size(batch)
 
     def _leave_body(self) -> None:
         """Records that the script has finished with its batch."""
@@ -280,19 +268,15 @@ class Loop:
             self._role.abandon_epoch()
         self.is_working = True
         try:
-            self._follow_epoch()
+            while self.in_epoch:
+                if not self._must_report_exit:  # otherwise `_leave_loop` has counted this step
+                    self._progress.step += 1
+                self._must_report_exit = False
+                if self._role.advance(is_done=True):
+                    self._end_epoch()
         finally:
             self.is_working = False
         self._exit_position = None
-
-    def _follow_epoch(self) -> None:
-        while self.in_epoch:
-            if not self._must_report_exit:  # otherwise `_leave_loop` has counted this step
-                self._progress.step += 1
-            self._must_report_exit = False
-            is_over = self._role.advance(is_done=True)
-            if is_over:
-                self._end_epoch()
 
     def _get_position(self) -> Position:
         """Returns the position to resume from: where the script has left its loop, or where it is now."""

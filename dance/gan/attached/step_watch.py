@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 
 from torch.optim import Optimizer
 
-from dance.gan.attached.base.role import Role
-from dance.gan.attached.diagnostics.habits import refuse_step_outside, refuse_third_optimizer
+from dance.gan.attached.base.role import USE_DATA_PARALLEL, Role
+from dance.gan.attached.diagnostics.habits import refuse_step_outside
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.loop import Loop
 
@@ -49,8 +49,8 @@ class StepWatch:
     def before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Checks, logs and saves when that is due. Torch calls this hook before any optimizer steps."""
         if optimizer not in self._role.models.optimizers:
-            if self._loop.in_body and self._joint_optimizers and self._has_unshared_parameters(optimizer):
-                refuse_third_optimizer(optimizer, is_served=self._role.choice.layout == "model-parallel")
+            if self._loop.in_body and self._joint_optimizers:
+                self._check_third_optimizer(optimizer)
             return
         if not self._loop.is_working and optimizer in self._joint_optimizers:
             self._check_step_outside(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
@@ -69,10 +69,14 @@ class StepWatch:
             if self._steps_outside[optimizer] > self._allowed_steps:
                 refuse_step_outside(self._rescue())
 
-    def _has_unshared_parameters(self, optimizer: Optimizer) -> bool:
-        """Returns whether ``optimizer`` trains a parameter that this rank does not exchange with others."""
-        shared_ids = {id(parameter) for parameter in self._role.models.trained_parameters()}
-        for group in optimizer.param_groups:
-            if any(id(parameter) not in shared_ids for parameter in group["params"]):
-                return True
-        return False
+    def _check_third_optimizer(self, optimizer: Optimizer) -> None:
+        """Refuses an optimizer that trains a parameter which this rank does not exchange with others."""
+        shared = set(self._role.models.trained_parameters())
+        if all(shared.issuperset(group["params"]) for group in optimizer.param_groups):
+            return
+        remedy = f", and for a second generator or an encoder also {USE_DATA_PARALLEL}"
+        raise RuntimeError(
+            f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters "
+            "nobody shares. Pass attach lists of networks and of their "
+            f"optimizers{remedy if self._role.options.is_model_parallel else ''}"
+        )

@@ -14,8 +14,7 @@ from torch.nn.functional import one_hot
 from dance.distributed.members import Members
 from dance.gan import attach
 from dance.gan.attached.ac_gan.protocol.noise_division import Division
-from dance.gan.attached.base.rules import Choice, resolve_method
-from dance.gan.attached.methods.ac_gan import AcGan
+from dance.gan.attached.base.rules import Options, resolve_method
 from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
 from dance.gan.noise.sectors import Sectors
@@ -139,12 +138,12 @@ def test_a_late_site_gets_its_part_of_the_noise_within_the_epoch():
 
 
 def test_a_run_of_version_0_6_keeps_its_sectors_through_later_checkpoints():
-    choice = Choice(name="ac-gan", layout="model-parallel", resolve=AcGan().resolve)
+    options = Options(name="ac-gan", layout="model-parallel")
     sectors = Sectors()
     sectors.is_used = True
-    assert resolve_method(choice, sectors).label_groups
+    assert resolve_method(options, sectors).label_groups
     old_state = {"sectors": {"weights": {0: 1.0, 1: 1.0}, "is_used": True, "is_halved": False}}
     sectors.load_state_dict(convert_gan_state(old_state)["sectors"])
     resumed = Sectors()
     resumed.load_state_dict(sectors.state_dict())
-    assert not resolve_method(choice, resumed).label_groups
+    assert not resolve_method(options, resumed).label_groups

@@ -163,12 +163,12 @@ def test_a_script_that_is_started_alone_trains_as_before(layout):
         (lambda *given: (given, {"every": 0}), "every"),
         (lambda *given: (given, {"method": "acgan"}), "'acgan'"),
         (lambda *given: (given, {"method": "ac-gan", "layout": "data-parallel"}), "leave out the layout"),
-        (lambda *given: (given, {"method": "ac-gan", "extra_steps": 2}), "leave out extra_steps=2"),
+        (lambda *given: (given, {"method": "ac-gan", "extra_steps": 2}), "leave out extra_steps"),
         (
             lambda *given: (given, {"method": "synchronous", "layout": "model-parallel"}),
             "leave out the layout",
         ),
-        (lambda *given: (given, {"method": "synchronous", "every": 5}), "leave out every=5"),
+        (lambda *given: (given, {"method": "synchronous", "every": 5}), "leave out every"),
         (lambda *given: (given, {"method": "synchronous", "noise_only": True}), "leave out noise_only"),
         (lambda *given: (given, {"method": "synchronous", "codec": {"model": "int8"}}), "one codec"),
         (

@@ -19,7 +19,7 @@ from torch import nn
 from dance.distributed.members import Members
 from dance.distributed.torch_internals import get_store
 from dance.gan import attach
-from dance.gan.attached.continued_loader import ContinuedLoader
+from dance.gan.attached.base.loaders import ContinuedLoader
 
 pytestmark = pytest.mark.processes
 EXTRA, STEPS = 3, 12

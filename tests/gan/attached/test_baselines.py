@@ -401,10 +401,10 @@ def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method,
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"method": "md-gan", "pipeline": 2}, "leave out pipeline=2"),
-        ({"method": "md-gan", "topology": "ring"}, "does not gossip"),
+        ({"method": "md-gan", "pipeline": 2}, "leave out pipeline"),
+        ({"method": "md-gan", "topology": "ring"}, "needs gossip"),
         ({"topology": "random_matching"}, "fixed neighbours"),
-        ({"method": "fl-gan", "topology": "ring"}, "does not gossip"),
+        ({"method": "fl-gan", "topology": "ring"}, "needs gossip"),
         ({"method": "fl-gan", "layout": "model-parallel"}, "leave out the layout"),
         ({"method": "gossip-gan", "topology": "rink"}, "unknown topology 'rink'; choose from ring"),
         ({"method": "gossip-gan", "topology": 3}, "or a Topology, got 3"),
@@ -412,7 +412,7 @@ def test_a_killed_rank_is_dropped_and_returns_with_the_weights_of_a_peer(method,
             {"method": "gossip-gan", "topology": dance.topology.from_matrix([[1, 0], [0, 1]])},
             "the sites agree",
         ),
-        ({"method": "gossip-gan", "batch_norm": "all-nodes"}, "leaves the networks as they are"),
+        ({"method": "gossip-gan", "batch_norm": "all-nodes"}, "cannot give batch_norm"),
     ],
 )
 def test_contradicting_options_are_refused(options, words):

@@ -1,7 +1,8 @@
-"""A method of `gan.attach` is one file and one line in the registry."""
+"""A method of `gan.attach` is one row of a table."""
 
 import ast
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,6 @@ from processes import run_ranks
 from dance.gan import attach
 from dance.gan.attached import methods
 from dance.gan.attached.ac_gan.sharing.base import Sharing
-from dance.gan.attached.base.rules import resolve_unshared
-from dance.gan.attached.methods.ac_gan import AcGan
 
 
 class CopyFirstSite(Sharing):
@@ -26,22 +25,21 @@ class CopyFirstSite(Sharing):
             dist.broadcast(parameter.data, src=0)
 
 
-class Toy(AcGan):
-    name = "toy"
-
-    def resolve(self, choice, history):
-        return replace(resolve_unshared(choice, history), summary="all copy the first discriminator")
-
-    def choose_sharing(self, options):
-        return CopyFirstSite
+TOY = methods.MethodSpec(
+    "toy",
+    "model-parallel",
+    lambda options, method, has_offsets: replace(method, summary="all copy the first discriminator"),
+    partial(methods._prepare_node, CopyFirstSite),
+    arguments=(),
+)
 
 
 def train_toy(rank):
-    methods.METHODS.append(Toy)
+    methods.METHODS.append(TOY)
     torch.manual_seed(rank)
     g, d = mlp(4, 8, 3), mlp(3, 8, 1)
     g_adam, d_adam = adams(g, d)
-    with pytest.raises(ValueError, match='method="toy" waits for all sites'):
+    with pytest.raises(ValueError, match=r'extra_steps=1 needs .*method="toy"'):
         attach(g, d, g_adam, d_adam, method="toy", extra_steps=1)
     gan = attach(g, d, g_adam, d_adam, method="toy", main_has_data=True)
     for real in gan.batches(torch.randn(3, 5, 3)):
@@ -53,7 +51,7 @@ def train_toy(rank):
 
 
 @pytest.mark.processes
-def test_a_method_from_one_file_trains():
+def test_a_method_from_one_row_trains():
     first, second = run_ranks(train_toy, 2)
     assert first[0] == "toy"
     assert first == second
@@ -63,7 +61,7 @@ def test_only_the_methods_compare_their_names():
     names = {spec.name for spec in methods.METHODS}
     folder = Path(methods.__file__).parent
     comparisons = []
-    for path in set(folder.parent.rglob("*.py")) - set(folder.rglob("*.py")):
+    for path in set(folder.rglob("*.py")) - {Path(methods.__file__)}:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Compare):
                 text = ast.unparse(node)

@@ -15,7 +15,7 @@ from torch.utils import data
 from dance.errors import PeerError
 from dance.gan import attach
 from dance.gan.attached.ac_gan import memory
-from dance.gan.attached.loader_sizes import count_samples
+from dance.gan.attached.base.loaders import count_samples
 
 ROWS = torch.zeros(100, 2)
 

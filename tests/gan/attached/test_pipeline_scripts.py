@@ -373,7 +373,7 @@ def test_alone_samples_just_calls_the_generator(inputs):
     [
         *(({"pipeline": lag}, "a lag of 0 to 16") for lag in (-1, 17, True, 1.0, "on")),
         ({"method": "synchronous", "every": None}, "needs the model parallel layout"),
-        ({"pipeline": None, "patience_s": 2}, "leave out patience_s=2"),
+        ({"pipeline": None, "patience_s": 2}, "leave out patience_s"),
     ],
 )
 def test_contradicting_options_are_refused(options, remedy):

@@ -35,20 +35,14 @@ from dance.gan.attached.ac_gan.protocol.messages import (
     Reply,
     StepReport,
     Summary,
+    Tuning,
     expect,
 )
-from dance.gan.attached.ac_gan.protocol.requests import (
-    Call,
-    CallResult,
-    Meeting,
-    Query,
-    Update,
-)
+from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Meeting, Query, Update
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
 from dance.gan.attached.ac_gan.sharing.mean import Mean
 from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
-from dance.gan.attached.ac_gan.tuning import make_first_tuning
 from dance.gan.attached.ac_gan.updates import UpdateQueue, take_result
 from dance.gan.attached.ac_gan.watches import ContainerWatch
 from dance.gan.attached.base.codecs import Tolerance
@@ -86,13 +80,12 @@ class DNode(Role):
     def __init__(
         self, setup: RankSetup, links: Links, sharing: type[Sharing], sectors: Sectors | None = None
     ) -> None:
-        super().__init__(setup.discriminators, setup.progress, sectors)
+        super().__init__(setup.discriminators, setup.options, setup.progress, sectors)
         options = setup.options
         self.skips_steps = options.extra_steps > 0
         self.may_be_excused = options.patience_s is not None
         self.guard: DataGuard | None = make_guard(options, links.node)
-        self.is_direct = options.choice.pipeline is None
-        self._options = options
+        self.is_direct = options.pipeline is None
         self._constants = setup.constants
         self._discriminator = setup.discriminators
         self._cluster = setup.cluster
@@ -113,11 +106,11 @@ class DNode(Role):
         )
         self._writer = OrderWriter(self, self._generator)
         self._sharing = sharing(setup, links)
-        self._blended_norms = BlendedNorms(setup.discriminators, options.choice, self.sectors)
+        self._blended_norms = BlendedNorms(setup.discriminators, options, self.sectors)
         self._mean = Mean(setup.discriminators, options, links)
         self.norm = self._mean.norm
         self._hooks = [each.register_step_post_hook(self._meet_in_step) for each in self.models.optimizers]
-        self._tuning = make_first_tuning(options)
+        self._tuning = Tuning(options.first_lag, options.method.every)
         self._nodes: tuple[int, ...] = ()
         self._sites: Sequence[int] = ()
         self._main_has_data = False  # whether rank 0 is in this site's ring
@@ -241,7 +234,7 @@ class DNode(Role):
 
     def _averages(self, step: int) -> bool:
         """The first step has yet to show whether the noise has sectors."""
-        if self._tuning.averages and not self._options.choice.may_average:
+        if self._tuning.averages and not self.options.may_average:
             raise ValueError("attach: ranks differ in method; pass the same at all ranks")
         return self._tuning.averages and step > 0 and len(self._sites) > 1
 
@@ -335,7 +328,7 @@ class DNode(Role):
     @property
     def _sees_own_steps(self) -> bool:
         """Whether each call uses the weights after all steps that the script has taken."""
-        return self.is_direct and self._options.is_lock_step
+        return self.is_direct and self.options.is_lock_step
 
     def _ask_in_turn(self, queries: Sequence[Query]) -> list[Answer]:
         return self._uplink.ask(
@@ -377,7 +370,7 @@ class DNode(Role):
     def use_sampler(self, sampler: Sampler | None) -> None:
         """The hooks of the generator's outermost module run at the site, and so need a call there."""
         has_hooks = self._module._forward_hooks or self._module._forward_pre_hooks
-        self._sampler = None if has_hooks or self._options.choice.pipeline is None else sampler
+        self._sampler = None if has_hooks or self.options.pipeline is None else sampler
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         self._writer.use_sampler(self._sampler)
@@ -505,7 +498,7 @@ class DNode(Role):
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group. Samples and gossip on their way are dropped, and ordered again."""
         self._links.close()
-        check_main_is_present(roster, may_restart=self._options.outlives_hub)
+        check_main_is_present(roster, may_restart=self.options.outlives_hub)
         self._form_ring(roster, are_equal=not roster.statuses)
         if roster.statuses:
             run_status = find_run_status(roster)
@@ -550,7 +543,7 @@ class DNode(Role):
         self._updates.overflow = site_state["site_overflow"]
         self._retired_state = site_state["retired"]
         self._constants.has_own_values |= bool(self.sectors.weights)
-        if self.has_joined or not self._options.is_lock_step:  # the sites are in different rounds
+        if self.has_joined or not self.options.is_lock_step:  # the sites are in different rounds
             self._sharing.load_state_dict(None)
         elif self.is_main_a_site and not self._main_has_data:
             self._waiting_state = site_state

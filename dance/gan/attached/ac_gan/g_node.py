@@ -16,11 +16,7 @@ from dance.errors import PeerError
 from dance.gan.attached.ac_gan.epoch_end import find_end_step
 from dance.gan.attached.ac_gan.epoch_planner import EpochPlanner
 from dance.gan.attached.ac_gan.flights import Flight, Flights
-from dance.gan.attached.ac_gan.generator import (
-    Attendees,
-    LookAheadGenerator,
-    LookAheadState,
-)
+from dance.gan.attached.ac_gan.generator import Attendees, LookAheadGenerator, LookAheadState
 from dance.gan.attached.ac_gan.mailboxes import Mailboxes
 from dance.gan.attached.ac_gan.protocol.messages import (
     Close,
@@ -37,11 +33,7 @@ from dance.gan.attached.ac_gan.protocol.messages import (
     expect,
 )
 from dance.gan.attached.ac_gan.protocol.noise_division import DivisionHub
-from dance.gan.attached.ac_gan.protocol.requests import (
-    Call,
-    CallResult,
-    Meeting,
-)
+from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Meeting
 from dance.gan.attached.ac_gan.questions import Questions
 from dance.gan.attached.ac_gan.quorum import Standing, decide
 from dance.gan.attached.ac_gan.sharing.mean import average
@@ -67,12 +59,11 @@ class GNode(Role):
     takes_data = False
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
-        super().__init__(setup.generators, setup.progress)
+        super().__init__(setup.generators, setup.options, setup.progress)
         self._cluster = setup.cluster
         self._links = links
         self._discriminators = setup.discriminators
         self._has_main_site = False
-        self._options = setup.options
         self._stalls = StallWatch()
         self._turns = TurnWatch()
         self._flights = Flights()
@@ -156,7 +147,7 @@ class GNode(Role):
         due = self._flights.find_due()
         is_last_wait = self._is_closing and not due
         sites = list(self.mailboxes.queues if is_last_wait else due or self.mailboxes.present_sites)
-        if is_last_wait or self._options.is_lock_step:
+        if is_last_wait or self.options.is_lock_step:
             self.mailboxes.wait_for_all(sites)
             return self.mailboxes.peek(sites)
         # Sites that have ended the epoch count towards the quorum against one that is late.
@@ -165,7 +156,7 @@ class GNode(Role):
         for site, flight in due.items():
             step_s = self._tuner.estimate_step_s(site) if flight.has_samples else None
             standings[site] = Standing(self._flights.lanes[site].missed_steps, step_s)
-        extra_steps = self._options.extra_steps if due and self._is_in_epoch(self._flights.step) else 0
+        extra_steps = self.options.extra_steps if due and self._is_in_epoch(self._flights.step) else 0
         arrivals_s = dict.fromkeys(done_sites, 0.0)
         while True:
             messages = self.mailboxes.peek(sites)
@@ -214,7 +205,7 @@ class GNode(Role):
 
     def _follow_loops(self, hellos: Mapping[int, Hello]) -> None:
         self._direct_sites.update(site for site, hello in hellos.items() if hello.is_direct and hello.weight)
-        self.mailboxes.ordered_sites = self._direct_sites if self._options.is_lock_step else ()
+        self.mailboxes.ordered_sites = self._direct_sites if self.options.is_lock_step else ()
         self._tuner.follow_loops(is_direct=bool(self._direct_sites))
 
     def _send_starts(self, starts: Mapping[int, EpochStart]) -> None:
@@ -242,12 +233,12 @@ class GNode(Role):
         self._questions_s += time.monotonic() - start_s
 
     def _generate_now(self, calls: Mapping[int, Call]) -> dict[int, CallResult | None]:
-        absent_sites = () if self._options.is_lock_step else self._flights.lanes.keys() - calls
+        absent_sites = () if self.options.is_lock_step else self._flights.lanes.keys() - calls
         return self.generator.generate(calls, 0, absent_sites, self._list_slow_sites(calls))
 
     def _list_slow_sites(self, sites: Collection[int]) -> list[int]:
         """Returns those whose late feedback would need a second backward pass over a joint batch."""
-        parts_slow_sites = self._options.independent_samples and not self._options.is_lock_step
+        parts_slow_sites = self.options.independent_samples and not self.options.is_lock_step
         return [site for site in sites if parts_slow_sites and self._tuner.is_slow(site)]
 
     def _run_round(self, reports: Mapping[int, StepReport]) -> None:
@@ -298,7 +289,7 @@ class GNode(Role):
         return Attendees(
             weights=self._division.weights,
             loader_lengths=self._epochs.loader_lengths,
-            expected_sites=expected_sites if self._options.extra_steps else (),
+            expected_sites=expected_sites if self.options.extra_steps else (),
             timely_sites=[site for site in sites if due[site].step >= step],
             held_sites=self._questions.held_sites,
             period=self._flights.period,
@@ -325,7 +316,7 @@ class GNode(Role):
         planned_end = self._epochs.until_step
         if planned_end is None:  # the epoch has ended for other sites
             return self._end_step
-        skips_steps = self._options.extra_steps > 0
+        skips_steps = self.options.extra_steps > 0
         demands = [
             lane.describe_demand(
                 has_length=bool(self._epochs.loader_lengths.get(site)),
@@ -382,15 +373,15 @@ class GNode(Role):
             self._start_epoch(hellos)
 
     def _start_epoch(self, hellos: Mapping[int, Hello]) -> None:
-        self._patience_s = self._options.patience_s
+        self._patience_s = self.options.patience_s
         plan = self._epochs.plan(hellos, len(hellos), self.mailboxes.absent_sites)
         self._direct_sites.clear()
         self._follow_loops(hellos)
         has_orders = any(hello.weight and not hello.is_direct for hello in hellos.values())
-        self.generator.begin_epoch(has_versions=has_orders or not self._options.is_lock_step)
+        self.generator.begin_epoch(has_versions=has_orders or not self.options.is_lock_step)
         if plan.resume_at is None:
             first_step = min(hello.step for hello in hellos.values())
-            if not self._options.is_lock_step:  # a late site must not take the others back
+            if not self.options.is_lock_step:  # a late site must not take the others back
                 first_step = max(first_step, self.progress.step)
             self.progress.step = first_step
         self._first_step = self.progress.step
@@ -444,7 +435,7 @@ class GNode(Role):
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group. The sites order their samples again; feedback on its way is lost."""
         self._links.close()
-        check_main_is_present(roster, may_restart=self._options.outlives_hub)
+        check_main_is_present(roster, may_restart=self.options.outlives_hub)
         if roster.statuses and MAIN_RANK not in roster.statuses:
             self._join_run(find_run_status(roster))
         self._patience_s = None

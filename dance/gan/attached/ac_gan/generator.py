@@ -35,10 +35,9 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     Update,
     narrow,
 )
-from dance.gan.attached.ac_gan.tuning import get_max_lag
-from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import MAIN_RANK, Progress
+from dance.gan.attached.base.rules import Options
 
 _PROMPT_SHARE = 0.9
 _PADDING = -1  # the number of a call that only fills a joint batch
@@ -72,13 +71,13 @@ class LookAheadGenerator:
             models.modules[0],
             models.optimizers[0],
             self.failures,
-            max(get_max_lag(options) + 1, options.extra_steps),
+            max(options.max_lag + 1, options.extra_steps),
             settings=PassSettings(
                 has_versions=True,
                 retains=options.extra_steps > 0 and not options.recompute,  # a joint pass awaits late sites
                 recomputes=options.recompute,
                 independent_samples=options.independent_samples,
-                batch_norm=options.choice.batch_norm,
+                batch_norm=options.batch_norm,
                 progress=progress,
             ),
         )

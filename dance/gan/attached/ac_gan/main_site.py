@@ -102,7 +102,7 @@ class MainSite(DNode):
         setup.cluster.hand_over(self, self.progress)
         self._g_node = g_node
         self._uplink = _LocalUplink(links, setup, g_node, self._run_g_node)
-        self.models = setup.generators + setup.discriminators
+        self.models = setup.models
         self.site_waits = self._g_node.site_waits
         self.missed_steps = self._g_node.missed_steps
         self._is_serving = False

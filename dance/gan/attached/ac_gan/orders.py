@@ -13,7 +13,7 @@ from dance.gan.attached.base.loaders import BatchSource, Marker
 from dance.gan.attached.base.role import Progress, Role
 from dance.gan.attached.base.sampler import Sampler
 from dance.gan.common import trees
-from dance.gan.common.trees import find_tensors, split_arguments
+from dance.gan.common.trees import split_arguments
 from dance.gan.noise.labels import needs_more_labels
 
 _T = TypeVar("_T")
@@ -46,10 +46,7 @@ class OrderWriter:
     def write(self, batch: _T, lag: int) -> Order[_T]:
         sampler = self.sampler
         assert sampler is not None
-        sectors = self._role.sectors
-        tensor = next(find_tensors(batch), None)
-        if tensor is not None and tensor.dim() > 0:
-            sectors.shapes.batch_size = len(tensor)
+        self._role.note_batch_size(batch)
         inputs = sampler.make_inputs(batch)
         depth = lag + 1  # the lag may grow before this order is due
         kept_inputs = self.inputs.keep(inputs, depth)

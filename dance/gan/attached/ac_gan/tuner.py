@@ -5,20 +5,21 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple
 
 from dance.distributed.connections import estimate_path
-from dance.gan.attached.ac_gan import quorum, tuning
-from dance.gan.attached.ac_gan.protocol.messages import StepReport
+from dance.gan.attached.ac_gan import quorum
+from dance.gan.attached.ac_gan.protocol.messages import StepReport, Tuning
 from dance.gan.attached.base.codecs import GOSSIP_CODEC, count_bits
 from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.rules import resolve_method
+from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY, RARE_GOSSIP_EVERY, resolve_method
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.controller import WINDOW_STEPS, Controller, Limits, Window
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.noise.sectors import Sectors
+
+_GOSSIP_INTERVALS = (DEFAULT_GOSSIP_EVERY, 40, 80, RARE_GOSSIP_EVERY)
 
 
 class _Step(NamedTuple):
@@ -31,14 +32,14 @@ class Tuner:
     def __init__(self, setup: RankSetup, links: Links) -> None:
         self._options = setup.options
         self._links = links
-        self._is_automatic = setup.options.choice.pipeline == "auto"
+        self._is_automatic = setup.options.pipeline == "auto"
         self._gossip_codec = setup.options.codecs.fixed_codecs.get("discriminator", GOSSIP_CODEC)
         self._discriminators = setup.discriminators
         self._num_neighbours = 0
-        self._first = tuning.make_first_tuning(setup.options)
-        self._least_every = self._first.gossip_every
+        self._first_lag = setup.options.first_lag
+        self._least_every = setup.options.method.every
         self._averages = False
-        self._fitting_lag = tuning.get_max_lag(setup.options)
+        self._fitting_lag = setup.options.max_lag
         self._controllers: dict[int, Controller] = {}
         self._steps: dict[int, list[_Step]] = defaultdict(list)  # the first only marks a window's beginning
         self._sites: Collection[int] = ()
@@ -47,13 +48,13 @@ class Tuner:
         key = site if self._options.extra_steps else MAIN_RANK
         if key not in self._controllers:
             self._controllers[key] = Controller(
-                self._first.lag, self._least_every, fills=self._options.fill_links
+                self._first_lag, self._least_every, fills=self._options.fill_links
             )
         return self._controllers[key]
 
     @property
     def lag(self) -> int:
-        return max((self._find_controller(site).lag for site in self._sites), default=self._first.lag)
+        return max((self._find_controller(site).lag for site in self._sites), default=self._first_lag)
 
     @property
     def gossip_every(self) -> int:
@@ -77,17 +78,16 @@ class Tuner:
 
     def follow_noise(self, sectors: Sectors) -> None:
         """Adopts the method's way of sharing, which depends on whether the sites draw from sectors."""
-        method = resolve_method(self._options.choice, sectors)
+        method = resolve_method(self._options, sectors)
         self._least_every = method.every
         self._averages = method.sharing == "mean"
 
     def follow_loops(self, *, is_direct: bool) -> None:
         """Sites that order no samples take no lag, and only their codecs follow the links."""
-        first = tuning.make_first_tuning(self._options)
-        self._first = replace(first, lag=0) if is_direct else first
-        self._is_automatic = self._options.choice.pipeline == "auto" and not is_direct
+        self._first_lag = 0 if is_direct else self._options.first_lag
+        self._is_automatic = self._options.pipeline == "auto" and not is_direct
         for controller in () if self._is_automatic else self._controllers.values():
-            controller.lag = self._first.lag
+            controller.lag = self._first_lag
 
     def limit_lag(self, fitting_lag: int) -> None:
         """Keeps an automatic lag within the G-Node's memory."""
@@ -98,13 +98,13 @@ class Tuner:
     def restart(self) -> None:
         self._steps.clear()
 
-    def tune(self, site: int) -> tuning.Tuning:
+    def tune(self, site: int) -> Tuning:
         """Returns the settings for the next reply to ``site``, and applies them to the link there."""
         controller = self._find_controller(site)
         link = controller.links[site]
         self._links.budgets_s[site] = link.samples.value_s
         every = max(controller.gossip_every, self._least_every)
-        return tuning.Tuning(controller.lag, every, link.feedback.value_s, self._averages)
+        return Tuning(controller.lag, every, link.feedback.value_s, self._averages)
 
     def record_round(self, reports: Mapping[int, StepReport], g_node_s: float) -> None:
         groups: dict[Controller, list[int]] = defaultdict(list)
@@ -121,9 +121,9 @@ class Tuner:
                 controller.update(windows, self._find_limits(sites[0]))
 
     def _find_limits(self, site: int) -> Limits:
-        intervals = tuning.GOSSIP_INTERVALS if self._is_automatic and self._options.every is None else (1,)
+        intervals = _GOSSIP_INTERVALS if self._is_automatic and self._options.every is None else (1,)
         return Limits(
-            max_lag=tuning.get_max_lag(self._options) if self._is_automatic else None,
+            max_lag=self._options.max_lag if self._is_automatic else None,
             fitting_lag=self._fitting_lag,
             gossip_intervals=[max(every, self._least_every) for every in intervals],
             queue_s=self._estimate_round_s() / 2 if self._options.extra_steps and self.is_slow(site) else 0.0,

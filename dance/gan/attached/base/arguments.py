@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from functools import cached_property
+from dataclasses import replace
 from typing import TypedDict, TypeVar, cast, get_args
 
 from torch import Tensor, nn
@@ -17,87 +16,13 @@ from torch.optim import Optimizer
 from dance.base.read_text import add_error_context
 from dance.base.records import Count, Positive, PositiveInt, convert
 from dance.batch_norm.finding import is_batch_norm, is_scripted_norm
-from dance.codecs import Like
-from dance.gan.attached.base.codecs import Codecs
-from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
-from dance.gan.attached.base.rules import (
-    DEFAULT_GOSSIP_EVERY,
-    MAX_LAG,
-    Choice,
-    Layout,
-    Method,
-    Rule,
-    resolve_method,
-)
+from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY, BatchNormSetting, Options, Rule
 from dance.gan.attached.base.sector_marks import SectorKind
 
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
 _T = TypeVar("_T")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Options:
-    """The options of `attach` that the layouts need; its docstring explains them."""
-
-    choice: Choice
-    codecs: Codecs
-    gradient_codec: Like = "auto"  # the argument ``codec`` of the synchronous method, unparsed
-    codec_text: str  # by which ranks compare that argument
-    noise_only: bool
-    main_has_data: bool  # as far as `attach` knows; always in the data parallel layout, and when alone
-    extra_steps: int
-    min_nodes: int = 1
-    sectors: SectorKind | None = None
-    recompute: bool = False
-    patience_s: float | None = None
-    fill_links: bool = False
-    independent_samples: bool = False
-    check_inputs: Callable[..., object] | None = None
-    await_hub: bool = False
-    share_data: bool = False
-    has_checkpoints: bool = False
-    graphs: Graphs = Graphs()  # noqa: RUF009 - it is frozen
-
-    @property
-    def outlives_hub(self) -> bool:
-        """Whether the sites wait for a restarted rank 0."""
-        return self.has_checkpoints and self.is_model_parallel
-
-    @property
-    def is_lock_step(self) -> bool:
-        """Whether each step waits for all sites."""
-        return not self.extra_steps and self.patience_s is None
-
-    @cached_property
-    def method(self) -> Method:
-        """The method before the first batch has shown which noise the script uses."""
-        return resolve_method(self.choice)
-
-    @property
-    def layout(self) -> Layout:
-        return self.choice.layout
-
-    @property
-    def every(self) -> int | None:
-        return self.choice.every
-
-    @property
-    def is_model_parallel(self) -> bool:
-        return self.layout == "model-parallel"
-
-    @property
-    def steps_per_round(self) -> int:
-        """The steps between two exchanges of networks."""
-        return self.method.every
-
-    @property
-    def max_lead_steps(self) -> int:
-        """The steps by which a rank of the same run may be ahead of the others."""
-        if self.is_model_parallel:
-            return (MAX_LAG + 1) * (self.extra_steps + 1)
-        return self.steps_per_round
 
 
 def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
@@ -105,16 +30,15 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
 
     Tensors are listed by position, because their names may differ between ranks.
     """
-    choice = options.choice
     settings: dict[str, object] = {
-        "method": choice.name,
-        "pipeline": choice.pipeline,
+        "method": options.name,
+        "pipeline": options.pipeline,
         "patience_s": options.patience_s,
-        "layout": choice.layout,
-        "batch_norm": choice.batch_norm,
-        "without": " ".join(sorted(choice.without)),
-        "codec": options.codec_text,
-        "every": options.steps_per_round if choice.pipeline is None else choice.every or DEFAULT_GOSSIP_EVERY,
+        "layout": options.layout,
+        "batch_norm": options.batch_norm,
+        "without": " ".join(sorted(options.without)),
+        "codec": str(options.codecs if options.gradient_codec is None else options.gradient_codec),
+        "every": options.method.every if options.pipeline is None else options.every or DEFAULT_GOSSIP_EVERY,
         "extra_steps": options.extra_steps,
         "number of tensors": len(models.tensors()),
     }
@@ -128,32 +52,21 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
 @contextmanager
 def name_tensors_in_errors(generators: ModelSet, discriminators: ModelSet) -> Iterator[None]:
     """Replaces labels such as "tensor #3" in a ValueError of the block by the tensors' local names."""
-    names_by_id = _name_tensors(generators, "generator") | _name_tensors(discriminators, "discriminator")
-    names_by_label = {}
-    for index, tensor in enumerate((generators + discriminators).tensors()):
-        if id(tensor) in names_by_id:
-            names_by_label[f"tensor #{index}"] = names_by_id[id(tensor)]
-
-    def replace_label(match: re.Match[str]) -> str:
-        label = match.group()
-        return names_by_label.get(label, label)
-
+    names: dict[Tensor, str] = {}
+    for prefix, models in (("generator", generators), ("discriminator", discriminators)):
+        for module in models.modules:
+            names |= {
+                x: name for name, x in (*module.named_parameters(prefix), *module.named_buffers(prefix))
+            }
+    tensors = (generators + discriminators).tensors()
+    labels = {f"tensor #{index}": names[tensor] for index, tensor in enumerate(tensors) if tensor in names}
     try:
         yield
     except ValueError as error:
         if "tensor #" not in str(error):
             raise
-        message = re.sub(r"tensor #\d+", replace_label, str(error))
+        message = re.sub(r"tensor #\d+", lambda match: labels.get(match[0], match[0]), str(error))
         raise ValueError(f"{message}. If a shape follows from the data, agree on one encoding") from None
-
-
-def _name_tensors(models: ModelSet, prefix: str) -> dict[int, str]:
-    """Returns the names of all parameters and buffers, by the `id` of the tensor."""
-    names = {}
-    for module in models.modules:
-        for name, tensor in (*module.named_parameters(prefix), *module.named_buffers(prefix)):
-            names[id(tensor)] = name
-    return names
 
 
 def make_model_set(
@@ -172,44 +85,27 @@ def make_model_set(
 
 def _check_types(name: str, values: Sequence[object], expected_type: type) -> None:
     """Raises ValueError unless there is at least one value, and all are of ``expected_type``."""
-    if values and all(isinstance(value, expected_type) for value in values):
-        return
-    type_names = "nothing"
-    if values:
-        type_names = ", ".join(type(value).__name__ for value in values)
-    raise ValueError(
-        f"attach: expected a torch {expected_type.__name__} for the {name}, got {type_names}; "
-        f"{_ARGUMENT_ORDER}"
-    )
+    if not values or not all(isinstance(value, expected_type) for value in values):
+        names = ", ".join(type(value).__name__ for value in values) or "nothing"
+        raise ValueError(
+            f"attach: expected a torch {expected_type.__name__} for the {name}, got {names}; "
+            f"{_ARGUMENT_ORDER}"
+        )
 
 
 def _check_models(name: str, models: ModelSet) -> None:
     """Raises ValueError if the optimizers belong to other networks, or a layer cannot train over sites."""
-    parameter_ids: set[int] = set()
-    for module in models.modules:
-        parameter_ids.update(id(parameter) for parameter in module.parameters())
-    if not any(id(parameter) in parameter_ids for parameter in models.trained_parameters()):
+    parameters = {parameter for module in models.modules for parameter in module.parameters()}
+    if parameters.isdisjoint(models.trained_parameters()):
         raise ValueError(f"attach: the optimizer of the {name} has none of its parameters; {_ARGUMENT_ORDER}")
     if any(nn.parameter.is_lazy(tensor) for tensor in models.tensors()):
         raise ValueError(f"attach: the {name} has lazy layers; call it once before attach")
     if any(isinstance(module, nn.parallel.DistributedDataParallel) for module in models.modules):
         raise ValueError(f"attach: the {name} is wrapped in DistributedDataParallel; leave the wrapper out")
-
-
-def check_no_sync_batch_norm(name: str, models: ModelSet, remedy: str) -> None:
-    """Raises ValueError if the networks have a layer that communicates by itself."""
-    if not any(isinstance(layer, nn.SyncBatchNorm) for layer in models.layers()):
-        return
-    raise ValueError(f"attach: the {name} has SyncBatchNorm, which waits for all ranks; {remedy}")
-
-
-def check_scripted_generator(choice: Choice, generators: ModelSet) -> None:
-    """Raises ValueError if the G-Node would have to serve TorchScript."""
-    is_remote = choice.layout == "model-parallel"
-    if is_remote and isinstance(generators.modules[0], RecursiveScriptModule):  # a traced one takes hooks
+    if any(isinstance(layer, nn.SyncBatchNorm) for layer in models.layers()):
         raise ValueError(
-            "attach: the generator is TorchScript, whose calls cannot be sent to rank 0; wrap it in "
-            f"nn.Sequential, or {USE_DATA_PARALLEL}"
+            f"attach: the {name} has SyncBatchNorm, which waits for all ranks; keep BatchNorm, and for the "
+            'same statistics pass method="synchronous" and batch_norm="exact"'
         )
 
 
@@ -239,25 +135,20 @@ def _takes_hooks(optimizer: Optimizer) -> bool:
     return hasattr(optimizer, "_optimizer_step_pre_hooks")
 
 
-def check_optimizers_take_hooks(models: ModelSet) -> None:
-    """Raises ValueError for an optimizer whose steps cannot be followed."""
-    for optimizer in models.optimizers:
+def check_can_share(options: Options, generators: ModelSet, discriminators: ModelSet) -> None:
+    """Raises ValueError for an optimizer whose steps cannot be followed, or TorchScript at the G-Node."""
+    for optimizer in (generators + discriminators).optimizers:
         if not _takes_hooks(optimizer):
             raise ValueError(
                 f"attach: the optimizer {type(optimizer).__name__} has not called Optimizer.__init__, so it "
                 "takes no hooks; pass the optimizers inside of it, and keep stepping the wrapper"
             )
-
-
-def find_averaged_optimizer(optimizer: Optimizer, models: ModelSet) -> Optimizer:
-    """Checks the argument of `AttachedGan.average_gradients`, and returns it without wrappers."""
-    optimizer = unwrap_optimizer(optimizer)
-    if optimizer not in models.optimizers:
+    # A traced generator takes hooks.
+    if options.is_model_parallel and isinstance(generators.modules[0], RecursiveScriptModule):
         raise ValueError(
-            f"attach: gan.average_gradients got a {type(optimizer).__name__} that attach has not got; pass "
-            "one of the optimizers of the generator or the discriminator"
+            "attach: the generator is TorchScript, whose calls cannot be sent to rank 0; wrap it in "
+            f"nn.Sequential, or {USE_DATA_PARALLEL}"
         )
-    return optimizer
 
 
 def check_one_of(name: str, value: object, values: Sequence[str]) -> None:
@@ -274,9 +165,11 @@ def parse_rules(without: Rule | Collection[Rule]) -> frozenset[Rule]:
     return frozenset(rules)
 
 
-def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelSet) -> Choice:
-    """Returns ``choice`` with what the method needs to know of the BatchNorm layers at the sites."""
-    is_model_parallel = choice.layout == "model-parallel"
+def add_batch_norms(
+    options: Options, generators: ModelSet, discriminators: ModelSet, *, spares_replicas: bool
+) -> Options:
+    """Returns ``options`` with what the method needs to know of the BatchNorm layers at the sites."""
+    is_model_parallel = options.is_model_parallel
     site_models = discriminators if is_model_parallel else generators + discriminators
     norms = site_models.list_batch_norms()
     unfrozen = set(site_models.list_unfrozen_parameters())
@@ -284,13 +177,13 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
     wrappers = [layer for layer in site_models.layers() if isinstance(layer, nn.DataParallel)]
     has_replicas = any(len(wrapper.device_ids) > 1 for wrapper in wrappers)
     return replace(
-        choice,
+        options,
         has_batch_norm=bool(norms),
         has_discriminator_norms=any(is_batch_norm(x) or is_scripted_norm(x) for x in discriminators.layers()),
         has_unfrozen_norms=lambda: any(_is_unfrozen(norm, unfrozen) for norm in norms),
         has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
-        has_replicas=bool(norms) and has_replicas,
+        has_replicas=bool(norms) and has_replicas and spares_replicas and options.batch_norm == "auto",
     )
 
 
@@ -306,49 +199,30 @@ class _Arguments(TypedDict):
     extra_steps: Count
     patience_s: Positive | None
     sectors: SectorKind | None
+    share_data: bool  # a text such as "no" must not count as consent
 
 
-def check_arguments(weight: float | str, **arguments: object) -> None:
-    """Raises ValueError if one of these arguments of `attach` has an invalid value."""
+def check_options(options: Options, weight: float | str) -> None:
+    """Raises ValueError if an argument of `attach` has an invalid value."""
     with add_error_context("attach: "):
-        convert(arguments, _Arguments)
+        convert(vars(options), _Arguments)
+    check_one_of("batch_norm", options.batch_norm, get_args(BatchNormSetting))
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
-
-
-def check_min_nodes(options: Options, num_sites: int) -> None:
-    """Raises ValueError if ``num_sites`` are too few for the run."""
-    if num_sites < options.min_nodes:
-        raise ValueError(
-            f"attach: min_nodes is {options.min_nodes}, but the run has only {num_sites} sites; "
-            "start more, or lower that number"
-        )
-
-
-def check_hub_options(options: Options) -> None:
-    """Raises ValueError unless the options of a G-Node come with one."""
-    names = ("recompute", "patience_s", "fill_links", "independent_samples", "check_inputs", "await_hub")
-    values = {"pipeline": options.choice.pipeline} | {name: getattr(options, name) or None for name in names}
-    for name, value in values.items():
-        if value is not None and not options.is_model_parallel:
-            raise ValueError(
-                f"attach: {name}={value!r} needs the model parallel layout; leave it out, or leave out "
-                "method and layout"
-            )
     if options.await_hub and not options.has_checkpoints:
         raise ValueError("attach: await_hub=True needs checkpoints; pass checkpoints=FOLDER")
 
 
 def check_one_generator(generators: ModelSet, discriminators: ModelSet) -> None:
     """Raises ValueError unless the generator is one self-contained network, as the G-Node requires."""
-    parameter_ids = {id(parameter) for parameter in generators.modules[0].parameters()}
-    trains_others = any(id(parameter) not in parameter_ids for parameter in generators.trained_parameters())
+    parameters = set(generators.modules[0].parameters())
+    trains_others = not parameters.issuperset(generators.trained_parameters())
     if len(generators.modules) > 1 or len(generators.optimizers) > 1 or trains_others:
         raise ValueError(
             "attach: the G-Node serves one generator with one optimizer, but this script trains a second "
             f"generator or an encoder with it; list them all as `generator`, and {USE_DATA_PARALLEL}"
         )
-    if any(id(tensor) in parameter_ids for tensor in discriminators.tensors()):
+    if not parameters.isdisjoint(discriminators.tensors()):
         raise ValueError(
             f"attach: the generator shares parameters with the discriminator; {USE_DATA_PARALLEL}"
         )

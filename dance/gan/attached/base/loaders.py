@@ -1,14 +1,22 @@
-"""Reads a rank's loader during an epoch, and corrects a length that is not its number of batches."""
+"""Reads a rank's loader during an epoch, and counts its batches and its samples."""
 
 from __future__ import annotations
 
 import logging
 import warnings
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from enum import Enum, auto
+from itertools import islice
 from operator import length_hint
 from typing import Generic, Protocol, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.data import DistributedSampler, RandomSampler, WeightedRandomSampler
+
+from dance.gan.common.trees import find_tensors
 
 _MAX_SURPLUS = 32  # a loader that exceeds its length by so many batches may be endless
 _T = TypeVar("_T")
@@ -21,57 +29,45 @@ class Marker(Enum):
     NO_BATCH = auto()
 
 
-class BatchCount:
-    """The number of batches of the loaders that have one type and one `len`, as far as it is known."""
+class BatchCounts:
+    """The numbers of batches of the loaders whose `len` is wrong, by their type and that length.
 
-    def __init__(self, stated_length: int | None) -> None:
-        self.length = stated_length
-        self.must_find_end = stated_length is None
-        """Whether only the loader's end shows that a pass is complete."""
+    So they outlast an epoch, even if the script builds a new loader for each.
+    """
+
+    def __init__(self) -> None:
+        self.corrections: dict[str, int] = {}
         self._was_empty = False
 
-    def record_pass(self, num_batches: int) -> None:
+    @staticmethod
+    def make_key(loader: object, stated_length: int | None) -> str:
+        return f"{type(loader).__qualname__}:{stated_length}"
+
+    def find_length(self, loader: object, stated_length: int | None) -> int | None:
+        return self.corrections.get(self.make_key(loader, stated_length), stated_length)
+
+    def record_pass(self, key: str, length: int | None, num_batches: int) -> None:
         """Adopts the ``num_batches`` of a complete pass, and warns the first time that they differ."""
-        if self.length is None and num_batches == 0 and not self._was_empty:
+        if length is None and num_batches == 0:
+            self.name_empty_loader()
+        if length is None or length == num_batches:
+            return
+        if key not in self.corrections:
+            warnings.warn(
+                f"attach: len(loader) is {length}, but the loader has yielded {num_batches} batches. "
+                "Epochs follow the batches, at the latest from the next one on. If a schedule uses "
+                "len(gan.batches(loader)), let __len__ count batches",
+                stacklevel=2,
+            )
+        self.corrections[key] = num_batches or length  # 0 would keep the loader from being read again
+
+    def name_empty_loader(self) -> None:
+        if not self._was_empty:
             self._was_empty = True
             logging.getLogger("dance.gan").warning(
                 "dance.gan: the loader of this site is empty, so it does not train. Make a new iterator for "
                 "each epoch; with fewer samples than a batch, pass drop_last=False or a smaller batch_size"
             )
-        if self.length in (None, num_batches):
-            return
-        if not self.must_find_end:
-            warnings.warn(
-                f"attach: len(loader) is {self.length}, but the loader has yielded {num_batches} batches. "
-                "Epochs follow the batches, at the latest from the next one on. If a schedule uses "
-                "len(gan.batches(loader)), let __len__ count batches",
-                stacklevel=2,
-            )
-        self.must_find_end = True
-        if num_batches > 0:  # a length of 0 would keep the loader from being read again
-            self.length = num_batches
-
-
-class BatchCounts:
-    """Keeps the counts from epoch to epoch, even if the script builds a new loader for each."""
-
-    def __init__(self) -> None:
-        self._counts: dict[str, BatchCount] = {}
-
-    def find(self, loader: object, stated_length: int | None) -> BatchCount:
-        key = f"{type(loader).__qualname__}:{stated_length}"
-        return self._counts.setdefault(key, BatchCount(stated_length))
-
-    def state_dict(self) -> dict[str, int]:
-        """Returns the corrected lengths."""
-        return {
-            key: count.length for key, count in self._counts.items() if count.must_find_end and count.length
-        }
-
-    def load_state_dict(self, state: Mapping[str, int]) -> None:
-        for key, length in state.items():
-            self._counts[key] = BatchCount(length)
-            self._counts[key].must_find_end = True
 
 
 class BatchSource(Protocol[_T_co]):
@@ -85,11 +81,12 @@ class BatchSource(Protocol[_T_co]):
 class EpochReader(Generic[_T]):
     """Reads ``loader`` again and again. In the first pass it reads ahead, to find the end in time."""
 
-    def __init__(self, loader: Iterable[_T], count: BatchCount) -> None:
+    def __init__(self, loader: Iterable[_T], length: int | None, counts: BatchCounts, key: str) -> None:
         self._loader = loader
         self._iterator: Iterator[_T] | None = None  # of the current pass
-        self._count = count
-        self._planned_length = count.length
+        self._planned_length = length
+        self._counts = counts
+        self._key = key
         self._next_batches: deque[_T] = deque()
         self._is_first_pass = True
         self._num_read = 0  # in the first pass
@@ -121,7 +118,7 @@ class EpochReader(Generic[_T]):
         if self._planned_length is not None and self._num_read < self._planned_length:
             if not is_at_planned_end:  # after a resume or a return, the epoch ends before the loader
                 self._fetch()
-        elif self._count.must_find_end or self._has_surplus():
+        elif self._planned_length is None or self._key in self._counts.corrections or self._has_surplus():
             self._fetch()
         else:
             self._is_first_pass = False
@@ -131,7 +128,7 @@ class EpochReader(Generic[_T]):
         batch = self._take_batch()
         if batch is Marker.NO_BATCH:
             self._is_first_pass = False
-            self._count.record_pass(self._num_read)
+            self._counts.record_pass(self._key, self._planned_length, self._num_read)
         else:
             self._num_read += 1
             self._next_batches.append(batch)
@@ -162,3 +159,85 @@ class EpochReader(Generic[_T]):
         except StopIteration:
             self._iterator = None
             return Marker.NO_BATCH
+
+
+class ContinuedLoader(Generic[_T]):
+    """Yields whole passes over a loader, each from the batch at which the last one was left."""
+
+    def __init__(self) -> None:
+        self._loader: Iterable[_T] = ()
+        self._batches: Iterator[_T] = iter(())
+        self._position = 0
+
+    def set_loader(self, loader: Iterable[_T], length: int | None) -> None:
+        """Takes the loader of an epoch. One that the script has built anew is read up to the position.
+
+        Without a ``length`` a new loader is read from its start, as it may be the next slice of a stream.
+        """
+        if length is not None:
+            self._position %= length
+        elif loader is not self._loader:
+            self._position = 0
+        if loader is not self._loader and self._position > 0:
+            self._batches = islice(loader, self._position, None)
+        self._loader = loader
+
+    def __iter__(self) -> Iterator[_T]:
+        first_position = self._position
+        if first_position == 0:
+            self._batches = iter(self._loader)
+        yield from self._read(None)
+        self._position = 0
+        if first_position > 0:
+            self._batches = iter(self._loader)
+            yield from self._read(first_position)
+
+    def _read(self, max_batches: int | None) -> Iterator[_T]:
+        for batch in islice(self._batches, max_batches):
+            self._position += 1
+            yield batch
+
+
+def count_samples(loader: object) -> int | None:
+    """Returns how many different samples ``loader`` draws from, if that shows without reading it."""
+    if isinstance(loader, (list, tuple, Tensor)):
+        firsts = [next(find_tensors(batch), None) for batch in loader]
+        return sum(len(tensor) for tensor in firsts if tensor is not None and tensor.dim() > 0)
+    if hasattr(loader, "iterable"):  # a progress bar
+        return count_samples(loader.iterable)
+    dataset = getattr(loader, "dataset", None)
+    dataset_size = get_length(dataset)
+    if dataset_size is None:
+        return None
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    if isinstance(batch_sampler, (list, tuple)):
+        return min(sum(map(len, batch_sampler)), dataset_size)
+    sampler = getattr(loader if batch_sampler is None else batch_sampler, "sampler", None)
+    sampler = getattr(sampler, "sampler", sampler)  # a BatchSampler may stand in either place
+    if isinstance(sampler, WeightedRandomSampler):  # the length of these two is only that of an epoch
+        return int(sampler.weights.count_nonzero())
+    if isinstance(sampler, RandomSampler):
+        return len(sampler.data_source)
+    indices = sampler if isinstance(sampler, Tensor) else getattr(sampler, "indices", sampler)
+    if isinstance(indices, DistributedSampler):
+        return min(len(indices), dataset_size)
+    if isinstance(indices, (Sequence, Tensor, np.ndarray)):
+        return min(_count_indices(indices), dataset_size) or dataset_size  # it may fill them later
+    return dataset_size
+
+
+def _count_indices(indices: Sequence[object] | Tensor | NDArray[np.generic]) -> int:
+    """A sampler may group its indices by class or by batch. A string or a tuple is a single key."""
+    if len(indices) == 0 or isinstance(indices[0], (str, bytes, tuple)) or get_length(indices[0]) is None:
+        return len(indices)
+    return sum(get_length(group) or 0 for group in indices)
+
+
+def get_length(loader: object) -> int | None:
+    """Returns the length of a loader or a dataset, or None if it has none."""
+    if not isinstance(loader, Sized):
+        return None
+    try:
+        return len(loader)
+    except TypeError:  # from a DataLoader of a stream
+        return None

@@ -16,9 +16,10 @@ from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.rules import Choice, Method, resolve_method, resolve_unshared
+from dance.gan.attached.base.rules import Method, Options, resolve_method
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
+from dance.gan.common.trees import find_tensors
 from dance.gan.noise.sectors import Sectors
 
 LOG = logging.getLogger("dance.gan")
@@ -119,10 +120,11 @@ class Role:
     """At a site whose real data must not reach the generator's rank."""
     steps_after_loop = 1
     """How often an optimizer may step after an epoch's loop, on the gradients that it has left."""
-    choice = Choice(name="auto", layout="model-parallel", resolve=resolve_unshared)
-    """The arguments that select the method. The builder sets them."""
 
-    def __init__(self, models: ModelSet, progress: Progress, sectors: Sectors | None = None) -> None:
+    def __init__(
+        self, models: ModelSet, options: Options, progress: Progress, sectors: Sectors | None = None
+    ) -> None:
+        self.options = options
         self.models = models
         self.progress = progress
         self.add_site: Callable[[], Role] | None = None
@@ -172,8 +174,8 @@ class Role:
     @property
     def method(self) -> Method:
         """What the run does. It is final once the first batch has shown the noise."""
-        method = resolve_method(self.choice, self.sectors, has_offsets=self.has_discriminator_offsets)
-        if self.choice.has_replicas:
+        method = resolve_method(self.options, self.sectors, has_offsets=self.has_discriminator_offsets)
+        if self.options.has_replicas:
             method = replace(method, batch_norm="local", blending=False)
         return self.complete_method(method)
 
@@ -193,6 +195,12 @@ class Role:
     def wrap_reader(self, reader: BatchSource[_T], until_step: int) -> BatchSource[_T]:
         """Returns the source of this epoch's batches. A role that reads ahead puts its own in between."""
         return reader
+
+    def note_batch_size(self, batch: object) -> None:
+        """Lets `AttachedGan.randn` recognize the dimension of the samples."""
+        tensor = next(find_tensors(batch), None)
+        if tensor is not None and tensor.dim() > 0:
+            self.sectors.shapes.batch_size = len(tensor)
 
     def draw(self, sampler: Sampler, batch: object) -> Draw:
         """Returns the generated samples for the current ``batch``."""
@@ -222,10 +230,6 @@ class Role:
 
     def average_gradients(self, optimizer: Optimizer) -> None:
         """Gives one of the optimizers the mean gradient of all sites, if the method has such a mean."""
-
-    def count_step(self) -> None:
-        """Moves to the step of this rank's next batch."""
-        self.progress.step += 1
 
     def abandon_epoch(self) -> None:
         """Notes that the script takes no more batches from the iterator that it holds. `advance` follows."""

@@ -1,6 +1,6 @@
 """The method of a run: everything that `attach` does to the script's networks and optimizers, as one value.
 
-A `Choice` holds the script's arguments, and `resolve_method` turns it into a `Method`. The only other things
+`Options` holds the script's arguments, and `resolve_method` turns it into a `Method`. The only other things
 that count are the noise, which the first batch shows, and the offsets of BatchNorm with which a run has
 resumed. So all ranks get the same result without a message of its own. A pipeline's interval of gossip
 also follows the modes of BatchNorm, and rank 0 sends it.
@@ -9,9 +9,13 @@ also follows the modes of BatchNorm, and rank 0 sends it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
 from typing import Literal, TypeAlias, cast
 
+from dance.codecs import Like
+from dance.gan.attached.base.codecs import Codecs
+from dance.gan.attached.base.graphs import Graphs
 from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.noise.sectors import Sectors
 
@@ -27,7 +31,9 @@ Rule: TypeAlias = Literal[
 
 AVERAGE_EVERY = 10  # steps between two rounds of local SGD, by default
 DEFAULT_GOSSIP_EVERY = 20  # steps in which a pipeline gossips each weight once
+RARE_GOSSIP_EVERY = 160
 MAX_LAG = 16  # of a pipeline, in steps
+_MAX_AUTOMATIC_LAG = 6  # beyond it, more steps no longer make up for the loss in quality
 _BATCH_NORM_PHRASES = {
     "all-sites": "the batches of all sites, by offsets",
     "exact": "the batches of all sites, by exact statistics that cost round trips",
@@ -36,17 +42,33 @@ _BATCH_NORM_PHRASES = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choice:
-    """The checked arguments of `attach` that select the method, and what it has found in the networks."""
+class Options:
+    """The checked arguments of `attach`, whose docstring explains them, and what it finds in the networks."""
 
     name: str
     layout: Layout
-    resolve: Callable[[Choice, History], Method]  # `MethodSpec.resolve`
+    resolve: Callable[[Options, Method, bool], Method] | None = None  # of the `MethodSpec`; None when alone
+    codecs: Codecs = field(default_factory=lambda: Codecs("auto"))
+    gradient_codec: Like | None = None  # the argument ``codec`` of the synchronous method, unparsed
+    graphs: Graphs = field(default_factory=Graphs)
     pipeline: Pipeline = None
     every: int | None = None
-    may_average: bool = False  # whether no argument promises gossip, or lets the G-Node leave sites behind
     batch_norm: BatchNormSetting = "auto"
     without: frozenset[Rule] = frozenset()
+    noise_only: bool = False
+    main_has_data: bool = False  # as far as `attach` knows; always when data parallel, and when alone
+    extra_steps: int = 0
+    min_nodes: int = 1
+    sectors: SectorKind | None = None
+    recompute: bool = False
+    patience_s: float | None = None
+    fill_links: bool = False
+    independent_samples: bool = False
+    check_inputs: Callable[..., object] | None = None
+    await_hub: bool = False
+    share_data: bool = False
+    has_checkpoints: bool = False
+    may_average: bool = False  # whether no argument promises gossip, or lets the G-Node leave sites behind
     has_batch_norm: bool = False  # in a network that runs at the sites
     has_unfrozen_norms: Callable[[], bool] = lambda: False  # at present; scripts set modes after `attach`
     has_generator_norms: bool = False  # whether some of those layers are a generator's
@@ -54,13 +76,43 @@ class Choice:
     has_head_norms: bool = False  # whether some of them would need blending
     has_replicas: bool = False  # `nn.DataParallel` copies those layers to GPUs; only this may differ by rank
 
+    @property
+    def is_model_parallel(self) -> bool:
+        return self.layout == "model-parallel"
 
-@dataclass(frozen=True, kw_only=True)
-class History:
-    """What the batches and checkpoints of a run have shown so far."""
+    @property
+    def outlives_hub(self) -> bool:
+        """Whether the sites wait for a restarted rank 0."""
+        return self.has_checkpoints and self.is_model_parallel
 
-    sectors: SectorKind | None = None  # None while the noise is plain
-    has_offsets: bool = False  # discriminators that have been trained with offsets keep them
+    @property
+    def is_lock_step(self) -> bool:
+        """Whether each step waits for all sites."""
+        return not self.extra_steps and self.patience_s is None
+
+    @cached_property
+    def method(self) -> Method:
+        """The method before the first batch has shown which noise the script uses."""
+        return _apply_rules(self, None, has_offsets=False)
+
+    @property
+    def fullest_method(self) -> Method:
+        """The method with the most rules that the first batch and a checkpoint can lead to."""
+        return _apply_rules(self, "directions", has_offsets=True)
+
+    @property
+    def first_lag(self) -> int:
+        """The lag until the links are measured."""
+        return self.pipeline if isinstance(self.pipeline, int) else 0
+
+    @property
+    def max_lag(self) -> int:
+        return _MAX_AUTOMATIC_LAG if self.pipeline == "auto" else self.first_lag
+
+    @property
+    def max_lead_steps(self) -> int:
+        """The steps by which a rank of the same run may be ahead of the others."""
+        return (MAX_LAG + 1) * (self.extra_steps + 1) if self.is_model_parallel else self.method.every
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,61 +183,40 @@ class Method:
         return f'method "{self.name}", {self.layout}: {"; ".join([*phrases, *self.details])}'
 
 
-def resolve_method(choice: Choice, sectors: Sectors | None = None, *, has_offsets: bool = False) -> Method:
-    """Returns the method of a run whose noise has been drawn from ``sectors``, or else is plain."""
-    if sectors is None:
-        return choice.resolve(choice, History(has_offsets=has_offsets))
+def resolve_method(options: Options, sectors: Sectors, *, has_offsets: bool = False) -> Method:
+    """Returns the method of a run whose noise has been drawn from ``sectors``, or else is plain.
+
+    Discriminators that have been trained with offsets of BatchNorm keep them.
+    """
     kind: SectorKind = "halves" if sectors.is_halved else "directions"
     if sectors.without:
-        choice = replace(choice, without=choice.without | cast(frozenset[Rule], sectors.without))
-    if sectors.is_halved and choice.layout == "data-parallel":
-        choice = _keep_plain_steps(choice)
-    return choice.resolve(choice, History(sectors=kind if sectors.is_used else None, has_offsets=has_offsets))
+        options = replace(options, without=options.without | cast(frozenset[Rule], sectors.without))
+    if sectors.is_halved and not options.is_model_parallel:  # such networks depend on their plain steps
+        batch_norm = "local" if options.batch_norm == "auto" else options.batch_norm
+        options = replace(options, without=options.without | {"drift", "scaled_rates"}, batch_norm=batch_norm)
+    return _apply_rules(options, kind if sectors.is_used else None, has_offsets=has_offsets)
 
 
-def _keep_plain_steps(choice: Choice) -> Choice:
-    """Networks with halved sectors were trained without these rules, and their weights depend on that."""
-    batch_norm = "local" if choice.batch_norm == "auto" else choice.batch_norm
-    return replace(choice, without=choice.without | {"drift", "scaled_rates"}, batch_norm=batch_norm)
-
-
-def resolve_unshared(choice: Choice, history: History) -> Method:
-    """Returns the method of sites that share nothing, from which all others start."""
-    has_directions = history.sectors == "directions" and choice.layout == "model-parallel"
-    return Method(
-        name=choice.name,
-        layout=choice.layout,
-        sectors=history.sectors,
-        label_groups=has_directions and "label_groups" not in choice.without,
-        sharing="none",
-        every=choice.every or AVERAGE_EVERY,
-        summary="the discriminators are not shared",
-        batch_norm="local" if choice.has_batch_norm else "none",
-        sample_norms=history.sectors is None and _leaves_discriminator_norms_open(choice, history),
+def _apply_rules(options: Options, sectors: SectorKind | None, *, has_offsets: bool) -> Method:
+    """All methods start from that of sites that share nothing."""
+    concerns_generator = options.is_model_parallel and options.batch_norm == "all-sites"
+    may_change_norms = options.has_discriminator_norms and (
+        options.batch_norm == "auto" or concerns_generator
     )
-
-
-def _leaves_discriminator_norms_open(choice: Choice, history: History) -> bool:
-    if not choice.has_discriminator_norms or history.has_offsets:
-        return False
-    concerns_generator = choice.layout == "model-parallel" and choice.batch_norm == "all-sites"
-    return choice.batch_norm == "auto" or concerns_generator
+    has_directions = sectors == "directions" and options.is_model_parallel
+    method = Method(
+        name=options.name,
+        layout=options.layout,
+        sectors=sectors,
+        label_groups=has_directions and "label_groups" not in options.without,
+        sharing="none",
+        every=options.every or AVERAGE_EVERY,
+        summary="the discriminators are not shared",
+        batch_norm="local" if options.has_batch_norm else "none",
+        sample_norms=sectors is None and may_change_norms and not has_offsets,
+    )
+    return method if options.resolve is None else options.resolve(options, method, has_offsets)
 
 
 def describe_interval(steps: int) -> str:
     return "every step" if steps == 1 else f"every {steps} steps"
-
-
-def may_blend(choice: Choice) -> bool:
-    """Returns whether the layers before a head blend once there are sectors."""
-    return _foresee(choice).blending
-
-
-def may_use_offsets(choice: Choice) -> bool:
-    """Returns whether BatchNorm sees all sites with some kind of noise, in a new run or a resumed one."""
-    return _foresee(choice).batch_norm == "all-sites"
-
-
-def _foresee(choice: Choice) -> Method:
-    """Returns the method with the most rules that the first batch and a checkpoint can lead to."""
-    return choice.resolve(choice, History(sectors="directions", has_offsets=True))

@@ -32,8 +32,8 @@ from dance.distributed.torch_internals import (
     get_store,
 )
 from dance.errors import PeerError
-from dance.gan.attached.base.arguments import Options, check_min_nodes
 from dance.gan.attached.base.role import MAIN_RANK, Progress
+from dance.gan.attached.base.rules import Options
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.private_world import (
     MembersWorld,
@@ -121,9 +121,17 @@ class Cluster:
         """Whether the others have ended the run without this rank."""
         return self.recovery is not None and self.recovery.has_missed_end
 
+    def check_min_nodes(self, num_sites: int) -> None:
+        """Raises ValueError if ``num_sites`` are too few for the run."""
+        if num_sites < self._options.min_nodes:
+            raise ValueError(
+                f"attach: min_nodes is {self._options.min_nodes}, but the run has only {num_sites} sites; "
+                "start more, or lower that number"
+            )
+
     def form_fixed_group(self, settings: Mapping[str, object]) -> Group:
         """Connects all ranks of a run without members. Raises ValueError if they differ in ``settings``."""
-        check_min_nodes(self._options, dist.get_world_size())
+        self.check_min_nodes(dist.get_world_size())
         self._options.graphs.check_size(dist.get_world_size())
         nodes = tuple(range(dist.get_world_size()))
         message_group = new_gloo_group()

@@ -19,8 +19,8 @@ from dance.distributed.members import Group, Members
 from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
 from dance.distributed.settings_check import gather_directly
 from dance.errors import PeerError, RunEndedError
-from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import LOG, MAIN_RANK
+from dance.gan.attached.base.rules import Options
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.private_world import follow_group
 from dance.gan.noise.sectors import Sectors

@@ -18,17 +18,17 @@ from torch import Tensor
 from dance.distributed.members import Group
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.errors import PeerError
-from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress
+from dance.gan.attached.base.rules import Options
 from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.attached.cluster.donation import donate_networks, donate_optimizers
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.cluster.recovery import is_overtaken
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class RankSetup:
     """All that the role of a rank is built from."""
 
@@ -38,6 +38,10 @@ class RankSetup:
     options: Options
     progress: Progress
     cluster: Cluster
+
+    @property
+    def models(self) -> ModelSet:
+        return self.generators + self.discriminators
 
 
 class _Age(NamedTuple):
@@ -179,9 +183,7 @@ def _share_networks(setup: RankSetup, group: Group, statuses: Mapping[int, Statu
             _send_most_trained(group, ages, [donor], setup.discriminators, "discriminator")
         newest_age = generator_ages[donor]
         receivers = [rank for rank, age in generator_ages.items() if age < newest_age]
-        _send_most_trained(
-            group, generator_ages, receivers, setup.generators + setup.discriminators, "networks"
-        )
+        _send_most_trained(group, generator_ages, receivers, setup.models, "networks")
         return
     if generator_ages.get(MAIN_RANK) == _UNTRAINED:
         _check_generator_exists(statuses)

@@ -43,7 +43,7 @@ class Mixer(ABC):
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         self.links = links
-        self.parameters = (setup.generators + setup.discriminators).trained_parameters()
+        self.parameters = setup.models.trained_parameters()
         self.sizes = [parameter.numel() for parameter in self.parameters]
         self.vector = weights.flatten(self.parameters)
         self.shared: list[Tensor] = []

@@ -61,7 +61,7 @@ class Rounds:
         self.nodes: tuple[int, ...] = ()
         self.wait_s = 0.0
         self._cluster = setup.cluster
-        self._models = setup.generators + setup.discriminators
+        self._models = setup.models
         self._has_extra_steps = setup.options.extra_steps > 0
         self._mixer = mixer
         self._links = mixer.links

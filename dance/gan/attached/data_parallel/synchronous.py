@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.batch_norm import AllSitesNorm, NormState, find_layers_before_head
+from dance.codecs import Like
 from dance.distributed.meters import GroupLink
-from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import MAIN_RANK, Role
-from dance.gan.attached.base.rules import Method
+from dance.gan.attached.base.rules import Method, Options
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.comparisons import ComparisonCheck, refuse_comparison
@@ -90,21 +90,24 @@ class _CheckedState(TrainingState):
 
 
 class SynchronousSite(Role):
-    """A rank of the synchronous method. ``has_trained`` says that it has loaded a checkpoint."""
+    """A rank of the synchronous method.
+
+    It copies the state of a run in progress while the sites of that train, and enters it in `connect`.
+    """
 
     steps_after_loop = 0  # no mean would precede such a step
 
-    def __init__(self, setup: RankSetup, *, has_trained: bool) -> None:
+    def __init__(self, setup: RankSetup) -> None:
         generators = setup.generators
         discriminators = setup.discriminators
         options = setup.options
-        super().__init__(generators + discriminators, setup.progress)
+        super().__init__(generators + discriminators, setup.options, setup.progress)
         self._cluster = setup.cluster
-        self._codec = parse_gradient_codec(options.gradient_codec)
+        self._codec = parse_gradient_codec(cast(Like, options.gradient_codec))
         self._epoch = _Epoch()
         self._tail: Tail | None = None
         self._has_left = False  # the loop, by a break or an exception
-        self._has_trained = has_trained
+        self._has_trained = setup.constants.has_own_values
         self._is_closed = False
 
         self._state = _CheckedState(
@@ -121,24 +124,22 @@ class SynchronousSite(Role):
         self._exact_layers = _choose_exact_layers(self.models, discriminators, options)
         shared_modules = () if options.method.batch_norm in ("local", "none") else self.models.modules
         self.norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)
-        if options.choice.batch_norm == "auto":
+        if options.batch_norm == "auto":
             self.norm.spare_own_statistics(generators.modules)
         self._state.riders.append(self.norm)
         self._state.kept_equal = self.norm.tracked_layers
-        probed_modules = () if "probe" in options.choice.without else discriminators.modules
+        probed_modules = () if "probe" in options.without else discriminators.modules
         self._comparisons = ComparisonCheck(probed_modules)
         self._state.riders.append(self._comparisons)
-
-    def catch_up(self) -> None:
-        """Copies the state of a run in progress while its sites train, before this one enters it."""
         if self._cluster.recovery is not None:
             self._tail = catch_up(self._cluster.recovery.members, self._state)
 
-    def connect(self) -> None:
+    def connect(self) -> SynchronousSite:
         """Begins to train in the group that the ranks have formed."""
         self._lockstep.connect(self._cluster.recovery, self._cluster.group, self._tail)
         if self._lockstep.team.has_joined:
             self._follow_run()
+        return self
 
     @property
     def is_main_a_site(self) -> bool:
@@ -358,6 +359,6 @@ def _choose_exact_layers(models: ModelSet, discriminators: ModelSet, options: Op
     """Returns the BatchNorm layers that wait for the statistics of all sites."""
     if options.method.batch_norm == "exact":
         return models.list_batch_norms()
-    if options.choice.batch_norm != "auto":
+    if options.batch_norm != "auto":
         return []
     return [layer for module in discriminators.modules for layer in find_layers_before_head(module)]

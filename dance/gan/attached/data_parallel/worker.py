@@ -17,7 +17,7 @@ from dance.distributed.pcie import are_finite
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
-from dance.gan.attached.base.rules import Method, may_use_offsets, resolve_method
+from dance.gan.attached.base.rules import Method, resolve_method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel import round_threads
@@ -40,18 +40,17 @@ class Worker(Role):
     """
 
     def __init__(self, setup: RankSetup, mixer_type: type[Mixer]) -> None:
-        super().__init__(setup.generators + setup.discriminators, setup.progress)
+        super().__init__(setup.models, setup.options, setup.progress)
         options = setup.options
         self._generators = setup.generators
         self._discriminators = setup.discriminators
-        self._steps_per_round = options.steps_per_round
+        self._steps_per_round = options.method.every
         self._max_extra_steps = options.extra_steps  # per round
         self._cluster = setup.cluster
-        self._choice = options.choice
         self._rank = setup.cluster.node
-        if may_use_offsets(options.choice):
-            self.norm = self.models.make_all_sites_norm(has_replicas=options.choice.has_replicas)
-        if options.choice.batch_norm == "auto":
+        if options.fullest_method.batch_norm == "all-sites":
+            self.norm = self.models.make_all_sites_norm(has_replicas=options.has_replicas)
+        if options.batch_norm == "auto":
             self.norm.spare_own_statistics(setup.generators.modules)
         self._mixer = mixer_type(setup, Links(self._rank, options.codecs, self.progress, "cpu"))
         averaged_models = self.models if self._mixer.is_mean else ModelSet([], [])
@@ -91,7 +90,7 @@ class Worker(Role):
 
     def _resolve_method(self) -> Method:
         """Returns the method of the run, which `method` adapts to a rank with ``nn.DataParallel``."""
-        return resolve_method(self._choice, self.sectors, has_offsets=self.has_discriminator_offsets)
+        return resolve_method(self.options, self.sectors, has_offsets=self.has_discriminator_offsets)
 
     def _outside_script(self) -> AbstractContextManager[None]:
         return round_threads.outside_script(self._cluster) if self._max_extra_steps > 0 else nullcontext()
@@ -166,7 +165,7 @@ class Worker(Role):
     def _follow_conditions(self) -> None:
         """Gives this site all of the noise if it has labels or other conditions, which no other may have."""
         sectors = self.sectors
-        may_change = sectors.is_used and "label_groups" not in self._choice.without | sectors.without
+        may_change = sectors.is_used and "label_groups" not in self.options.without | sectors.without
         if may_change and self._conditions.has_seen_conditions():
             sectors.unlike_sites = [site for site in sectors.weights if site != self._rank]
 
@@ -340,7 +339,7 @@ class Worker(Role):
                 self._discriminators,
                 num_sectors=len(self._site_weights) if has_sectors else 0,
                 has_plain_noise=not has_sectors and not self._conditions.has_seen_conditions(),
-                has_local_norm=is_local and self._choice.has_generator_norms,
+                has_local_norm=is_local and self.options.has_generator_norms,
             )
 
     def _run_step_hooks(self, num_steps: int) -> None:

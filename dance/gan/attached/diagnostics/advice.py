@@ -21,13 +21,6 @@ def log_catch_up(points: Mapping[int, EpochAndStep]) -> None:
     LOG.warning(f"dance.gan: resumed {listing}; all continue with epoch {epoch}, at step {step}")
 
 
-def log_replicas(rank: int) -> None:
-    LOG.warning(
-        f"dance.gan: at rank {rank} BatchNorm sees only the batch of its GPU, because it is within "
-        "nn.DataParallel; start a process for each GPU to let the rules for BatchNorm apply"
-    )
-
-
 def tell_seed() -> int:
     """Returns torch's seed if it is so small that anyone could guess it, and otherwise a random number."""
     seed = torch.initial_seed()

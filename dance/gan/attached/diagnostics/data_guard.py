@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import adaptive_avg_pool2d
 
-from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.role import MAIN_RANK, USE_DATA_PARALLEL
+from dance.gan.attached.base.rules import Options
 from dance.gan.attached.diagnostics import resemblance
 from dance.gan.attached.diagnostics.resemblance import Array
 from dance.gan.common.trees import find_leaves

@@ -9,9 +9,7 @@ from __future__ import annotations
 import time
 from typing import NoReturn
 
-from torch.optim import Optimizer
-
-from dance.gan.attached.base.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
+from dance.gan.attached.base.role import GIVE_MAIN_DATA
 
 # After the sites have stopped early, a rank without data passes through its remaining epochs, and then saves.
 # Its loop counts as endless only beyond both of these limits.
@@ -54,28 +52,4 @@ def refuse_step_outside(note: str = "") -> NoReturn:
         "this rank's data alone. Write `for batch in gan.batches(loader)`, and read no batches in advance; "
         "under Lightning return that from train_dataloader. To train one rank alone, do so before attach or "
         f"after gan.close(){note}"
-    )
-
-
-def refuse_main_in_body() -> NoReturn:
-    raise ValueError(
-        "attach: this loop reads gan.is_main, but rank 0 has no data and never runs the loop's body, so code "
-        "under `if gan.is_main:` would run nowhere. Move it after the loop over gan.batches, or into a hook "
-        f"of g_optimizer's step; or {GIVE_MAIN_DATA}"
-    )
-
-
-def refuse_third_optimizer(optimizer: Optimizer, *, is_served: bool) -> NoReturn:
-    """Refuses an optimizer that the script steps in its loop, but has not passed to `attach`."""
-    remedy = f", and for a second generator or an encoder also {USE_DATA_PARALLEL}" if is_served else ""
-    raise RuntimeError(
-        f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters nobody "
-        f"shares. Pass attach lists of networks and of their optimizers{remedy}"
-    )
-
-
-def refuse_idle_loop() -> NoReturn:
-    raise ValueError(
-        "attach: this loop over gan.batches has trained nothing, but counts in gan.epoch, so a resumed run "
-        "would end early; loop over a validation loader directly"
     )

@@ -5,8 +5,8 @@ At other times a rank saves only its networks and optimizers, so it needs no mes
 include the offsets of BatchNorm, and the script's state: hyperparameters, random generators, schedulers,
 copies of the networks, and registered objects.
 
-A checkpoint is loaded in four stages, as the things to load come to exist: the constructor of `Checkpoints`,
-`load_role`, `register` and `begin_epoch`.
+A checkpoint is loaded in four stages, as the things to load come to exist: `load_networks`, `load_role`,
+`register` and `begin_epoch`.
 """
 
 from __future__ import annotations
@@ -48,31 +48,26 @@ INTERVAL_S = 300.0  # between two saves within an epoch
 
 
 class Checkpoints:
-    """The checkpoints of one rank. The constructor loads the newest one into ``models``.
+    """The checkpoints of one rank.
 
     Args:
         files: The folder.
-        checkpoint: Its newest checkpoint, if it has one.
         models: The networks that this rank trains.
         all_models: All networks and optimizers of the script, whose settings are saved.
         constants: The constants among the buffers of this rank's discriminator.
         settings: The options of `attach` and the shapes of the tensors, by name.
         cluster: The group, unless this process runs alone.
-        are_same_settings: Compares the saved settings with the present ones.
     """
 
     def __init__(
         self,
         files: CheckpointFiles,
-        checkpoint: Checkpoint | None,
         models: ModelSet,
         all_models: ModelSet,
         constants: ConstantBuffers,
         settings: Mapping[str, object],
         cluster: Cluster | None,
-        are_same_settings: Callable[[Mapping[str, object], Mapping[str, object]], bool],
     ) -> None:
-        self._are_same_settings = are_same_settings
         self._cluster = cluster
         self._files = files
         self._models = models
@@ -98,10 +93,8 @@ class Checkpoints:
         for wrapper in models.wrappers.values():
             check_wrapper(wrapper)
         self._copies.search()
-        if checkpoint is not None:
-            self._load_networks(checkpoint)
 
-    def _load_networks(self, checkpoint: Checkpoint) -> None:
+    def load_networks(self, checkpoint: Checkpoint, *, has_replicas: bool) -> None:
         """Loads networks, optimizers and position. Raises ValueError if the layout or a shape has changed."""
         for name, value in self._settings.items():
             must_match = name in ("layout", "main_has_data") or "tensor" in name
@@ -118,7 +111,10 @@ class Checkpoints:
             self._constants.mark(checkpoint.constant_buffers)
         self._record_position(checkpoint.position)
         self._load_copies()  # for a script that has no epochs left, and only exports them
-        if self._are_same_settings(checkpoint.settings, self._settings):
+        saved_settings = dict(checkpoint.settings)
+        if has_replicas and saved_settings["batch_norm"] == "local":  # such a rank may have saved "auto" so
+            saved_settings["batch_norm"] = "auto"
+        if saved_settings == self._settings:
             self.exact_nodes = checkpoint.exact_nodes
 
     def _record_position(self, position: Position) -> None:
@@ -128,9 +124,9 @@ class Checkpoints:
         if cluster is not None and (cluster.node == MAIN_RANK or self._settings["layout"] == "data-parallel"):
             cluster.record_checkpoint(position.step)
 
-    def admit_main(self, models: ModelSet) -> None:
-        """Notes that rank 0 has become a site, and that this rank trains ``models`` from now on."""
-        self._models = models
+    def admit_main(self) -> None:
+        """Notes that rank 0 has become a site, and so trains all networks."""
+        self._models = self._all_models
         self._settings["main_has_data"] = True
 
     def load_role(self, role: Role, *, is_exact: bool) -> None:
@@ -144,7 +140,7 @@ class Checkpoints:
             role.load_state_dict(checkpoint.role)
         elif checkpoint.offsets is not None and role.norm.layers:
             role.norm.load_offsets(checkpoint.offsets)
-        if checkpoint.settings["batch_norm"] == role.choice.batch_norm and not is_exact:
+        if checkpoint.settings["batch_norm"] == role.options.batch_norm and not is_exact:
             role.load_rules(checkpoint.role)
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
@@ -189,7 +185,7 @@ class Checkpoints:
         if self._resumption is not None:
             set_random_state(self._resumption.checkpoint.random, self._models.device)
             # Not earlier, so that a schedule is built from the same epoch length as in the first run.
-            self.batch_counts.load_state_dict(self._resumption.checkpoint.batch_counts)
+            self.batch_counts.corrections.update(self._resumption.checkpoint.batch_counts)
             self._resumption.finish(found, position)
             self._resumption = None
         elif position.step > 0 and self._objects:
@@ -306,7 +302,7 @@ class Checkpoints:
             paces=paces,
             has_all_schedulers=True,
             script=self._script,
-            batch_counts=self.batch_counts.state_dict(),
+            batch_counts=self.batch_counts.corrections,
         )
 
     def save_on_sigterm(self, save_now: Callable[[], None]) -> None:

@@ -5,17 +5,14 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 from dance.distributed.members import NoteStore
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import Position, Role
+from dance.gan.attached.saving.checkpoints import Checkpoints
 from dance.gan.attached.saving.dp_sgd import PrivateTraining
 from dance.gan.attached.saving.schedule import Pace
 from dance.gan.attached.saving.schedules import Schedules
-
-if TYPE_CHECKING:
-    from dance.gan.attached.saving.checkpoints import Checkpoints
 
 _PACES_KEY = "paces"
 

@@ -12,6 +12,7 @@ ends always know how many messages are on their way. Several messages may travel
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias, TypeVar, get_args
@@ -38,8 +39,8 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     Update,
     check_request,
 )
-from dance.gan.attached.ac_gan.tuning import Tuning
 from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.base.rules import MAX_LAG
 from dance.gan.attached.links.peer_links import Part
 from dance.gan.noise.labels import LabelCounts
 
@@ -118,6 +119,20 @@ class Question(QuestionHead):
 @dataclass(frozen=True)
 class Close:
     """Says that the site's script has ended."""
+
+
+@dataclass(frozen=True)
+class Tuning:
+    """The settings of one site. In lock step all have the same lag and interval."""
+
+    lag: int
+    gossip_every: int  # the steps in which each weight of a discriminator is gossiped once
+    value_s: float | None = None  # for which each value of its messages may occupy its link
+    averages: bool = False  # whether the discriminators take their mean instead of gossip
+
+    def __post_init__(self) -> None:
+        if not (0 <= self.lag <= MAX_LAG and self.gossip_every >= 1 and 0 <= (self.value_s or 0) < math.inf):
+            raise ValueError(f"{self} is out of range")
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from dance.batch_norm.function import Vectors, normalize
 from dance.batch_norm.transforms import find_transform
 from dance.gan.attached.base.forward_stub import ForwardStub
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
-from dance.gan.attached.base.rules import Choice, may_blend, resolve_method
+from dance.gan.attached.base.rules import Options, resolve_method
 from dance.gan.noise.sectors import Sectors
 
 # The share of the batch in the statistics is 1 / sqrt(sites), within these bounds. With 0.1 training fails.
@@ -31,10 +31,11 @@ _MOMENTUM = 0.1  # the layer's own may follow single batches, or none
 class BlendedNorms:
     """Replaces the ``forward`` of those layers during an epoch. Without sectors they compute as usual."""
 
-    def __init__(self, discriminators: ModelSet, choice: Choice, sectors: Sectors) -> None:
-        self._choice = choice
+    def __init__(self, discriminators: ModelSet, options: Options, sectors: Sectors) -> None:
+        self._options = options
         self._sectors = sectors
-        layers = list_head_norms(discriminators) if may_blend(choice) and not choice.has_replicas else []
+        may_blend = options.fullest_method.blending and not options.has_replicas
+        layers = list_head_norms(discriminators) if may_blend else []
         self._stubs = {layer: ForwardStub(layer, partial(self._forward, layer)) for layer in layers}
         self._overrides = PatchSet()
         self._is_installed = False
@@ -53,7 +54,7 @@ class BlendedNorms:
         self._overrides.undo()
 
     def _forward(self, layer: nn.BatchNorm1d, input: Tensor) -> Tensor:  # the name of torch's argument
-        if layer.training and resolve_method(self._choice, self._sectors).blending:
+        if layer.training and resolve_method(self._options, self._sectors).blending:
             share = len(self._sectors.weights) ** -0.5
             return normalize_blended(layer, input, min(max(share, _MIN_SHARE), _MAX_SHARE))
         return nn.BatchNorm1d.forward(layer, input)

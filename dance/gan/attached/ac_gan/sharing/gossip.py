@@ -21,8 +21,8 @@ from torch.optim import Optimizer
 from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec, Uncompressed
 from dance.distributed.pcie import are_finite
+from dance.gan.attached.ac_gan.protocol.messages import Tuning
 from dance.gan.attached.ac_gan.sharing.base import Sharing
-from dance.gan.attached.ac_gan.tuning import Tuning, get_max_lag
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.codecs import GOSSIP_CODEC, LIMITS, WHOLE_CODEC
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
@@ -80,7 +80,7 @@ class SlicedGossip(Sharing):
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup, links)
         options = setup.options
-        self._max_rounds = None if options.is_lock_step else get_max_lag(options) + 2
+        self._max_rounds = None if options.is_lock_step else options.max_lag + 2
         self._arrived: dict[int, deque[object]] = defaultdict(deque)  # the unmixed slices of each neighbour
         self._lone_backups: list[Tensor] = []  # of each slice, while there is no neighbour
         self._slices = _divide(self._models.trained_parameters(), self._max_slices)

@@ -26,10 +26,10 @@ from dance.distributed.pcie import are_finite
 from dance.errors import PeerError
 from dance.gan.attached.ac_gan.protocol.messages import Summary
 from dance.gan.attached.base import weights
-from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.codecs import GOSSIP_CODEC
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.base.rules import Options
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
 
@@ -40,7 +40,7 @@ class Mean:
     def __init__(self, models: ModelSet, options: Options, links: Links) -> None:
         self.norm = AllSitesNorm([])
         if options.method.batch_norm == "all-sites":
-            self.norm = models.make_all_sites_norm(has_replicas=options.choice.has_replicas)
+            self.norm = models.make_all_sites_norm(has_replicas=options.has_replicas)
         self.norm.set_active(False)
         self._models = models
         self._links = links
