@@ -28,7 +28,7 @@ from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.generator_turn import GeneratorTurn
 from dance.gan.attached.base.loaders import count_samples, get_length
 from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Notices, Role
+from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Notices, Role, Stateful
 from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.batches import Batches
 from dance.gan.attached.builder import RoleBuilder
@@ -40,7 +40,6 @@ from dance.gan.attached.history import History
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.rescue import Rescue, allow_saving, forbid_saving
 from dance.gan.attached.saving.migration import convert_gan_state
-from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.attached.saving.script_state import ScriptState
 from dance.gan.attached.step_watch import StepWatch
 from dance.gan.common.torch_defaults import use_eval_mode

@@ -104,8 +104,8 @@ class MethodSpec:
         for name, need in _NEEDS.items():
             if name not in self.arguments and values[name] not in (None, neutral_values.get(name, False)):
                 raise ValueError(
-                    f"attach: {name}={values[name]!r} needs {need}; leave it out, or change "
-                    f'method="{self.name}"'
+                    f'attach: {name}={values[name]!r} needs {need}; change method="{self.name}", or leave '
+                    f"out {name}"
                 )
         if options.batch_norm not in self.batch_norms:
             value = options.batch_norm.replace("sites", "nodes")

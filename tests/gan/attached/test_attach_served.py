@@ -1,4 +1,4 @@
-"""The generator at the G-Node takes many sites in one pass, with the results of separate passes."""
+"""The generator at the G-Node gives many sites the results of separate passes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,22 @@ from processes import run_ranks
 from torch import nn
 
 from dance.gan import attach
-from dance.gan.attached.ac_gan.passes.forward import PassSettings
-from dance.gan.attached.ac_gan.passes.served import ServedGenerator
-from dance.gan.attached.ac_gan.protocol.failures import Failures
+from dance.gan.attached.ac_gan.generator import LookAheadGenerator
 from dance.gan.attached.ac_gan.protocol.requests import Call, Gradients
+from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Modes
+from dance.gan.attached.base.role import Progress
+from dance.gan.attached.base.rules import Options
 
 SITES = range(8)
-PASSES = []
+
+
+def serve(generator, extra_steps=0):
+    models = ModelSet([generator], [torch.optim.SGD(generator.parameters())])
+    options = Options(name="ac-gan", layout="model-parallel", extra_steps=extra_steps)
+    served = LookAheadGenerator(models, options, Progress())
+    served.begin_epoch(has_versions=extra_steps > 0)
+    return served
 
 
 class Generator(nn.Module):
@@ -34,7 +42,6 @@ class Generator(nn.Module):
         self.habit = habit
 
     def forward(self, noise, labels):
-        PASSES.append(self.habit)
         hidden = noise + self.embedding(labels)
         match self.habit:
             case "mixes rows":
@@ -58,24 +65,15 @@ def test_many_sites_get_the_results_of_separate_passes(habit, extra_steps):
     torch.manual_seed(0)
     generator = Generator(habit)
     plain = deepcopy(generator)
-    failures = Failures()
-    served = ServedGenerator(
-        generator,
-        torch.optim.SGD(generator.parameters()),
-        failures,
-        extra_steps,
-        PassSettings(has_versions=extra_steps > 0),
-    )
+    served = serve(generator, extra_steps)
     inputs = [[torch.randn(5, 4), torch.randint(10, (5,))] for _ in SITES]
     bad_sites = {3} if habit == "bad label" else set()
     for site in bad_sites:
         inputs[site][1][0] = 10
     modes = Modes(generator).read()
     random.seed(0)
-    PASSES.clear()
-    results = served.forward({site: Call(0, modes, None, (inputs[site], {})) for site in SITES}, ())
-    assert (len(PASSES) == 1) == (habit == "mixes rows")
-    assert set(filter(failures.pop, SITES)) == bad_sites
+    results = served.generate({site: Call(0, modes, None, (inputs[site], {})) for site in SITES}, 0, ())
+    assert set(filter(served.failures.pop, SITES)) == bad_sites
 
     weights = {site: site + 1.0 for site in SITES if site not in bad_sites}
     requests = {}
@@ -88,7 +86,7 @@ def test_many_sites_get_the_results_of_separate_passes(habit, extra_steps):
         requests[site] = Gradients([[(0, 0)]], True, 1.0, [0, 1, 2], [[grad]])
     if extra_steps:  # the gradient is that of the weights that have made the samples
         nn.init.zeros_(generator.head.weight)
-    assert served.backward(requests, weights, ())
+    assert served.backpropagate(requests, weights, ())
     for parameter, plain_parameter in zip(generator.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(parameter.grad, plain_parameter.grad)
 
@@ -120,12 +118,10 @@ class StatefulGenerator(nn.Linear):
 def test_a_stateful_generator_sees_one_call_after_the_other(state):
     generator = StatefulGenerator(state)
     plain = deepcopy(generator)
-    served = ServedGenerator(
-        generator, torch.optim.SGD(generator.parameters()), Failures(), 0, PassSettings()
-    )
+    served = serve(generator)
     noise = torch.randn(len(SITES), 5, 4)
     modes = Modes(generator).read()
-    results = served.forward({site: Call(0, modes, None, ([noise[site]], {})) for site in SITES}, ())
+    results = served.generate({site: Call(0, modes, None, ([noise[site]], {})) for site in SITES}, 0, ())
     for site in SITES:
         torch.testing.assert_close(results[site].output, plain(noise[site]))
 

@@ -11,11 +11,12 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from dance.gan import attach
-from dance.gan.attached.ac_gan.passes.forward import PassSettings
-from dance.gan.attached.ac_gan.passes.served import ServedGenerator
-from dance.gan.attached.ac_gan.protocol.failures import Failures
+from dance.gan.attached.ac_gan.generator import LookAheadGenerator
 from dance.gan.attached.ac_gan.protocol.requests import Call, Gradients
+from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Modes
+from dance.gan.attached.base.role import Progress
+from dance.gan.attached.base.rules import Options
 from dance.gan.styled import Generator
 
 STEPS = 6
@@ -24,23 +25,23 @@ STEPS = 6
 class Hub:
     def __init__(self, generator):
         self.generator = generator
-        self.failures = Failures()
-        settings = PassSettings(has_versions=True, independent_samples=True)
-        self.served = ServedGenerator(
-            generator, torch.optim.SGD(generator.parameters()), self.failures, 1, settings
-        )
+        models = ModelSet([generator], [torch.optim.SGD(generator.parameters())])
+        options = Options(name="ac-gan", layout="model-parallel", independent_samples=True)
+        self.served = LookAheadGenerator(models, options, Progress())
+        self.failures = self.served.failures
 
     def draw(self, inputs, slow_sites=()):
         modes = Modes(self.generator).read()
         calls = {site: Call(0, modes, None, (arguments, {})) for site, arguments in inputs.items()}
         return {
-            site: result and result.output for site, result in self.served.forward(calls, slow_sites).items()
+            site: result and result.output
+            for site, result in self.served.generate(calls, 0, (), slow_sites).items()
         }
 
     def learn(self, grads):
         indices = list(range(len(list(self.generator.parameters()))))
         requests = {site: Gradients([[(0, 0)]], True, 1.0, indices, [[grad]]) for site, grad in grads.items()}
-        return self.served.backward(requests, dict.fromkeys(grads, 1.0), ())
+        return self.served.backpropagate(requests, dict.fromkeys(grads, 1.0), ())
 
 
 class Counting(nn.Module):

@@ -70,6 +70,7 @@ class GNode(Role):
         self._round_start_s = time.monotonic()
         self._patience_s: float | None = None  # until all sites of a group have agreed on their epoch
         self.generator = LookAheadGenerator(setup.generators, setup.options, setup.progress)
+        self.lasting_rules = {"joining": self.generator.joining}
         self.mailboxes = Mailboxes(links, setup.cluster, self.generator, self._check_stall)
         self._tuner = Tuner(setup, links)
         self._division = DivisionHub()
@@ -456,12 +457,6 @@ class GNode(Role):
         self.run_epoch = status["epoch"]
         self.move_to(Progress(status["epoch"], status["round"]))
         self._epochs.until_step = status["until_step"]
-
-    def save_rules(self) -> dict[str, object]:
-        return self.generator.save_rules()
-
-    def load_rules(self, state: Mapping[str, object]) -> None:
-        self.generator.load_rules(state)
 
     def state_dict(self) -> GNodeState:
         return {**super().state_dict(), **self.generator.state_dict()}

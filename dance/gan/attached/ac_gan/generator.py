@@ -1,24 +1,32 @@
-"""The generator at the G-Node, which draws samples from the weights that it expects to have some steps later.
+"""The generator at the G-Node: it executes the sites' calls, backward passes and steps, for all at once.
 
-Feedback on the true weights would be outdated when it arrives, and the game would circle. The expected
-weights are the true ones plus the last update for each update in between. The script never sees them.
+An error that a site's request causes goes to `Failures`, and the requests of the other sites still run.
+
+Samples come from the weights that the G-Node expects to have some steps later. Feedback on the true weights
+would be outdated when it arrives, and the game would circle. The expected weights are the true ones plus the
+last update for each update in between. The script never sees them.
 """
 
 from __future__ import annotations
 
+import signal
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
+from copy import deepcopy
 from dataclasses import dataclass, replace
-from typing import TypedDict, cast
+from typing import TypedDict
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from dance.base.interrupts import defer_interrupt
 from dance.gan.attached.ac_gan.memory import MemoryMeter
-from dance.gan.attached.ac_gan.passes.forward import PassSettings
+from dance.gan.attached.ac_gan.passes.backward import BackwardPasses
+from dance.gan.attached.ac_gan.passes.forward import CallTree, ForwardPasses
 from dance.gan.attached.ac_gan.passes.joining import JoiningState
-from dance.gan.attached.ac_gan.passes.served import ServedGenerator
+from dance.gan.attached.ac_gan.passes.private_rng import keep_script_rng, run_with_private_rng
+from dance.gan.attached.ac_gan.passes.versions import WeightVersions
 from dance.gan.attached.ac_gan.protocol.failures import Failures
 from dance.gan.attached.ac_gan.protocol.messages import StepReport
 from dance.gan.attached.ac_gan.protocol.requests import (
@@ -26,6 +34,7 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     CallResult,
     Change,
     Finite,
+    GeneratorSize,
     Gradients,
     Leftover,
     Norms,
@@ -36,11 +45,13 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     narrow,
 )
 from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.modes import check_hyperparameters, set_hyperparameters
+from dance.gan.attached.base.rng import get_random_state
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.rules import Options
+from dance.gan.common import trees
 
 _PROMPT_SHARE = 0.9
-_PADDING = -1  # the number of a call that only fills a joint batch
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,23 +78,20 @@ class LookAheadGenerator:
 
     def __init__(self, models: ModelSet, options: Options, progress: Progress) -> None:
         self.failures = Failures()
-        self._served = ServedGenerator(
-            models.modules[0],
-            models.optimizers[0],
-            self.failures,
-            max(options.max_lag + 1, options.extra_steps),
-            settings=PassSettings(
-                has_versions=True,
-                retains=options.extra_steps > 0 and not options.recompute,  # a joint pass awaits late sites
-                recomputes=options.recompute,
-                independent_samples=options.independent_samples,
-                batch_norm=options.batch_norm,
-                progress=progress,
-            ),
-        )
-        self.size = self._served.size
-        self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=False)
-        self._check_inputs = options.check_inputs
+        [self._generator] = models.modules
+        [self._optimizer] = models.optimizers
+        self._models = models
+        self._forward = ForwardPasses(self._generator, self.failures, options, progress)
+        # A slow site may miss the last steps of one epoch, and the first ones of the next.
+        max_missed_steps = 2 * max(options.max_lag + 1, options.extra_steps) + 1
+        self._backward = BackwardPasses(self._forward, self.failures, max_missed_steps)
+        self._versions = WeightVersions(keeps_writes=not options.independent_samples)
+        self._parameters = self._forward.parts.parameters
+        self._device = self._parameters[0].device
+        self.joining = self._forward.joining
+        self.size = GeneratorSize(len(self._forward.parts.modules), len(self._parameters))
+        self.memory = MemoryMeter(self._forward.parts.devices, has_site=False)
+        self._options = options
         self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
         self._period = 1  # the steps between the last two updates
         self._age = 0  # the steps since the last update
@@ -94,21 +102,20 @@ class LookAheadGenerator:
         """Whether the sites' GradScalers may take the step of the latest feedback."""
         self._leftovers: dict[int, Leftover] = {}
         self._last_calls: dict[int, Call] = {}
-        self._has_extra_steps = options.extra_steps > 0
         self._last_steps: dict[int, Step] = {}
 
     def admit_main(self) -> None:
         """Notes that this process also runs the script's steps, between the passes."""
-        self.memory = MemoryMeter(self._served.forward_passes.parts.devices, has_site=True)
+        self.memory = MemoryMeter(self._forward.parts.devices, has_site=True)
 
     def begin_epoch(self, *, has_versions: bool) -> None:
         """Weights need versions only if feedback may arrive after the next update."""
-        self._served.forward_passes.has_versions = has_versions
+        self._forward.has_versions = has_versions
         self._last_calls.clear()
         self._last_steps.clear()
 
     def _list_weights(self) -> list[Tensor]:
-        return [parameter.data for parameter in self._served.list_trained_parameters()]
+        return [parameter.data for parameter in self._models.trained_parameters()]
 
     def generate(
         self,
@@ -126,41 +133,63 @@ class LookAheadGenerator:
         sites = list(calls)
         calls = {site: call for site, call in calls.items() if self._admits(site, call)}
         padding = self._pad(calls, other_sites)
-        has_versions = self._served.forward_passes.has_versions
-        with self.memory.measure_flight(steps_ahead) if has_versions else nullcontext():
-            results = self._served.forward({**calls, **padding}, slow_sites, self._velocity, updates_ahead)
-        for site in padding:
-            self._served.free_graph(site, _PADDING)
-        self._last_calls.update({site: call for site, call in calls.items() if results[site] is not None})
+        with keep_script_rng(calls.values(), self._device), ExitStack() as stack:
+            if self._forward.has_versions:
+                stack.enter_context(self.memory.measure_flight(steps_ahead))
+                stack.enter_context(defer_interrupt(signal.SIGTERM))  # whose handler saves the weights
+                parameters = self._models.trained_parameters()
+                stack.enter_context(self._versions.use(parameters, self._velocity, updates_ahead))
+            outputs = self._forward.run({**calls, **padding}, slow_sites)
+            results = {site: self._make_result(outputs[site]) for site in calls if site in outputs}
+        for site in results:
+            self._backward.outputs[site][calls[site].number] = replace(outputs[site], tensors=[])
+            self._last_calls[site] = calls[site]
         return {site: results.get(site) for site in sites}
 
     def _admits(self, site: int, call: Call) -> bool:
         with self.failures.catch(site, "check of inputs"):
-            if self._check_inputs is not None:
+            if self._options.check_inputs is not None:
                 args, kwargs = call.inputs
-                self._check_inputs(site, *args, **kwargs)
+                self._options.check_inputs(site, *args, **kwargs)
             return True
         return False
 
     def _pad(self, calls: Mapping[int, Call], other_sites: Iterable[int]) -> dict[int, Call]:
         """Repeats the last inputs of ``other_sites``, so that BatchNorm sees all sites in every pass."""
-        joining = self._served.forward_passes.joining
-        if not (calls and joining.has_batch_norm and joining.is_on):
+        if not (calls and self.joining.has_batch_norm and self.joining.is_on):
             return {}
         modes = next(iter(calls.values())).modes
         sites = sorted(self._last_calls.keys() & other_sites)
-        return {site: replace(self._last_calls[site], number=_PADDING, modes=modes) for site in sites}
+        return {site: replace(self._last_calls[site], modes=modes) for site in sites}
+
+    def _make_result(self, output: CallTree) -> CallResult:
+        indices = [index for index, tensor in enumerate(output.tensors) if tensor.requires_grad]
+        state = None if output.call.random_state is None else get_random_state(self._device)
+        return CallResult(trees.join(output.structure, output.tensors), indices, state)
 
     def compute_norms(self, queries: Mapping[int, Norms]) -> dict[int, list[float]]:
-        return self._served.compute_norms(queries)
+        """Returns for each site the gradient norms of all parameters, of the order that it has asked for."""
+        grads = [parameter.grad for parameter in self._parameters]
+        norms = {
+            order: [0.0 if grad is None else float(torch.linalg.vector_norm(grad, order)) for grad in grads]
+            for order in {query.order for query in queries.values()}
+        }
+        return {site: norms[query.order] for site, query in queries.items()}
 
     def answer_aside(self, site: int, query: Query) -> Result:
-        """Answers a site that takes no part in the present update, and so has no gradients."""
-        if isinstance(query, Call):
-            result = self._served.forward_on_copy(site, query)
-            self._served.free_graph(site, query.number)
-            return result
-        return [0.0] * self.size.parameters if isinstance(query, Norms) else isinstance(query, Finite)
+        """Answers a site that takes no part in the present update, and so has no gradients.
+
+        A call runs on a copy, since the script of rank 0 may use the generator, or change its training mode.
+        """
+        if not isinstance(query, Call):
+            return [0.0] * self.size.parameters if isinstance(query, Norms) else isinstance(query, Finite)
+        passes = ForwardPasses(_copy_modules(self._generator), self.failures, self._options, Progress())
+        call = replace(query, modes=self._forward.parts.modes.drop_written_attributes(query.modes))
+        with self.failures.catch(site, "forward pass"):
+            return run_with_private_rng(
+                lambda each: self._make_result(passes.run_aside(each)), site, call, self._device
+            )
+        return None
 
     def count_batch(self, step: int) -> None:
         """Call it before the updates of ``step``, unless all sites have dropped its samples."""
@@ -170,7 +199,7 @@ class LookAheadGenerator:
     def update(self, reports: Mapping[int, StepReport], attendees: Attendees) -> None:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
         if any(report.is_accumulating for report in reports.values()):
-            self._served.forward_passes.retain_graphs()  # a repeated pass could see other globals
+            self._forward.retains |= self._forward.may_retain  # a repeated pass could see other globals
         queues = {site: deque(report.updates) for site, report in reports.items()}
         leftovers = {}
         for site, queue in queues.items():
@@ -192,24 +221,45 @@ class LookAheadGenerator:
     def hold(self, site: int, update: Update) -> None:
         """Keeps feedback for the next update of the other sites, and drops anything else."""
         self._leftovers.pop(site, None)
-        self._served.add_feedback(narrow({site: update}, Gradients))
+        if isinstance(update, Gradients):
+            self._backward.add(site, update)
 
     def apply_leftovers(self, site_weights: Mapping[int, float]) -> None:
         """Gives the weights the gradients that the script expects after its loop."""
+        if any(leftover.outputs for leftover in self._leftovers.values()):
+            self._forward.retains |= self._forward.may_retain  # the next epoch may continue this update
         if self._leftovers:
-            if any(leftover.outputs for leftover in self._leftovers.values()):
-                self._served.forward_passes.retain_graphs()  # the next epoch may continue this update
-            self._served.backward(self._leftovers, site_weights, late_sites=())
-        for leftover in self._leftovers.values():
-            self._served.fill_missing_grads(set(leftover.zeroed_parameters))
+            self.backpropagate(self._leftovers, site_weights, late_sites=())
+        zeroed_indices = {
+            index for leftover in self._leftovers.values() for index in leftover.zeroed_parameters
+        }
+        for index, parameter in enumerate(self._parameters):
+            if index in zeroed_indices and parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
         self._leftovers = {}
+
+    def backpropagate(
+        self,
+        requests: Mapping[int, Gradients],
+        site_weights: Mapping[int, float],
+        late_sites: Collection[int],
+    ) -> bool:
+        """Takes the weighted mean of the sites' feedback, and returns whether the gradients are finite."""
+        if any(request.zero_grad for request in requests.values()):
+            self._generator.zero_grad()
+        for site, request in requests.items():
+            self._backward.add(site, request)
+            for index in request.parameters_with_grad:
+                self._parameters[index].requires_grad_(True)  # a later call may have frozen it
+        with defer_interrupt(signal.SIGTERM) if self._forward.has_versions else nullcontext():
+            return self._backward.run(site_weights, late_sites)
 
     def execute_earliest(self, heads: Mapping[int, Update], attendees: Attendees) -> Collection[int]:
         """Executes those of the sites' next updates that come first in a step, and returns their sites."""
         for site in heads:
             self._leftovers.pop(site, None)
         if gradients := narrow(heads, Gradients):
-            is_finite = self._served.backward(gradients, attendees.weights, attendees.expected_sites)
+            is_finite = self.backpropagate(gradients, attendees.weights, attendees.expected_sites)
             self._has_overflowed = not is_finite
             # If rank 0 is a site, all skip the step as under DDP. One that has overflowed sends no outputs.
             has_all = MAIN_RANK not in gradients or all(request.outputs for request in gradients.values())
@@ -218,32 +268,55 @@ class LookAheadGenerator:
                 self._overflow = max(request.inverse_scale for request in gradients.values())
             return gradients
         if changes := narrow(heads, Change):
-            self._served.change_gradients(changes)
+            self._change_gradients(changes)
             return changes
         if not self._has_overflowed:  # the sites' GradScalers learn of that too late to skip the step
             self._step(narrow(heads, Step), attendees.loader_lengths)
         return heads
 
-    def _adopt_leading_rates(
-        self, requests: Mapping[int, Step], lengths: Mapping[int, int]
-    ) -> Mapping[int, Step]:
-        """The longest loader decides, except at slow sites, whose schedulers are behind."""
-        self._last_steps.update(requests)
-        counts = {site: request.steps_taken for site, request in self._last_steps.items()}
-        prompt_sites = [
-            site for site, count in counts.items() if count >= _PROMPT_SHARE * max(counts.values())
-        ]
-        leader = max(prompt_sites, key=lambda site: (lengths.get(site, 0), counts[site]))
-        groups = self._last_steps[leader].param_groups
-        return {site: replace(request, param_groups=groups) for site, request in requests.items()}
+    def _change_gradients(self, requests: Mapping[int, Change]) -> None:
+        """Scales or clamps the gradients. All sites have seen the same norms, so the first one decides."""
+        for site, request in requests.items():
+            with self.failures.catch(site, "clipping"):
+                for index, method, arguments in request.operations:
+                    if (grad := self._parameters[index].grad) is not None:
+                        getattr(grad, method)(*arguments)  # checked on receipt against `requests.CHANGES`
+                return
+
+    def _adopt_rates(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
+        """The site with the longest loader decides, and among equals that whose schedulers have run longest.
+
+        Those of slow sites are behind, so the last step of an absent site may decide instead.
+        """
+        if self._options.extra_steps:
+            self._last_steps.update(requests)
+            least_steps = _PROMPT_SHARE * max(step.steps_taken for step in self._last_steps.values())
+            requests = {
+                site: step for site, step in self._last_steps.items() if step.steps_taken >= least_steps
+            }
+        ranks = {site: (loader_lengths.get(site, 0), step.steps_taken) for site, step in requests.items()}
+        for site in sorted(ranks, key=ranks.__getitem__, reverse=True):
+            with self.failures.catch(site, "step"):
+                check_hyperparameters(self._optimizer, requests[site].param_groups)
+                set_hyperparameters(self._optimizer, requests[site].param_groups)
+                return
 
     def _step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
         """Steps the optimizer. Several steps within one batch count as one update."""
-        if self._has_extra_steps:
-            requests = self._adopt_leading_rates(requests, loader_lengths)
+        self._adopt_rates(requests, loader_lengths)
+        parameters_with_grad = {
+            index for request in requests.values() for index in request.parameters_with_grad
+        }
+        for index, parameter in enumerate(self._parameters):
+            if index not in parameters_with_grad:
+                parameter.grad = None
+        self._versions.forget()
+        if not self._forward.has_versions:  # the step outdates all graphs
+            self._backward.outputs.clear()
         weights = self._list_weights()
         changes = torch._foreach_neg(weights)
-        self._served.step(requests, loader_lengths)
+        with self._forward.parts.modes.note_written_switches():  # by the optimizer's hooks
+            self._optimizer.step()
         torch._foreach_add_(changes, self._list_weights()[: len(weights)])
         if self._age > 0:
             self._period = self._age
@@ -259,26 +332,31 @@ class LookAheadGenerator:
         return overflow
 
     def free_graphs(self, site: int, live_calls: Collection[int] = ()) -> None:
-        self._served.free_graphs(site, list(live_calls))
-
-    def save_rules(self) -> dict[str, object]:
-        return {"joining": self._served.forward_passes.joining.state_dict()}
-
-    def load_rules(self, state: Mapping[str, object]) -> None:
-        joining = self._served.forward_passes.joining
-        joining.load_state_dict(cast("JoiningState | None", state.get("joining")))
+        """Frees the graphs of the calls of ``site``, except those that it can still send feedback for."""
+        outputs = self._backward.outputs[site]
+        for number in outputs.keys() - live_calls:
+            del outputs[number]
 
     def state_dict(self) -> LookAheadState:
         return {
-            "joining": self._served.forward_passes.joining.state_dict(),
+            "joining": self.joining.state_dict(),
             "velocity": [tensor.clone() for tensor in self._velocity],
             "overflow": self._overflow,
             "rhythm": (self._period, self._age),
         }
 
     def load_state_dict(self, state: LookAheadState) -> None:
-        self.load_rules(state)
+        self.joining.load_state_dict(state["joining"])
         for tensor, saved_tensor in zip(self._velocity, state["velocity"], strict=False):
             tensor.copy_(saved_tensor)
         self._overflow = state["overflow"]
         self._period, self._age = state["rhythm"]
+
+
+def _copy_modules(generator: nn.Module) -> nn.Module:
+    """Returns a copy that shares all tensors with ``generator``."""
+    tensors: list[Tensor] = [*generator.parameters(), *generator.buffers()]
+    for module in generator.modules():
+        attributes = list(vars(module).values())  # a snapshot, as the script's thread may change them
+        tensors.extend(value for value in attributes if isinstance(value, Tensor))
+    return deepcopy(generator, memo={id(tensor): tensor for tensor in tensors})

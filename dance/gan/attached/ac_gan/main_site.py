@@ -7,7 +7,7 @@ for each update.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar, cast
@@ -105,6 +105,7 @@ class MainSite(DNode):
         self.models = setup.models
         self.site_waits = self._g_node.site_waits
         self.missed_steps = self._g_node.missed_steps
+        self.lasting_rules = g_node.lasting_rules
         self._is_serving = False
         [self._g_optimizer] = setup.generators.optimizers
         self._hooks.append(self._g_optimizer.register_step_post_hook(self._take_leftover))
@@ -151,12 +152,6 @@ class MainSite(DNode):
 
     def status(self) -> RunStatus:
         return self._g_node.status()
-
-    def save_rules(self) -> dict[str, object]:
-        return self._g_node.generator.save_rules()
-
-    def load_rules(self, state: Mapping[str, object]) -> None:
-        self._g_node.generator.load_rules(state)
 
     def state_dict(self) -> MainSiteState:
         return {**super().state_dict(), **self._g_node.generator.state_dict()}

@@ -8,8 +8,8 @@ from contextlib import suppress
 
 from torch import nn
 
-from dance.gan.attached.ac_gan.passes.forward_guards import list_own_attributes
 from dance.gan.attached.ac_gan.protocol.messages import StepReport
+from dance.gan.attached.base.modes import list_own_attributes
 from dance.gan.attached.base.role import LOG, Notices
 from dance.gan.common import trees
 

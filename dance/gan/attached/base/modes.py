@@ -160,6 +160,11 @@ class Modes:
             yield
 
 
+def list_own_attributes(module: nn.Module) -> list[tuple[str, object]]:
+    """Returns the attributes that not every module has."""
+    return [item for item in vars(module).items() if item[0] not in BASE_ATTRIBUTES]
+
+
 def read_hyperparameters(optimizer: Optimizer) -> Hyperparameters:
     """Returns the learning rates and other numbers of each group, which a site's schedulers set."""
     groups = []

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -42,6 +42,15 @@ class Notices:
         if topic not in self._topics:
             self._topics.add(topic)
             LOG.warning("dance.gan: %s", text)
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An object that a script can register for checkpointing. Its state may have any type."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
 
 
 class Guard(Protocol):
@@ -133,6 +142,8 @@ class Role:
         """How much each site counts (``weights``, by rank), and its part of the noise distribution."""
         self.norm = AllSitesNorm([])
         """The BatchNorm layers that see all sites, whose offsets are in every checkpoint."""
+        self.lasting_rules: dict[str, Stateful] = {}
+        """By their keys in `state_dict`, the parts that a run keeps even if it cannot resume exactly."""
         self.site_waits: dict[int, float] = {}
         """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
         self.site_paces: dict[int, float] = {}
@@ -244,13 +255,6 @@ class Role:
 
     def restore_discriminator(self, state: ModelState) -> None:
         """Takes back a trained discriminator, if that is better than the one that a peer has sent."""
-
-    def save_rules(self) -> dict[str, object]:
-        """Returns the part of `state_dict` that a run keeps even if it cannot resume exactly."""
-        return {}
-
-    def load_rules(self, state: Mapping[str, object]) -> None:
-        """Loads that part."""
 
     def state_dict(self) -> ModelState:
         """Returns the state of the networks. Subclasses add the state of their communication."""

@@ -32,13 +32,13 @@ from dance.gan.attached.base.loaders import BatchCounts
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role, Stateful
 from dance.gan.attached.base.wrappers import check_wrapper
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.saving.lr_schedulers import find_schedulers
 from dance.gan.attached.saving.network_copies import NetworkCopies
-from dance.gan.attached.saving.resumption import Resumption, Stateful
+from dance.gan.attached.saving.resumption import Resumption
 from dance.gan.attached.saving.schedule import Schedule
 from dance.gan.attached.saving.schedules import Schedules
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
@@ -141,7 +141,8 @@ class Checkpoints:
         elif checkpoint.offsets is not None and role.norm.layers:
             role.norm.load_offsets(checkpoint.offsets)
         if checkpoint.settings["batch_norm"] == role.options.batch_norm and not is_exact:
-            role.load_rules(checkpoint.role)
+            for key, rule in role.lasting_rules.items():
+                rule.load_state_dict(checkpoint.role.get(key))
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
@@ -270,13 +271,12 @@ class Checkpoints:
         """
         if any(parameter.isnan().any() for parameter in self._models.trained_parameters()):
             raise DanceError("the weights have NaN")
+        rules = {key: rule.state_dict() for key, rule in role.lasting_rules.items()}
         return Checkpoint(
             position=position,
             settings=self._settings,
             exact_nodes=list(role.stats()["nodes"]) if is_exact else [],
-            role=role.state_dict()
-            if is_exact
-            else cast(ModelState, {**self._models.state_dict(), **role.save_rules()}),
+            role=role.state_dict() if is_exact else cast(ModelState, {**self._models.state_dict(), **rules}),
             sectors=role.sectors.state_dict(),
             method=role.method.to_dict(),
             offsets=role.norm.state_dict() if role.norm.layers else None,

@@ -5,14 +5,14 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping
 from copy import deepcopy
-from typing import Any, Protocol, cast, runtime_checkable
+from typing import Any, cast
 
 from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
 from dance.distributed.optimizer_states import load_state
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Hyperparameters, read_hyperparameters, set_hyperparameters
-from dance.gan.attached.base.role import LOG, Position
+from dance.gan.attached.base.role import LOG, Position, Stateful
 from dance.gan.attached.saving.checkpoint_files import Checkpoint
 from dance.gan.attached.saving.lr_schedulers import has_new_function, replay_scheduler, restart_schedulers
 from dance.gan.attached.saving.schedule import Pace, Schedule, Snapshot
@@ -28,15 +28,6 @@ from dance.gan.attached.saving.script_settings import (
 
 _SCHEDULERS_WITH_RATES = {"OneCycleLR", "CyclicLR"}  # they replace the rate of the optimizer
 _SCHEDULE_KEYS = ("lr", "_momentum")  # the endings of the hyperparameters from which schedulers compute
-
-
-@runtime_checkable
-class Stateful(Protocol):
-    """An object that a script can register for checkpointing. Its state may have any type."""
-
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state: Any, /) -> object: ...
 
 
 class Resumption:

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Hashable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from dance.distributed.pcie import are_finite
-from dance.gan.attached.ac_gan.passes.forward import ForwardPasses
-from dance.gan.attached.ac_gan.passes.grad_hooks import DeferredHooks
+from dance.errors import PeerError
+from dance.gan.attached.ac_gan.passes.forward import CallTree, ForwardPasses
 from dance.gan.attached.ac_gan.passes.graphs import Graph, OutputPlace
 from dance.gan.attached.ac_gan.protocol.failures import Failures
-from dance.gan.attached.ac_gan.protocol.requests import Call
+from dance.gan.attached.ac_gan.protocol.requests import Call, Gradients
 from dance.gan.attached.base.role import LOG
 
 
@@ -50,28 +51,38 @@ class _Seed(NamedTuple):
 
 
 class BackwardPasses:
-    """Collects feedback, and turns it into the gradients of ``parameters``.
+    """Keeps the graph of each call until its feedback arrives, and turns that into gradients.
 
     The feedback of a late site also counts for the steps that it has missed, up to ``max_missed_steps``.
     """
 
-    def __init__(
-        self,
-        parameters: list[nn.Parameter],
-        forward: ForwardPasses,
-        failures: Failures,
-        max_missed_steps: int,
-    ) -> None:
-        self._parameters = parameters
+    def __init__(self, forward: ForwardPasses, failures: Failures, max_missed_steps: int) -> None:
+        self.outputs: dict[int, dict[int, CallTree]] = defaultdict(dict)
+        """By site and call, without their tensors."""
+        self._parameters = forward.parts.parameters
         self._forward = forward
         self._failures = failures
         self._max_missed_steps = max_missed_steps
         self._missed_steps = Counter[int]()
         self._pending_feedback: list[Feedback] = []
 
-    def add(self, feedback: Feedback) -> None:
-        if feedback.passes:
-            self._pending_feedback.append(feedback)
+    def add(self, site: int, request: Gradients) -> None:
+        """Pairs a site's gradients with its outputs, and keeps them for the next `run`."""
+        passes = []
+        for output_ids, grads in zip(request.outputs, request.feedback, strict=True):
+            backward_pass = []
+            for (number, index), grad in zip(output_ids, grads, strict=True):
+                output = self.outputs[site].get(number)
+                if output is None:  # the graph was freed when a rank was lost or joined
+                    continue
+                place = output.place
+                if place is None or not 0 <= index < len(place.shapes) or grad.shape != place.shapes[index]:
+                    raise PeerError(f"node {site} sent an invalid message: its feedback fits no output")
+                backward_pass.append(OutputGrad(output.call, place, index, grad))
+            if backward_pass:
+                passes.append(backward_pass)
+        if passes:
+            self._pending_feedback.append(Feedback(site, passes, request.inverse_scale))
 
     def run(self, site_weights: Mapping[int, float], late_sites: Collection[int]) -> bool:
         """Backpropagates all feedback since the last call, and returns whether the gradients are finite."""
@@ -86,7 +97,7 @@ class BackwardPasses:
                 self._accumulate(feedbacks, shares, inverse_scale)
             except Exception as error:
                 if self._forward.retains and "donated buffers" in str(error):  # of torch.compile
-                    self._forward.stop_retaining()
+                    self._forward.retains = self._forward.may_retain = False  # more feedback repeats the pass
                     continue
                 usable_feedbacks = self._drop_failing(feedbacks, error)
                 if len(usable_feedbacks) == len(feedbacks) and not may_repeat:
@@ -230,3 +241,39 @@ def _select_finite(feedbacks: list[Feedback]) -> list[Feedback]:
 
 def _are_finite(tensors: list[Tensor]) -> bool:
     return are_finite(tensor for tensor in tensors if tensor.is_floating_point())
+
+
+class DeferredHooks:
+    """Sums the gradients of hooked parameters aside, for each backward pass of the script."""
+
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        self._parameters = [parameter for parameter in parameters if _list_hook_tables(parameter)]
+        self._sums: dict[int, dict[Tensor, Tensor]] = {}
+
+    @contextmanager
+    def collect(self, pass_index: int) -> Iterator[None]:
+        """Adds the gradients of a block to the sums of that pass, and runs no hook."""
+        sums = self._sums.setdefault(pass_index, {})
+        with ExitStack() as stack:
+            for parameter in self._parameters:
+                stack.callback(setattr, parameter, "grad", parameter.grad)
+                parameter.grad = sums.get(parameter)
+                for hooks in _list_hook_tables(parameter):
+                    stack.callback(hooks.update, hooks.copy())
+                    hooks.clear()
+            yield
+            for parameter in self._parameters:
+                if parameter.grad is not None:
+                    sums[parameter] = parameter.grad
+
+    def release(self, before: float = math.inf) -> None:
+        """Moves the sums of the passes ``before`` that index through the hooks, and into the gradients."""
+        for pass_index in sorted(index for index in self._sums if index < before):
+            sums = self._sums.pop(pass_index)
+            parameters = [parameter for parameter in sums if parameter.requires_grad]
+            if parameters:
+                torch.autograd.backward(parameters, [sums[parameter] for parameter in parameters])
+
+
+def _list_hook_tables(parameter: Tensor) -> list[dict[int, Callable[[Tensor], Tensor | None]]]:
+    return [hooks for hooks in (parameter._backward_hooks, parameter._post_accumulate_grad_hooks) if hooks]

@@ -1,39 +1,32 @@
-"""The forward passes of the generator at the G-Node, with as many sites in one pass as possible.
+"""The forward passes of the generator at the G-Node.
 
 With BatchNorm, compatible calls are concatenated, so that the statistics cover all sites. So are they if the
-script has declared its samples independent. Otherwise many calls of one shape run under `torch.vmap`, which
-gives each the result of a pass of its own.
+script has declared its samples independent. Otherwise each call has a pass of its own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor, nn
 
 from dance.distributed.pcie import are_finite, read_scalars
-from dance.gan.attached.ac_gan.passes.forward_guards import (
-    BufferBackup,
-    check_gpu_labels,
-    forbid_side_effects,
-    has_opaque_state,
-)
-from dance.gan.attached.ac_gan.passes.graphs import GeneratorParts, Graph, OutputPlace, Outputs
+from dance.gan.attached.ac_gan.passes.graphs import GeneratorParts, Graph, OutputPlace, Outputs, has_graph
 from dance.gan.attached.ac_gan.passes.joining import Joining
-from dance.gan.attached.ac_gan.passes.side_outputs import SideOutputWatch
+from dance.gan.attached.ac_gan.passes.versions import BufferBackup
 from dance.gan.attached.ac_gan.protocol.failures import Failures
 from dance.gan.attached.ac_gan.protocol.requests import Call
-from dance.gan.attached.base.modes import CallModes
+from dance.gan.attached.base.modes import CallModes, list_own_attributes
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices, Progress
-from dance.gan.attached.base.rules import BatchNormSetting
+from dance.gan.attached.base.rules import Options
 from dance.gan.attached.links.wire import MAX_NUMEL
 from dance.gan.common import trees
 
-_MIN_MAPPED_CALLS = 6  # fewer do not repay the overhead of `torch.vmap` and its checks
+_CHECKED_PASSES = 8
 _REPEAT_TOLERANCE = 1e-3  # relative; kernels of a GPU need not be deterministic
 _CHECKED_REPEATS = 16  # of those that the script has asked for
 
@@ -48,35 +41,30 @@ class CallTree:
     place: OutputPlace | None = None  # of an output that can take feedback
 
 
-@dataclass(frozen=True, kw_only=True)
-class PassSettings:
-    has_versions: bool = False  # whether the caller gives the passes a version of the weights
-    retains: bool = True  # whether graphs outlast a backward pass, since more feedback may follow
-    recomputes: bool = False
-    independent_samples: bool = False
-    batch_norm: BatchNormSetting = "auto"
-    progress: Progress = field(default_factory=Progress)  # a pass may read it as `gan.step`
-
-
 class ForwardPasses:
     """Runs calls, and records the `Graph` of each pass."""
 
-    def __init__(self, generator: nn.Module, failures: Failures, settings: PassSettings) -> None:
-        self.parts = GeneratorParts(generator, has_versions=settings.has_versions)
-        self.joining = Joining(self.parts.modules, settings.batch_norm, settings.independent_samples)
+    def __init__(
+        self, generator: nn.Module, failures: Failures, options: Options, progress: Progress
+    ) -> None:
+        self.parts = GeneratorParts(generator)
+        self.joining = Joining(self.parts.modules, options.batch_norm, options.independent_samples)
+        self.has_versions = True
+        """Whether the caller gives the passes a version of the weights."""
+        self.retains = options.extra_steps > 0 and not options.recompute
+        """Whether graphs outlast a backward pass, since more feedback may follow."""
+        self.may_retain = not options.recompute
         self._generator = generator
         self._failures = failures
-        self._settings = settings
+        self._recomputes = options.recompute
+        self._progress = progress  # a pass may read it as `gan.step`
         self._modes = self.parts.modes
         self._modules = self.parts.modules
         self._device = self.parts.parameters[0].device
         self._has_batch_norm = self.joining.has_batch_norm
-        self._side_outputs = SideOutputWatch(generator)
         self._notices = Notices()
-        self.retains = settings.retains
-        self.has_versions = settings.has_versions
+        self._num_passes = 0
         self._num_repeats = 0
-        self._may_retain = not settings.recomputes
         self._summed_outputs: dict[int, bool] = {}  # for the scalars among the output's tensors
 
     def run(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallTree]:
@@ -86,7 +74,7 @@ class ForwardPasses:
         if len(calls) > 1 and all(call.modes.training[0] for call in calls.values()):
             all_inputs = [inputs for group in groups for inputs in group.values()]
             self.joining.decide(
-                [inputs.tensors for inputs in all_inputs], lambda: self._runs_alone(all_inputs[0])
+                [inputs.tensors for inputs in all_inputs], lambda: self._runs_alone(all_inputs[0].call)
             )
             is_split = len(groups) > 1 and self._has_batch_norm and _are_finite(all_inputs)
             if is_split and self.joining.is_on:
@@ -108,15 +96,20 @@ class ForwardPasses:
             return False
         return True
 
-    def _runs_alone(self, inputs: CallTree) -> bool:
-        """Tries a pass of one site. BatchNorm refuses a single image after a global pooling."""
-        graph = Graph(self.parts, inputs.call.modes, lambda: [self.replay(inputs.call).tensors])
-        graph.keep(None, None)
+    def _runs_alone(self, call: Call) -> bool:
+        """BatchNorm refuses a single image after a global pooling."""
         try:
-            with graph.open(retains=False):  # which leaves no trace
-                return True
+            self._try_apart([call])
         except Exception as error:
             return not isinstance(error, ValueError)
+        return True
+
+    def _try_apart(self, calls: list[Call]) -> Outputs:
+        """Returns the outputs of separate passes, which leave no trace."""
+        graph = Graph(self.parts, calls[0].modes, lambda: [_cut_off(self.replay(x)).tensors for x in calls])
+        graph.keep(None, None)
+        with graph.open(retains=False) as outputs:
+            return outputs
 
     def _record(
         self, group: list[CallTree], run_pass: Callable[[list[CallTree]], list[CallTree]]
@@ -127,12 +120,11 @@ class ForwardPasses:
             return [
                 replace(output, tensors=[x.detach() for x in output.tensors]) for output in run_pass(group)
             ]
-        settings = self._settings
-        step = settings.progress.step
+        step = self._progress.step
         first_values: list[Tensor] = []
 
         def repeat() -> Outputs:
-            with settings.progress.rewind(step):
+            with self._progress.rewind(step):
                 repeated_outputs = run_pass(group)
             self._check_repeat(first_values, repeated_outputs)
             return [output.tensors for output in repeated_outputs]
@@ -141,23 +133,31 @@ class ForwardPasses:
         with graph.use_copies() if self.has_versions else nullcontext():
             outputs = run_pass(group)
             version = self.parts.take_snapshot() if self.has_versions else None
-        self._side_outputs.check()
-        graph.keep(None if settings.recomputes else [output.tensors for output in outputs], version)
-        if self._num_repeats < _CHECKED_REPEATS or not settings.recomputes:
+        self._name_side_outputs()
+        graph.keep(None if self._recomputes else [output.tensors for output in outputs], version)
+        if self._num_repeats < _CHECKED_REPEATS or not self._recomputes:
             first_values += _sample_values(outputs)
         return [
             replace(_cut_off(output), place=OutputPlace(graph, position, [x.shape for x in output.tensors]))
             for position, output in enumerate(outputs)
         ]
 
-    def retain_graphs(self) -> None:
-        """Lets graphs outlast their backward passes from now on, since more feedback may follow."""
-        self.retains = self.retains or self._may_retain
-
-    def stop_retaining(self) -> None:
-        """Frees each graph in its backward pass from now on. Further feedback runs the pass again."""
-        self.retains = False
-        self._may_retain = False
+    def _name_side_outputs(self) -> None:
+        """Warns of results that never reach a site, in the first passes and then ever more rarely."""
+        self._num_passes += 1
+        if self._num_passes > _CHECKED_PASSES and self._num_passes.bit_count() > 1:
+            return
+        remedy = "If a loss needs that, return it from forward, or compute the loss in gan.add_generator_loss"
+        for path, module in self._generator.named_modules(prefix="generator"):
+            if module is not self._generator and module._forward_hooks:
+                text = f"the forward hook of {path} runs only at rank 0, so no site gets what it collects"
+                self._notices.log_once("hook", f"{text}. {remedy}")
+            # Weight norm, spectral norm and pruning compute "weight" from parameters such as "weight_orig".
+            stems = {name.rpartition("_")[0] for name, _ in module.named_parameters(recurse=False)}
+            for name, value in list_own_attributes(module):
+                if has_graph(value) and name not in stems:
+                    text = f"the attribute {path}.{name} gets a tensor with gradients, but only at rank 0"
+                    self._notices.log_once("attribute", f"{text}. {remedy}")
 
     def _check_repeat(self, first_values: list[Tensor], outputs: list[CallTree]) -> None:
         self._num_repeats += 1
@@ -165,7 +165,7 @@ class ForwardPasses:
             change, size = read_scalars([(first - second).norm(), first.norm()])
             if change > _REPEAT_TOLERANCE * size:
                 self.retains = True
-                effect = "its gradients are wrong" if self._settings.recomputes else "rank 0 now keeps graphs"
+                effect = "its gradients are wrong" if self._recomputes else "rank 0 now keeps graphs"
                 self._notices.log_once(
                     "repeat",
                     f"the generator gives other samples when its graph is computed again, so {effect}. Draw "
@@ -177,6 +177,8 @@ class ForwardPasses:
     ) -> list[dict[int, CallTree]]:
         """Returns the inputs by site, in groups that one pass may take."""
         site_inputs = {site: CallTree(call, *trees.split(call.inputs)) for site, call in calls.items()}
+        if not self.joining.concatenates:
+            return [{site: inputs} for site, inputs in site_inputs.items()]
         all_finite = _are_finite(site_inputs.values())
         keys: list[object] = []
         groups: list[dict[int, CallTree]] = []
@@ -199,20 +201,17 @@ class ForwardPasses:
         key: list[object] = [repr(inputs.structure), row_types, modes]  # as text, 1 differs from 1.0
         if not self._has_batch_norm:  # late feedback would need a second backward pass over all rows
             key.append(is_slow)
-        if not self.joining.concatenates:
-            key.append(inputs.tensors[0].shape)
         return key
 
     def _run_group(self, group: Mapping[int, CallTree]) -> dict[int, CallTree]:
         """Runs compatible calls in one pass. If that fails, it leaves out those that also fail alone."""
         calls = {site: inputs.call for site, inputs in group.items()}
-        if not self._may_join(list(calls.values())):
-            return self.run_separately(calls)
+        if len(calls) == 1 or not self.joining.is_on:
+            return self._run_separately(calls)
         # A generator that cannot take joint calls must draw the random numbers of separate passes.
         random_state = None if self.joining.has_succeeded else get_random_state(self._device)
-        run_jointly = self._run_concatenated if self.joining.concatenates else self._run_mapped
         try:
-            outputs = self._record(list(group.values()), run_jointly)
+            outputs = self._record(list(group.values()), self._run_concatenated)
         except Exception as error:
             joint_error = error.with_traceback(None)  # whose frames hold activations
         else:
@@ -222,25 +221,13 @@ class ForwardPasses:
         if random_state is not None:
             set_random_state(random_state, self._device)
         buffers = BufferBackup(self._modules)
-        separate_outputs = self.run_separately(calls)
+        separate_outputs = self._run_separately(calls)
         if len(separate_outputs) == len(group):  # as for a generator with a fixed batch size
             self.joining.record_failure(joint_error)
         elif self._has_batch_norm:
             buffers.restore()
             return self._run_group({site: group[site] for site in separate_outputs})
         return separate_outputs
-
-    def _may_join(self, calls: list[Call]) -> bool:
-        if not self.joining.is_on:
-            return False
-        if self.joining.concatenates:
-            return len(calls) > 1
-        if self._settings.recomputes:
-            return False
-        if len(calls) < _MIN_MAPPED_CALLS or calls[0].modes.autocast_dtype is not None:
-            return False
-        has_hooks = any(module._forward_hooks or module._forward_pre_hooks for module in self._modules[1:])
-        return not (has_hooks or any(map(_is_compiled, self._modules)) or has_opaque_state(self._modules))
 
     def _run_concatenated(self, group: list[CallTree]) -> list[CallTree]:
         """Runs the calls as one batch, and splits the output."""
@@ -249,8 +236,8 @@ class ForwardPasses:
         joint_inputs = replace(group[0], tensors=[torch.cat(column) for column in columns])
         with self._enter_pass(joint_inputs.call.modes):
             output = self._call_generator(joint_inputs)
-            if not self._has_batch_norm:
-                _refuse_overflow(output)
+            if not self._has_batch_norm and not _are_finite([output]):
+                raise FloatingPointError("one site's overflow would spoil the gradients of all")
             chunks = []
             for index, tensor in enumerate(output.tensors):
                 if tensor.numel() != 1:
@@ -259,15 +246,16 @@ class ForwardPasses:
                     chunks.append(tuple(tensor * (size / sum(batch_sizes)) for size in batch_sizes))
                 else:
                     chunks.append((tensor,) * len(group))
-        return _distribute(group, output.structure, chunks)
+        return [
+            _check_size(CallTree(inputs.call, output.structure, [parts[index] for parts in chunks]))
+            for index, inputs in enumerate(group)
+        ]
 
     def _is_sum(self, group: list[CallTree], index: int, scalar: Tensor) -> bool:
         """Returns whether a scalar output is nearer to the sum of separate passes than to their mean."""
         if index not in self._summed_outputs and scalar.item() != 0:
-            graph = Graph(self.parts, group[0].call.modes, lambda: [self._list_scalars(group, index)])
-            graph.keep(None, None)
-            with graph.open(retains=False) as [scalars]:  # which leaves no trace
-                total = sum(read_scalars(scalars))
+            outputs = self._try_apart([inputs.call for inputs in group])
+            total = sum(read_scalars(tensors[index].detach().sum() for tensors in outputs))
             is_sum = abs(scalar.item() - total) < abs(scalar.item() - total / len(group))
             self._summed_outputs[index] = is_sum
             rule = "a sum, and each site gets its share" if is_sum else "a mean, and each site gets it"
@@ -276,33 +264,18 @@ class ForwardPasses:
             )
         return self._summed_outputs.get(index, False)
 
-    def _list_scalars(self, group: list[CallTree], index: int) -> list[Tensor]:
-        return [self.replay(inputs.call).tensors[index].detach().sum() for inputs in group]
-
-    def _run_mapped(self, group: list[CallTree]) -> list[CallTree]:
-        """Runs the calls under `torch.vmap`. It raises if the result could differ from separate passes."""
-        structures = []
-
-        def call_generator(*tensors: Tensor) -> list[Tensor]:
-            output = self._call_generator(replace(group[0], tensors=list(tensors)))
-            structures.append(output.structure)
-            return output.tensors
-
-        columns = zip(*(inputs.tensors for inputs in group), strict=True)
-        stacked_inputs = [torch.stack(column) for column in columns]
-        with self._enter_pass(group[0].call.modes), forbid_side_effects(self._modules):
-            stacked_outputs = torch.vmap(call_generator, randomness="different")(*stacked_inputs)
-            _refuse_overflow(replace(group[0], tensors=stacked_outputs))
-            chunks = [tensor.unbind() for tensor in stacked_outputs]
-        return _distribute(group, structures[0], chunks)
-
-    def run_separately(self, calls: Mapping[int, Call]) -> dict[int, CallTree]:
+    def _run_separately(self, calls: Mapping[int, Call]) -> dict[int, CallTree]:
         """Returns the outputs of the calls that succeed in a pass of their own, and records the others."""
         outputs = {}
         for site, call in calls.items():
             with self._failures.catch(site, "forward pass"):
                 [outputs[site]] = self._record([CallTree(call, *trees.split(call.inputs))], self._run_alone)
         return outputs
+
+    def run_aside(self, call: Call) -> CallTree:
+        """Runs a call that will get no feedback."""
+        [output] = self._run_alone([CallTree(call, *trees.split(call.inputs))])
+        return _cut_off(output)
 
     def replay(self, call: Call) -> CallTree:
         """Runs an earlier call again by itself, and leaves the buffers as they are."""
@@ -335,7 +308,7 @@ class ForwardPasses:
     def _enter_pass(self, modes: CallModes) -> Iterator[BufferBackup]:
         """Applies a site's modes within a block, and restores the buffers if the block fails."""
         buffers = BufferBackup(self._modules, self.parts.buffers.find_backups())
-        with self._modes.apply(modes), check_gpu_labels(self._modules):
+        with self._modes.apply(modes), _check_gpu_labels(self._modules):
             try:
                 yield buffers
             except Exception:
@@ -369,31 +342,11 @@ def _sample_values(outputs: list[CallTree]) -> list[Tensor]:
     return [tensor[tuple(size // 2 for size in tensor.shape[:-1])].clone() for tensor in tensors]
 
 
-def _distribute(group: list[CallTree], structure: object, chunks: list[tuple[Tensor, ...]]) -> list[CallTree]:
-    """Returns the output of each call, given every tensor of a joint output in ``chunks``, one per call."""
-    outputs = []
-    for index, inputs in enumerate(group):
-        output = CallTree(inputs.call, structure, [tensor_chunks[index] for tensor_chunks in chunks])
-        _check_size(output)
-        outputs.append(output)
-    return outputs
-
-
-def _refuse_overflow(joint_output: CallTree) -> None:
-    if not _are_finite([joint_output]):
-        raise FloatingPointError("one site's overflow would spoil the gradients of all")
-
-
-def _check_size(output: CallTree) -> None:
+def _check_size(output: CallTree) -> CallTree:
     numel = sum(map(Tensor.numel, output.tensors))
     if numel > MAX_NUMEL:
         raise ValueError(f"attach: the output has {numel:,} elements, the limit is 2^28; use smaller batches")
-
-
-def _is_compiled(module: nn.Module) -> bool:
-    if module._compiled_call_impl is not None:
-        return True
-    return isinstance(module, torch.jit.ScriptModule) or type(module).__name__ == "OptimizedModule"
+    return output
 
 
 def _is_batch(inputs: list[Tensor]) -> bool:
@@ -404,3 +357,21 @@ def _is_batch(inputs: list[Tensor]) -> bool:
 
 def _are_finite(call_trees: Iterable[CallTree]) -> bool:
     return are_finite(tensor for tree in call_trees for tensor in tree.tensors if tensor.is_floating_point())
+
+
+@contextmanager
+def _check_gpu_labels(modules: Sequence[nn.Module]) -> Iterator[None]:
+    """Checks the indices of embeddings on a GPU, where a bad one would make the device unusable."""
+    with ExitStack() as hooks:
+        for module in modules:
+            if type(module) is nn.Embedding and module.weight.is_cuda:
+                hooks.enter_context(module.register_forward_pre_hook(_check_labels))
+        yield
+
+
+def _check_labels(embedding: nn.Embedding, args: tuple[Tensor, ...]) -> None:
+    if not args or not args[0].numel():
+        return
+    for label in read_scalars([args[0].min(), args[0].max()]):
+        if not 0 <= label < embedding.num_embeddings:
+            raise IndexError(f"index {label:.0f} is out of range in {embedding}")

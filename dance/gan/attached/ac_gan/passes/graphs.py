@@ -7,19 +7,21 @@ pass runs again from the same inputs, weights, buffers and random state, and lea
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import TypeAlias
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from dance.gan.attached.ac_gan.passes.forward_guards import has_graph, list_own_attributes
 from dance.gan.attached.ac_gan.passes.versions import BufferVersions, PassBuffers, Snapshot
-from dance.gan.attached.base.modes import CallModes, Modes
+from dance.gan.attached.base.modes import CallModes, Modes, list_own_attributes
+
+_SEARCHED_ITEMS = 256  # of a container; longer ones are tables, such as a vocabulary
 
 Outputs: TypeAlias = list[list[Tensor]]  # of each call in a pass
 
@@ -27,10 +29,10 @@ Outputs: TypeAlias = list[list[Tensor]]  # of each call in a pass
 class GeneratorParts:
     """All that a pass may read or change."""
 
-    def __init__(self, generator: nn.Module, *, has_versions: bool) -> None:
+    def __init__(self, generator: nn.Module) -> None:
         self.modules = list(generator.modules())
         self.parameters = list(generator.parameters())
-        self.buffers = BufferVersions(self.modules, has_versions=has_versions)
+        self.buffers = BufferVersions(self.modules)
         self.modes = Modes(generator)
         self.devices = {parameter.device for parameter in self.parameters}
         for module in self.modules:
@@ -149,3 +151,14 @@ class OutputPlace:
     graph: Graph
     position: int
     shapes: Sequence[torch.Size]
+
+
+def has_graph(value: object) -> bool:
+    items: Iterable[object] = [value]
+    if type(value) is dict:
+        items = value.values()
+    elif isinstance(value, (list, tuple)):
+        items = value
+    return any(
+        isinstance(item, Tensor) and item.grad_fn is not None for item in islice(items, _SEARCHED_ITEMS)
+    )

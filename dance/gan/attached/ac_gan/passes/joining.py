@@ -131,11 +131,10 @@ class Joining:
             "is_pinned": self.is_pinned,
         }
 
-    def load_state_dict(self, state: JoiningState | None) -> None:
-        """Resumes from ``state``; without one, as a new run begins."""
-        self.is_on = state is None or state["joins_calls"]
-        self.has_succeeded = state is not None and state["has_joined_calls"]
-        self.is_pinned = state is not None and state["is_pinned"]
+    def load_state_dict(self, state: JoiningState) -> None:
+        self.is_on = state["joins_calls"]
+        self.has_succeeded = state["has_joined_calls"]
+        self.is_pinned = state["is_pinned"]
         if self._is_declared or (self.has_batch_norm and self._setting == "all-sites"):
             self.is_on = True
         elif not self.is_on:

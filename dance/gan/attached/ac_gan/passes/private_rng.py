@@ -34,8 +34,8 @@ def keep_script_rng(calls: Iterable[Call], device: torch.device) -> Iterator[Non
 
 
 def run_with_private_rng(
-    run: Callable[[Call], CallResult | None], site: int, call: Call, device: torch.device
-) -> CallResult | None:
+    run: Callable[[Call], CallResult], site: int, call: Call, device: torch.device
+) -> CallResult:
     """Returns ``run(call)``, during which torch draws from a private generator on the CPU.
 
     Other generators cannot be replaced for one thread. Those that the call brings are set, and then restored.
@@ -52,7 +52,7 @@ def run_with_private_rng(
         set_random_state(lent_state, device)
         with _PrivateDraws(rng):
             result = run(replace(call, random_state=None))
-        if result is None or call.random_state is None:
+        if call.random_state is None:
             return result
         return replace(result, random_state={**get_random_state(device), "cpu": rng.get_state()})
     finally:

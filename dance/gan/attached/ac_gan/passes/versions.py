@@ -149,10 +149,9 @@ class PassBuffers:
 class BufferVersions:
     """Buffers change from pass to pass, so each gets its own copy of those that may be written."""
 
-    def __init__(self, modules: Sequence[nn.Module], *, has_versions: bool) -> None:
+    def __init__(self, modules: Sequence[nn.Module]) -> None:
         self._modules = modules
-        self._trials_left = _TRIAL_PASSES if has_versions else 0
-        self._has_versions = has_versions
+        self._trials_left = _TRIAL_PASSES
         self._trial_copies: dict[Tensor, _SharedCopy] = {}
         self._originals: dict[Tensor, Tensor] = {}  # the memories of the buffers that point to copies
         self._first_writes = {id(buffer): buffer._version for buffer in self.list_all()}
@@ -183,7 +182,7 @@ class BufferVersions:
 
     def find_backups(self) -> dict[Tensor, Tensor]:
         """Returns the present values of buffers, as far as they lie in memory that the next pass spares."""
-        constants = self._list_constant() if self._has_versions and not self._trials_left else []
+        constants = [] if self._trials_left else self._list_constant()
         return {buffer: buffer.data for buffer in constants} | self._originals
 
     def rewind(self, earlier: Mapping[Tensor, Tensor], stack: ExitStack) -> None:
@@ -243,3 +242,19 @@ class BufferVersions:
 
 def _can_hold(memory: Tensor, values: Tensor) -> bool:
     return memory.layout is torch.strided and memory.shape == values.shape and 0 not in memory.stride()
+
+
+class BufferBackup:
+    """The present buffers of some modules, such as running statistics. ``known`` ones need no copy."""
+
+    def __init__(self, modules: Sequence[nn.Module], known: Mapping[Tensor, Tensor] | None = None) -> None:
+        self._copies = [
+            (module, name, buffer, known[buffer] if known and buffer in known else buffer.detach().clone())
+            for module in modules
+            for name, buffer in module.named_buffers(recurse=False)
+        ]
+
+    def restore(self) -> None:
+        for module, name, buffer, values in self._copies:
+            setattr(module, name, buffer)
+            write_back(buffer, values)
