@@ -21,7 +21,7 @@ from dance.gan.attached.base.role import Progress
 from dance.gan.attached.coding import torch_columns
 from dance.gan.attached.coding.columns import Leaf, decode_in_core, encode_all
 from dance.gan.attached.coding.headers import Arrival, allocate
-from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.attached.links.peer_links import Links
 from dance.gan.common import trees
 
 
@@ -149,20 +149,20 @@ def receives(rank):
     for name, (description, _) in FAULTY.items():
         group, links = dist.new_group(), Links(rank, Codecs("none"), Progress())
         if rank:
-            text = description if isinstance(description, str) else json.dumps([description])
+            text = description if isinstance(description, str) else json.dumps(description)
             head, channels = zlib.compress(text.encode()), Channels(group, (0, 1), [0], Meters())
             channels.send({0: bytearray(len(head).to_bytes(4, "little") + head)})
         else:
             links.connect(group, (0, 1), [1])
             with pytest.raises(PeerError) as raised:
-                links.receive(1)
+                links.receive(1, object)
             errors[name] = str(raised.value)
         dist.barrier()
         (channels if rank else links).close()
     links.connect(dist.new_group(), (0, 1), [1 - rank])
     for numel in (10, 100_000, 65_500, 150_000, 1_000_000, 10):
-        links.send({1 - rank: [Part({"x": noise(numel) + rank})]})
-        assert torch.equal(links.receive(1 - rank)[0]["x"], noise(numel) + (1 - rank))
+        links.send({1 - rank: {"x": noise(numel) + rank}})
+        assert torch.equal(links.receive(1 - rank, dict)["x"], noise(numel) + (1 - rank))
     dist.barrier()
     links.close()
     return errors

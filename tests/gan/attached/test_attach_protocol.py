@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import math
-from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
 import torch
 from clocks import stopped_clock
+from msgspec.structs import replace
 from processes import run_once
 from torch import nn
 
-from dance.errors import PeerError
+from dance.errors import PeerError, blame_sender
 from dance.gan import attach
 from dance.gan.attached.ac_gan.protocol import messages
-from dance.gan.attached.ac_gan.protocol.leftovers import KnownFeedback
 from dance.gan.attached.ac_gan.protocol.messages import Answer, Close, Hello, Question, StepReport
 from dance.gan.attached.ac_gan.protocol.requests import (
     Call,
@@ -29,9 +29,11 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     Norms,
     Step,
 )
-from dance.gan.attached.ac_gan.updates import take_result
+from dance.gan.attached.ac_gan.stub.stand_ins import convert
+from dance.gan.attached.ac_gan.stub.updates import take_result
 from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.diagnostics import habits
+from dance.gan.attached.links.wire import to_values
 from dance.gan.common import trees
 
 SIZE = GeneratorSize(modules=1, parameters=2)
@@ -42,20 +44,20 @@ GRADIENTS = Gradients([[(7, 0)]], True, 1.0, [0], [[torch.ones(1)]])
 
 
 def ask(*requests):
-    return Question(3, [7], is_aside=False, may_be_alone=False, requests=list(requests))
+    return Question(3, list(requests), [7], is_aside=False, may_be_alone=False)
 
 
 def encode(*sent):
-    parts = []
-    for message in sent:
-        for part in messages.encode_message(message):
-            structure, tensors = trees.split(part.value)
-            parts.append(trees.join(json.loads(json.dumps(structure)), tensors))
-    return parts
+    structure, tensors = trees.split(to_values(list(sent)))
+    return trees.join(json.loads(json.dumps(structure)), tensors)
 
 
-def decode(parts):
-    return messages.decode_site_messages(1, parts, SIZE, KnownFeedback())
+def decode(values):
+    with blame_sender(1):
+        received = convert(values, list[messages.SiteMessage])
+        for message in received:
+            messages.check_message(message, SIZE)
+    return received
 
 
 def test_all_requests_arrive_as_they_were_sent():
@@ -64,7 +66,7 @@ def test_all_requests_arrive_as_they_were_sent():
         Change([(1, "clamp_", [None, 1.0])]),
         Step([{"lr": 0.1, "betas": (0.5, 0.9)}], 4, [0, 1]),
     ]
-    report = StepReport(None, [7], 1, 2, None, False, None, True, updates=updates, calls={6: CALL})
+    report = StepReport(updates, {6: CALL}, None, [7], 1, 2, None, False, None, True)
     questions = [ask(*updates, CALL), ask(Norms(math.inf)), ask(Finite()), ask(Meeting(False)), ask(*updates)]
     sent = [HELLO, report, *questions, Close()]
     assert decode(encode(*sent)) == sent
@@ -79,15 +81,18 @@ def test_all_requests_arrive_as_they_were_sent():
         (ask(Norms(None)), "got None"),
         (ask(replace(CALL, inputs=None)), "inputs: .*got None"),
         (ask(replace(CALL, inputs=(1, 2))), "inputs.*got 1"),
-        (ask(replace(CALL, modes=replace(MODES, training=[]))), "1 modules"),
-        (ask(replace(CALL, modes=replace(MODES, autocast_dtype="float3"))), "float3"),
-        (ask(replace(CALL, modes=replace(MODES, attributes=[(1, "temperature", 0.5)]))), "index 1"),
+        (ask(replace(CALL, modes=dataclasses.replace(MODES, training=[]))), "1 modules"),
+        (ask(replace(CALL, modes=dataclasses.replace(MODES, autocast_dtype="float3"))), "float3"),
+        (
+            ask(replace(CALL, modes=dataclasses.replace(MODES, attributes=[(1, "temperature", 0.5)]))),
+            "index 1",
+        ),
         (ask(replace(GRADIENTS, feedback=[[]])), "one gradient per output"),
         (ask(replace(GRADIENTS, feedback=[[1.0]])), "Tensor"),
         (ask(Change([(0, "resize_", [1.0])])), "resize_"),
         (ask(Change([(-1, "mul_", [1.0])])), "index -1"),
         (ask(Step([{}], 0, [2])), "index 2"),
-        (ask(CALL, GRADIENTS), "Gradients is out of turn"),
+        (ask(CALL, GRADIENTS), "goes on after its query"),
     ],
 )
 def test_an_invalid_request_names_its_site(message, reason):
@@ -96,7 +101,7 @@ def test_an_invalid_request_names_its_site(message, reason):
 
 
 @pytest.mark.parametrize(
-    "parts", [[None], [[[], 0]], [["Rest", {}]], [["Close", {}], ["Finite", {}]], [["Close", {}], [6, {}]]]
+    "parts", [[None], [[[], 0]], [{"type": "Rest"}], [{"type": "Close"}, {"type": "Finite"}], [{}]]
 )
 def test_a_malformed_message_is_refused(parts):
     with pytest.raises(PeerError, match="node 1 sent an invalid message"):
@@ -104,7 +109,7 @@ def test_a_malformed_message_is_refused(parts):
 
 
 def test_an_answer_of_another_type_is_refused():
-    [answer] = messages.decode_replies(encode(Answer(3, True, None, is_aside=False)))
+    [answer] = convert(encode(Answer(3, True, None, is_aside=False)), list[messages.Reply])
     with pytest.raises(PeerError, match="node 0 sent an invalid message"):
         take_result(CallResult, answer)
 

@@ -1,7 +1,6 @@
 """The manual lists every field that leaves a site, and what it says stays does stay."""
 
 import re
-from dataclasses import fields, is_dataclass
 from functools import partial
 from pathlib import Path
 from typing import get_args, get_type_hints
@@ -16,7 +15,7 @@ from torch import nn
 from dance.distributed.members import Members
 from dance.gan import SiteScores, attach
 from dance.gan.attached.ac_gan.protocol import requests
-from dance.gan.attached.ac_gan.protocol.messages import QuestionHead, ReportHead, SiteMessage
+from dance.gan.attached.ac_gan.protocol.messages import SiteMessage
 from dance.gan.attached.cluster.groups import RunStatus
 from dance.gan.attached.cluster.start import Status
 from dance.gan.attached.coding import headers
@@ -28,7 +27,7 @@ from dance.gan.scores.at_sites.evaluator import SampleOrder
 from dance.gan.styled.runs import SiteInfo
 
 MESSAGES = [SiteMessage, requests.Leftover, headers.Header, Allowance]
-MESSAGES += [ReportHead, QuestionHead, LinkReport, Row, Status, RunStatus, SampleOrder, SiteScores, SiteInfo]
+MESSAGES += [LinkReport, Row, Status, RunStatus, SampleOrder, SiteScores, SiteInfo]
 # By the first words of an item in the manual's list, the fields that it describes.
 ROWS = {
     "The generator's inputs, such": (
@@ -43,24 +42,24 @@ ROWS = {
         "Step(param_groups parameters_with_grad) Change(operations) Norms(order) Gradients(zero_grad "
         "parameters_with_grad) Leftover(zeroed_parameters)"
     ),
-    "Changes of the discriminator": "ReportHead(summary) Summary(weights statistics)",
-    "The counts of labels": "ReportHead(labels) LabelCounts(calls rows counts)",
+    "Changes of the discriminator": "StepReport(summary) Summary(weights statistics)",
+    "The counts of labels": "StepReport(labels) LabelCounts(calls rows counts)",
     "The loader's length and": (
-        "Hello(loader_length) ReportHead(end_step) Meeting(is_idle) "
+        "Hello(loader_length) StepReport(end_step) Meeting(is_idle) "
         "Row(until_step is_opening is_done has_weights)"
     ),
     "The site's weight, which": "Hello(weight) Row(weight)",
-    "Whether a step had": "ReportHead(has_lost_feedback has_step) Gradients(inverse_scale) Step(steps_taken)",
+    "Whether a step had": "StepReport(has_lost_feedback has_step) Gradients(inverse_scale) Step(steps_taken)",
     "Times of computing and": (
-        "ReportHead(busy_us wait_ms clock_offset_s) LinkReport(estimate "
+        "StepReport(busy_us wait_ms clock_offset_s) LinkReport(estimate "
         "is_lower_bound speedup) Row(wait_ms pace)"
     ),
     "torch's seed, if it": "Hello(public_seed) Row(seed)",
     "The whole random state": "Call(random_state)",
     "Settings, the networks'": (
         "Hello(epoch step is_direct has_trained has_main_in_ring) "
-        "QuestionHead(number live_calls is_aside may_be_alone) Call(number) "
-        "ReportHead(live_calls is_accumulating uses_sectors) Row(epoch step "
+        "Question(number live_calls is_aside may_be_alone) Call(number) "
+        "StepReport(live_calls is_accumulating uses_sectors) Row(epoch step "
         "is_halved uses_sectors) Status(position exact_nodes g_steps d_steps g_writes sectors "
         "main_has_data) "
         "Position(epoch step batch is_interrupted has_data) RunStatus(round epoch until_step)"
@@ -80,7 +79,7 @@ def list_fields(hint):
     for argument in get_args(hint):
         yield from list_fields(argument)
     if isinstance(hint, type) and hint.__module__.startswith("dance.gan"):
-        inherited = {field.name for base in hint.__bases__ if is_dataclass(base) for field in fields(base)}
+        inherited = {name for base in hint.__bases__ for name in getattr(base, "__struct_fields__", ())}
         for name, field_hint in get_type_hints(hint).items():
             if name not in inherited:
                 yield hint.__name__, name

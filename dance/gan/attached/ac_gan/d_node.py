@@ -13,9 +13,10 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar, cast
+
+from msgspec import structs
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
@@ -43,7 +44,7 @@ from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
 from dance.gan.attached.ac_gan.sharing.mean import Mean
 from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
-from dance.gan.attached.ac_gan.updates import UpdateQueue, take_result
+from dance.gan.attached.ac_gan.stub.updates import UpdateQueue, take_result
 from dance.gan.attached.ac_gan.watches import ContainerWatch
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
@@ -314,7 +315,7 @@ class DNode(Role):
         """A step that a new group has interrupted ends without the others, and its feedback is lost."""
         is_evaluation = any(isinstance(query, Call) and query.is_evaluation for query in queries)
         is_in_turn = self._updates.is_in_loop and self._start is not None
-        if is_evaluation and is_in_turn and self._sees_own_steps and self._updates.has_updates:
+        if is_evaluation and is_in_turn and self._sees_own_steps and self._updates.updates:
             self._ask_in_turn(())
         if is_evaluation or not is_in_turn:
             return self._uplink.ask(self._updates.make_questions(queries, [], is_aside=True))
@@ -396,7 +397,7 @@ class DNode(Role):
         assert self._hello is not None
         if not self._awaits_start:
             self._uplink.send(
-                replace(self._hello, step=self.progress.step, has_main_in_ring=self._main_has_data)
+                structs.replace(self._hello, step=self.progress.step, has_main_in_ring=self._main_has_data)
             )
         self._awaits_start = True
         while isinstance(reply := self._uplink.receive(), Summary):  # of the last epoch

@@ -500,7 +500,7 @@ class GNode(Role):
         self.mailboxes.send(dict.fromkeys(self.mailboxes.peers, Farewell()))
         for site in self.mailboxes.peers:
             with suppress(PeerError):  # it hangs up when it has its answer
-                self._links.receive(site)
+                self._links.receive(site, object)
 
 
 def _begins_with_call(message: SiteMessage) -> bool:

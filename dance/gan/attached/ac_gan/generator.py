@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from typing import TypedDict
 
 import torch
+from msgspec import structs
 from torch import Tensor, nn
 
 from dance.base.interrupts import defer_interrupt
@@ -160,7 +161,7 @@ class LookAheadGenerator:
             return {}
         modes = next(iter(calls.values())).modes
         sites = sorted(self._last_calls.keys() & other_sites)
-        return {site: replace(self._last_calls[site], modes=modes) for site in sites}
+        return {site: structs.replace(self._last_calls[site], modes=modes) for site in sites}
 
     def _make_result(self, output: CallTree) -> CallResult:
         indices = [index for index, tensor in enumerate(output.tensors) if tensor.requires_grad]
@@ -184,7 +185,7 @@ class LookAheadGenerator:
         if not isinstance(query, Call):
             return [0.0] * self.size.parameters if isinstance(query, Norms) else isinstance(query, Finite)
         passes = ForwardPasses(_copy_modules(self._generator), self.failures, self._options, Progress())
-        call = replace(query, modes=self._forward.parts.modes.drop_written_attributes(query.modes))
+        call = structs.replace(query, modes=self._forward.parts.modes.drop_written_attributes(query.modes))
         with self.failures.catch(site, "forward pass"):
             return run_with_private_rng(
                 lambda each: self._make_result(passes.run_aside(each)), site, call, self._device

@@ -6,26 +6,24 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from itertools import chain
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
-from dance.errors import PeerError
+from dance.errors import PeerError, blame_sender
 from dance.gan.attached.ac_gan.generator import LookAheadGenerator
-from dance.gan.attached.ac_gan.protocol.leftovers import KnownFeedback
 from dance.gan.attached.ac_gan.protocol.messages import (
     Answer,
     Delivery,
-    Hello,
     Question,
     Reply,
     SiteMessage,
     StepReport,
-    decode_replies,
-    decode_site_messages,
-    encode_message,
+    check_message,
+    find_kinds,
+    list_requests,
 )
-from dance.gan.attached.ac_gan.protocol.requests import Step, Update
+from dance.gan.attached.ac_gan.protocol.requests import Step
 from dance.gan.attached.ac_gan.standby import Standby
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import MAX_LAG
@@ -45,7 +43,6 @@ class Uplink:
         self._cluster = cluster
         self._answers: dict[int, Answer] = {}
         self._held: list[SiteMessage] = []
-        self._known = KnownFeedback()
 
     @property
     def clock_offset_s(self) -> float | None:
@@ -70,21 +67,8 @@ class Uplink:
         if outgoing:
             self._transmit(outgoing)
 
-    def _transmit(self, messages: Sequence[SiteMessage]) -> None:
-        parts = [part for message in messages for part in encode_message(self._strip(message))]
-        self._links.send({MAIN_RANK: parts})
-
-    def _strip(self, message: SiteMessage) -> SiteMessage:
-        """Leaves out the feedback that the G-Node has."""
-        match message:
-            case Hello():
-                self._known = KnownFeedback()
-            case StepReport():
-                return replace(message, updates=list(map(self._known.strip, message.updates)))
-            case Question():
-                requests = [self._known.strip(x) if isinstance(x, Update) else x for x in message.requests]
-                return replace(message, requests=requests)
-        return message
+    def _transmit(self, messages: list[SiteMessage]) -> None:
+        self._links.send({MAIN_RANK: messages}, find_kinds(messages))
 
     def wait(self) -> None:
         """Waits for the next reply, and leaves it for `receive`."""
@@ -114,9 +98,9 @@ class Uplink:
 
     def _fetch(self) -> list[Reply]:
         earlier_wait_s = self._links.wait_s
-        parts = self._links.receive(MAIN_RANK)
+        replies = self._links.receive(MAIN_RANK, list[Reply])
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
-        return decode_replies(parts)
+        return replies
 
 
 class Mailboxes:
@@ -137,7 +121,6 @@ class Mailboxes:
         self._links = links
         self._cluster = cluster
         self._generator = generator
-        self._known: dict[int, KnownFeedback] = defaultdict(KnownFeedback)
         self._held: dict[int, list[Reply]] = defaultdict(list)
         self._waiting: dict[int, Question] = {}  # aside
         self._standby_error: PeerError | None = None
@@ -195,7 +178,7 @@ class Mailboxes:
         """Returns whether all ``sites`` have a message within ``seconds``."""
         deadline_s = time.monotonic() + seconds
         peers = [site for site in self.peers if site in sites]
-        return all(self.queues[site] or self._links.poll(site, deadline_s) for site in peers)
+        return all(self.queues[site] or self._links.wait_for_any([site], deadline_s) for site in peers)
 
     def pop(self, sites: Iterable[int]) -> None:
         for site in sites:
@@ -215,17 +198,18 @@ class Mailboxes:
                 continue
             self._held[site].append(reply)
             if not (_may_wait(reply) and any(map(_awaits_answer, self.queues[site]))):
-                messages[site] = [part for held in self._held.pop(site) for part in encode_message(held)]
-        self._links.send(messages)
+                messages[site] = self._held.pop(site)
+        self._links.send(messages, find_kinds(chain(*messages.values())))
 
     @defer_interrupt()
     def _read(self, sites: Iterable[int]) -> None:
         for site in sites:
-            parts = self._links.receive(site)
-            for message in decode_site_messages(site, parts, self._generator.size, self._known[site]):
-                self.accept(site, message)
+            for message in self._links.receive(site, list[SiteMessage]):
+                with blame_sender(site):
+                    check_message(message, self._generator.size)
+                self._accept(site, message)
 
-    def accept(self, site: int, message: SiteMessage) -> None:
+    def _accept(self, site: int, message: SiteMessage) -> None:
         is_absent = site in self.absent_sites
         if isinstance(message, Question) and (message.is_aside or is_absent):
             self._waiting[site] = message
@@ -238,7 +222,8 @@ class Mailboxes:
     def answer_waiting(self, sites: Collection[int]) -> None:
         """Answers the questions aside of ``sites``, unless an earlier step has yet to be taken."""
         for site in self._waiting.keys() & sites:
-            if site not in self.ordered_sites or not any(map(_has_step, self.queues[site])):
+            requests = chain(*map(list_requests, self.queues[site]))
+            if site not in self.ordered_sites or not any(isinstance(each, Step) for each in requests):
                 self.answer_aside(site, self._waiting.pop(site))
 
     def answer_aside(self, site: int, question: Question) -> None:
@@ -264,9 +249,3 @@ def _may_wait(reply: Reply) -> bool:
 
 def _awaits_answer(message: SiteMessage) -> bool:
     return isinstance(message, Question) and message.query is not None
-
-
-def _has_step(message: SiteMessage) -> bool:
-    if isinstance(message, Question):
-        return any(isinstance(request, Step) for request in message.requests)
-    return isinstance(message, StepReport) and any(isinstance(update, Step) for update in message.updates)

@@ -12,6 +12,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeVar, cast
 
+from msgspec import structs
+
 from dance.distributed.recovery import Roster
 from dance.gan.attached.ac_gan.d_node import DNode, DNodeState
 from dance.gan.attached.ac_gan.g_node import GNode
@@ -62,7 +64,7 @@ class _LocalUplink(Uplink):
     def _open(self, roster: Roster, neighbours: Collection[int]) -> None:
         self._g_node.rebuild(roster)
 
-    def _transmit(self, messages: Sequence[SiteMessage]) -> None:
+    def _transmit(self, messages: list[SiteMessage]) -> None:
         for message in map(_copy_inputs, messages):
             if isinstance(message, Question) and message.is_aside:
                 self._run(partial(self._mailboxes.answer_aside, MAIN_RANK, message))
@@ -98,7 +100,7 @@ class MainSite(DNode):
                 replace(setup, progress=replace(g_node.progress)), links, sharing, g_node.sectors
             )
             g_node.admit_main()
-        links.follow(self.progress)
+        links.progress = self.progress
         setup.cluster.hand_over(self, self.progress)
         self._g_node = g_node
         self._uplink = _LocalUplink(links, setup, g_node, self._run_g_node)
@@ -174,16 +176,18 @@ class MainSite(DNode):
 
 def _copy_inputs(message: SiteMessage) -> SiteMessage:
     if isinstance(message, StepReport):
-        calls = {step: replace(call, inputs=_copy(call.inputs)) for step, call in message.calls.items()}
-        return replace(message, calls=calls)
+        calls = {
+            step: structs.replace(call, inputs=_copy(call.inputs)) for step, call in message.calls.items()
+        }
+        return structs.replace(message, calls=calls)
     if isinstance(message, Question) and isinstance(call := message.query, Call):
-        message.requests[-1] = replace(call, inputs=_copy(call.inputs))
+        message.requests[-1] = structs.replace(call, inputs=_copy(call.inputs))
     return message
 
 
 def _copy_samples(reply: Reply) -> Reply:
     if isinstance(reply, Delivery | Answer) and isinstance(reply.result, CallResult):
-        return replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
+        return structs.replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
     return reply
 
 

@@ -8,7 +8,7 @@ depend on the order in which messages arrive.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import cast
+from typing import Any
 
 from dance.gan.attached.ac_gan.generator import Attendees, LookAheadGenerator
 from dance.gan.attached.ac_gan.mailboxes import Mailboxes
@@ -43,8 +43,11 @@ class Questions:
 
     def serve(self, messages: Mapping[int, Question | StepReport], attendees: Attendees) -> None:
         """Executes the earliest requests in the sites' ``messages`` until some question has none left."""
-        queues = {site: _get_requests(message) for site, message in messages.items()}
         questions = {site: message for site, message in messages.items() if isinstance(message, Question)}
+        queues: dict[int, list[Any]] = {
+            site: each.requests if isinstance(each, Question) else each.updates
+            for site, each in messages.items()
+        }
         for site in self.held_sites & questions.keys():
             while queues[site] and isinstance(update := queues[site][0], Update):
                 self._generator.hold(site, update)
@@ -91,10 +94,6 @@ class Questions:
         self.held_sites.intersection_update(due_sites)
         self.held_sites.difference_update(reported_sites)
         self._has_updated = False
-
-
-def _get_requests(message: Question | StepReport) -> list[Request]:
-    return message.requests if isinstance(message, Question) else cast("list[Request]", message.updates)
 
 
 def _has_request(queue: list[Request]) -> bool:

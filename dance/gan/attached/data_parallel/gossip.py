@@ -11,10 +11,9 @@ from torch import Tensor
 from dance.codecs import Lossless, Uncompressed
 from dance.gan.attached.base.codecs import MODEL, WHOLE_CODEC
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel import messages
 from dance.gan.attached.data_parallel.messages import Outcome
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
-from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
@@ -78,8 +77,8 @@ class Gossip(Mixer):
             node.codec = WHOLE_CODEC if is_whole and not isinstance(codec, Uncompressed | Lossless) else codec
         for peer, packet in node.encode().items():
             data = pack_packet(packet)
-            self.links.send({peer: [Part(data)]}, saved_nbytes=self.vector.nbytes - len(data), is_gossip=True)
-        arrived = {peer: messages.receive(self.links, peer, Tensor, has_weights=True) for peer in node.peers}
+            self.links.send({peer: data}, saved_nbytes=self.vector.nbytes - len(data), is_gossip=True)
+        arrived = {peer: self.links.receive(peer, Tensor, is_gossip=True) for peer in node.peers}
         node.receive({peer: unpack_packet(data, numel, peer) for peer, data in arrived.items()})
 
     def state_dict(self) -> dict[str, object]:

@@ -22,11 +22,10 @@ from dance.distributed.pcie import move_packet
 from dance.errors import PeerError
 from dance.gan.attached.base.codecs import MODEL
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel import messages
 from dance.gan.attached.data_parallel.messages import Outcome
 from dance.gan.attached.data_parallel.migration import convert_mean
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
-from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
 
 _MIN_PART_NUMEL = 2048  # of a parameter that is a part by itself
@@ -116,8 +115,8 @@ class Mean(Mixer):
         packet = self._encode(change, spans, peers) if spans else None
         data = None if packet is None else pack_packet(packet)
         saved_nbytes = 0 if data is None else self.vector.element_size() * _count(spans) - len(data)
-        parts = [Part(messages.to_values(_Shard(change.is_trained, data)))]
-        self.links.send(dict.fromkeys(peers, parts), saved_nbytes=saved_nbytes, is_gossip=True)
+        message = _Shard(change.is_trained, data)
+        self.links.send(dict.fromkeys(peers, message), saved_nbytes=saved_nbytes, is_gossip=True)
         return packet
 
     def _encode(self, change: Change, spans: Sequence[slice], peers: Sequence[int]) -> Packet:
@@ -135,11 +134,13 @@ class Mean(Mixer):
 
     def _receive(self, peer: int, shard: range, total: Tensor, factor: float = 1.0) -> list[bool]:
         """Adds the next message of ``peer`` to ``total``, and returns which parameters it has."""
-        message = messages.receive(self.links, peer, _Shard, has_weights=True)
+        message = self.links.receive(peer, _Shard, is_gossip=True)
         if len(message.is_trained) != len(self.sizes):
             raise PeerError(f"node {peer} sent an invalid message: it is of other networks")
         spans = self._list_spans(shard, message.is_trained)
-        packet = unpack_packet(message.packet, _count(spans), peer) if spans else None
+        if spans and message.packet is None:
+            raise PeerError(f"node {peer} sent an invalid message: it lacks its weights")
+        packet = None if message.packet is None else unpack_packet(message.packet, _count(spans), peer)
         self._add(total, packet, spans, factor)
         return message.is_trained
 

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, is_dataclass
-from typing import TypeVar
+from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from dance.base.records import Count, NonNegative, Positive, convert
-from dance.errors import blame_sender
+from dance.base.records import Count, NonNegative, Positive
 from dance.gan.attached.base.role import EpochAndStep
-from dance.gan.attached.links.peer_links import Links
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,23 +87,6 @@ class Outcome:
             rank: EpochAndStep(row.epoch, row.step) for rank, row in self.rows.items() if row.is_opening
         }
         return starts if len(set(starts.values())) > 1 else {}
-
-
-def to_values(message: object) -> object:
-    """Returns a message as dictionaries, which `dance.base.records.convert` turns into it again."""
-    if is_dataclass(message):
-        message = vars(message)
-    if isinstance(message, dict):
-        return {key: to_values(value) for key, value in message.items()}
-    return message
-
-
-def receive(links: Links, peer: int, message_type: type[_T], *, has_weights: bool = False) -> _T:
-    """Returns the next message of ``peer``. Those that have weights are a queue of their own."""
-    parts = links.receive(peer, is_gossip=has_weights)
-    with blame_sender(peer):
-        [values] = parts
-        return convert(values, message_type)
 
 
 def check_vector(vector: Tensor, numel: int) -> None:

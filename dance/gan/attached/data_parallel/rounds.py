@@ -23,11 +23,11 @@ from dance.gan import skew
 from dance.gan.attached.base.foreign_memory import make_writable
 from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel import messages, round_threads
+from dance.gan.attached.data_parallel import round_threads
 from dance.gan.attached.data_parallel.messages import Outcome, Report, check_vector
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.data_parallel.unstepped import Unstepped
-from dance.gan.attached.links.peer_links import Part
+from dance.gan.attached.links.wire import to_values
 from dance.gan.noise.sectors import Sectors
 
 _FIRST_ROUND_S = 15.0  # assumed until a round has been timed
@@ -132,19 +132,19 @@ class Rounds:
         if outcome.rows and outcome.is_epoch_over:
             self._awaits_receipts = True
             with suppress(PeerError):  # the next round finds the lost rank
-                self._links.send({peer: [Part(True)] for peer in self._peers})
+                self._links.send(dict.fromkeys(self._peers, True))
 
     def _await_receipts(self) -> None:
         """Waits until all ranks have completed the last round of an epoch, after which they may leave."""
         if self._awaits_receipts:
             for peer in self._peers:
-                messages.receive(self._links, peer, bool)
+                self._links.receive(peer, bool)
         self._awaits_receipts = False
 
     def _follow(self, report: Report) -> Outcome:
         leader = self.nodes[0]
-        self._links.send({leader: [Part(messages.to_values(report))]})
-        outcome = messages.receive(self._links, leader, Outcome)
+        self._links.send({leader: report})
+        outcome = self._links.receive(leader, Outcome)
         with blame_sender(leader):
             self._check(outcome)
         return outcome
@@ -152,7 +152,7 @@ class Rounds:
     def _lead(self, own_report: Report) -> Outcome:
         reports = {self._links.node: own_report}
         for peer in self._peers:
-            reports[peer] = messages.receive(self._links, peer, Report)
+            reports[peer] = self._links.receive(peer, Report)
             with blame_sender(peer):
                 self._check(reports[peer])
         rows = {node: report.row for node, report in reports.items() if report.row is not None}
@@ -168,7 +168,7 @@ class Rounds:
             summary=sum(summaries[1:], summaries[0]) if 0 < len(summaries) == len(sites) else None,
             sketches=[sketch for each in sites.values() for sketch in each.sketches],
         )
-        self._links.send(dict.fromkeys(self._peers, (Part(messages.to_values(outcome)),)))
+        self._links.send(dict.fromkeys(self._peers, outcome))
         return outcome
 
     def _check(self, message: Report | Outcome) -> None:
@@ -261,7 +261,7 @@ class Rounds:
             shared=self._mixer.shared,
             site_weights=self._sectors.weights,
         )
-        return messages.to_values(last_round)
+        return to_values(last_round)
 
     def close(self, *, failed: bool) -> None:
         """Leaves the run. Unless the script has ``failed``, it serves the ranks that lack the last round."""

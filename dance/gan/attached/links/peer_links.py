@@ -3,7 +3,7 @@
 Requests and replies pass between the sites and the G-Node, and the gossip of discriminators between sites.
 Both share one link if rank 0 is also a site.
 
-The last part of each message says whether it is gossip, and has a report: a new estimate of the opposite
+Beside its value each message says whether it is gossip, and has a report: a new estimate of the opposite
 direction's speed, which only its receiver can measure, or None. It also has a site's allowances for coarse
 images, if they have changed.
 """
@@ -14,18 +14,19 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import cast
+from typing import TypeVar
 
 import torch
+from torch import Tensor
 from torch.distributed import ProcessGroup
 
 from dance.base.interrupts import defer_interrupt
 from dance.base.outbox import note_sent
+from dance.base.records import convert
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Count
-from dance.errors import PeerError
+from dance.errors import PeerError, blame_sender
 from dance.gan.attached.base.codecs import MODEL, Codecs, check_gossip_codec
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.stats import LinkStats, RankStats
@@ -43,15 +44,7 @@ from dance.policy.base import Send, ask
 
 _SPARE_UNREAD = 5  # messages of a peer that are accepted beyond the window
 _WEIGHTS_SHARE = 0.03  # of the time between two rounds, for which weights may occupy a link
-_LastPart = tuple[bool, list[float] | None, object]
-
-
-@dataclass(frozen=True)
-class Part:
-    """A nested ``value`` whose tensors are of one ``kind``; those of kind "" travel exactly."""
-
-    value: object
-    kind: str = ""
+_T = TypeVar("_T")
 
 
 class Links:
@@ -79,7 +72,7 @@ class Links:
         self.wait_s = 0.0
         self.awaited_peer: int | None = None
         """The peer for whose message a thread is waiting."""
-        self._progress = progress
+        self.progress = progress
         self.rates = LinkRates(node)
         self.matcher = Matcher()
         self.tallies: dict[int, Tally] = defaultdict(Tally)
@@ -89,8 +82,8 @@ class Links:
         self._round_starts_s: dict[int, float] = {}  # of the last two steps in which weights were awaited
         self._wires: dict[int, wire.Wire] = defaultdict(wire.Wire)
         # Decoded messages that wait for `receive`, by peer.
-        self._inbox: dict[int, deque[list[object]]] = defaultdict(deque)
-        self._gossip_inbox: dict[int, deque[list[object]]] = defaultdict(deque)
+        self._inbox: dict[int, deque[object]] = defaultdict(deque)
+        self._gossip_inbox: dict[int, deque[object]] = defaultdict(deque)
 
     def connect(self, group: ProcessGroup, nodes: Sequence[int], peers: Iterable[int]) -> None:
         """Opens channels to ``peers`` in a new ``group``, whose members have the original ranks ``nodes``."""
@@ -101,10 +94,6 @@ class Links:
         self._sent_allowances = {}
         self._inbox.clear()
         self._gossip_inbox.clear()
-
-    def follow(self, progress: Progress) -> None:
-        """Counts the steps of ``progress`` from now on."""
-        self._progress = progress
 
     def close(self) -> None:
         if self._channels is not None:
@@ -131,7 +120,7 @@ class Links:
         return codec
 
     def _find_weights_budget_s(self, peers: Sequence[int]) -> float:
-        self._round_starts_s.setdefault(self._progress.step, time.monotonic())
+        self._round_starts_s.setdefault(self.progress.step, time.monotonic())
         self._round_starts_s = dict(list(self._round_starts_s.items())[-2:])
         round_s = max(self._round_starts_s.values()) - min(self._round_starts_s.values())
         reports = [report for peer, report in self.rates.outgoing.items() if peer in peers]
@@ -144,7 +133,7 @@ class Links:
         estimates = [estimate for estimate in map(self.rates.estimate_to, peers) if estimate is not None]
         send = Send(
             kind=kind,
-            round=self._progress.step + 1,
+            round=self.progress.step + 1,
             numel=numel,
             target=" ".join(map(str, peers)),
             links=estimates if len(estimates) == len(peers) else (),
@@ -157,9 +146,14 @@ class Links:
         return self._require_channels().get_clock_offset_s(peer)
 
     def send(
-        self, messages: Mapping[int, Sequence[Part]], *, saved_nbytes: int = 0, is_gossip: bool = False
+        self,
+        messages: Mapping[int, object],
+        kinds: Mapping[Tensor, str] | None = None,
+        *,
+        saved_nbytes: int = 0,
+        is_gossip: bool = False,
     ) -> None:
-        """Starts to send a message to each peer.
+        """Starts to send a nested value to each peer. Tensors that are not in ``kinds`` travel exactly.
 
         ``saved_nbytes`` is for the statistics: the bytes that the caller's own compression has saved per
         message.
@@ -167,15 +161,14 @@ class Links:
         channels = self._require_channels()
         if not messages:
             return
-        outlines = {}
+        structures = {}
         leaves = {}
-        for peer, parts in messages.items():
+        for peer, value in messages.items():
             report = self.rates.make_report(peer, channels.get_speedup(peer))
-            last_part = Part([is_gossip, report, self._list_new_allowances(peer)])
-            outlines[peer], leaves[peer] = self._split(peer, [*parts, last_part])
-        tensors = encode_messages(
-            {self._encoders[peer]: leaves[peer] for peer in leaves}, self._progress.step
-        )
+            envelope = [wire.to_values(value), is_gossip, report, self._list_new_allowances(peer)]
+            structures[peer], own_tensors = trees.split(envelope)
+            leaves[peer] = self._choose_codecs(peer, own_tensors, kinds or {})
+        tensors = encode_messages({self._encoders[peer]: leaves[peer] for peer in leaves}, self.progress.step)
         contents = {}
         for peer, encodings in zip(messages, tensors, strict=True):
             if self._device.type == "cpu" and not is_gossip:
@@ -183,7 +176,7 @@ class Links:
                 # CPU, so their place says nothing about where the script wants them.
                 for header, _ in encodings:
                     header["on_cpu"] = False
-            contents[peer] = (wire.describe(outlines[peer], encodings), encodings)
+            contents[peer] = (wire.describe(structures[peer], encodings), encodings)
         packed_messages = {}
         for peer, (description, encodings) in contents.items():  # no message can be refused from here on
             payloads = [data for _, data in encodings]
@@ -202,12 +195,13 @@ class Links:
             self._sent_allowances = dict(self.matcher.allowances)
         channels.send(packed_messages)
 
-    def receive(self, peer: int, *, is_gossip: bool = False) -> list[object]:
-        """Returns the values of the next message of ``peer``. Raises PeerError if it is lost or invalid."""
+    def receive(self, peer: int, value_type: type[_T], *, is_gossip: bool = False) -> _T:
+        """Returns the next message of ``peer``. Raises PeerError if it is lost or invalid."""
         inbox = self._gossip_inbox[peer] if is_gossip else self._inbox[peer]
         while not inbox:
             self._read(peer)
-        return inbox.popleft()
+        with blame_sender(peer):
+            return convert(inbox.popleft(), value_type)
 
     def wait_for_all(self, peers: Iterable[int]) -> None:
         """Waits for a message other than gossip from each of ``peers``."""
@@ -234,10 +228,6 @@ class Links:
                 self._read(sender)
         return [peer for peer in peers if self._inbox[peer]]
 
-    def poll(self, peer: int, deadline_s: float = 0.0) -> bool:
-        """Returns whether a message other than gossip has arrived from ``peer`` by ``deadline_s``."""
-        return bool(self.wait_for_any([peer], deadline_s))
-
     def has_gossip(self, peer: int) -> bool:
         """Returns whether gossip has arrived from ``peer``."""
         while not self._gossip_inbox[peer] and self._require_channels().has_arrived(peer):
@@ -261,8 +251,8 @@ class Links:
 
     def _deliver(self, peer: int, message: memoryview) -> None:
         self._count.received_bytes += len(message)
-        values, encodings, tensors = self._wires[peer].unpack(message, self._device)
-        is_gossip, report, allowances = cast(_LastPart, values.pop())  # or it raises a decoding error
+        envelope, encodings, tensors = self._wires[peer].unpack(message, self._device)
+        value, is_gossip, report, allowances = envelope  # or it raises a decoding error
         inbox = self._gossip_inbox[peer] if is_gossip else self._inbox[peer]
         if len(inbox) >= self._cadence.window + _SPARE_UNREAD:
             raise ValueError(f"it follows {len(inbox)} messages that were not expected")
@@ -274,7 +264,7 @@ class Links:
             self.tallies[peer].record(encodings, {})
             self.tallies[peer].received.add(len(message), encodings, self._encoders[peer].matched_shapes)
             self.matcher.record(tensors, encodings)
-        inbox.append(values)
+        inbox.append(value)
 
     def stats(self, nodes: tuple[int, ...]) -> RankStats:
         """Returns this rank's traffic and codecs, together with ``nodes``, the ranks that take part."""
@@ -300,18 +290,12 @@ class Links:
             coding=dict(self.tallies[peer].by_kind),
         )
 
-    def _split(self, peer: int, parts: Sequence[Part]) -> tuple[list[wire.Outline], list[Leaf]]:
-        """Splits a message into its structure and its tensors, and chooses one codec per kind."""
-        outlines = []
-        tensors_with_kinds = []
+    def _choose_codecs(self, peer: int, tensors: Sequence[Tensor], kinds: Mapping[Tensor, str]) -> list[Leaf]:
+        """Chooses one codec for each kind of the tensors of a message."""
+        tensors_with_kinds = [(tensor, refine_kind(tensor, kinds.get(tensor, ""))) for tensor in tensors]
         numels: dict[str, int] = defaultdict(int)
-        for part in parts:
-            structure, part_tensors = trees.split(part.value)
-            outlines.append(wire.Outline(structure, len(part_tensors)))
-            for tensor in part_tensors:
-                kind = refine_kind(tensor, part.kind)
-                tensors_with_kinds.append((tensor, kind))
-                numels[kind] += tensor.numel()
+        for tensor, kind in tensors_with_kinds:
+            numels[kind] += tensor.numel()
         if sum(numels.values()) > wire.MAX_NUMEL:
             raise ValueError(f"attach: a message has {sum(numels.values()):,} elements, the limit is 2^28")
         numels.pop("", None)
@@ -323,10 +307,10 @@ class Links:
         leaves = []
         for index, (tensor, kind) in enumerate(tensors_with_kinds):
             seed = derive_seed(
-                0, step=self._progress.step, sender=self.node, key=f"{peer} {index}", phase=kind
+                0, step=self.progress.step, sender=self.node, key=f"{peer} {index}", phase=kind
             )
             leaves.append(Leaf(tensor, kind, codecs.get(kind), seed))
-        return outlines, leaves
+        return leaves
 
     def _list_new_allowances(self, peer: int) -> object:
         if peer != MAIN_RANK or self.matcher.allowances == self._sent_allowances:

@@ -57,11 +57,9 @@ def unpack_bytes(packed: Tensor, max_nbytes: int) -> NDArray[np.uint8]:
     return np.concatenate([chunks.ravel(), data[end:]])
 
 
-def unpack_packet(data: object, numel: int, sender: int) -> Packet:
+def unpack_packet(data: Tensor, numel: int, sender: int) -> Packet:
     """Inverts `pack_packet`. Raises PeerError unless ``data`` holds ``numel`` finite weights."""
     try:
-        if not isinstance(data, Tensor):
-            raise TypeError(f"expected a tensor of bytes, got {type(data).__name__}")
         expected_format = (None, (numel,), "float32")  # any codec, but this shape and dtype
         max_nbytes = _MAX_WEIGHT_NBYTES * (numel + _SPARE_NUMEL)
         packet = Packet.from_bytes(unpack_bytes(data, max_nbytes), expected_format)

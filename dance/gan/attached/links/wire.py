@@ -1,18 +1,21 @@
 """The bytes of a message.
 
 A message has the length of its description, the compressed description, and the bytes of its tensors. The
-description has an entry of JSON for each part: its structure without its tensors, and the header
-of each tensor, with its number of bytes.
+description is JSON: the structure of the message without its tensors, and the header and size of each tensor.
+
+A *record* is a dataclass of dance or a `Tagged` one. It travels as a dictionary, which the receiver checks
+against the annotations of the type that it expects.
 """
 
 from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterable, Sequence
-from itertools import islice
-from typing import NamedTuple
+from collections.abc import Sequence
+from dataclasses import is_dataclass
+from typing import Any, NamedTuple
 
+import msgspec
 import torch
 
 from dance.gan.attached.coding.forms import decode_to
@@ -37,25 +40,36 @@ _JSON = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 _CPU = torch.device("cpu")
 
 
-class Outline(NamedTuple):
-    """A part to send, without its tensors."""
+class Tagged(msgspec.Struct, tag=True):
+    """A record that names its class, so that the receiver can tell the members of a union apart."""
 
-    structure: object
-    num_tensors: int
+
+def to_values(value: Any) -> object:
+    """Turns the records in ``value`` into dictionaries. The script's own dataclasses stay."""
+    if type(value) is list:
+        return list(map(to_values, value)) if value and _is_record(value[0]) else value
+    if type(value) is dict:
+        return {key: to_values(item) for key, item in value.items()}
+    if isinstance(value, Tagged):
+        return to_values({"type": type(value).__name__, **msgspec.structs.asdict(value)})
+    return to_values(vars(value)) if _is_record(value) else value
+
+
+def _is_record(value: object) -> bool:
+    return type(value).__module__.startswith("dance.") and (isinstance(value, Tagged) or is_dataclass(value))
 
 
 class Contents(NamedTuple):
-    """A received message: the value of each part, and the tensors in them as they were sent and decoded."""
+    """A received message: its value, and the tensors in that as they were sent and decoded."""
 
-    values: list[object]
+    value: Any
     encodings: list[Encoding]
     tensors: list[torch.Tensor]
 
 
-def describe(outlines: Iterable[Outline], encodings: Sequence[Encoding]) -> bytes:
+def describe(structure: object, encodings: Sequence[Encoding]) -> bytes:
     """Returns the description of a message. Raises ValueError if it is too long."""
-    headers = ({**header, "nbytes": len(data)} for header, data in encodings)
-    text = _JSON.encode([[structure, list(islice(headers, count))] for structure, count in outlines])
+    text = _JSON.encode([structure, [{**header, "nbytes": len(data)} for header, data in encodings]])
     if len(text) > MAX_DESCRIPTION_NBYTES:
         raise ValueError("attach: a message has over 1 MiB of values that are no tensors; use tensors")
     return text.encode()
@@ -79,14 +93,12 @@ class Wire:
         description = self._decompressor.decompress(message[_LENGTH_NBYTES:start], MAX_DESCRIPTION_NBYTES + 1)
         if len(description) > MAX_DESCRIPTION_NBYTES:
             raise ValueError("its description is longer than 1 MiB")
-        parts = json.loads(description.decode())
+        structure, headers = json.loads(description.decode())
         encodings = []
-        for header in (header for _, headers in parts for header in headers):
+        for header in headers:
             encodings.append(Encoding(header, message[start : start + header["nbytes"]]))
             start += header["nbytes"]
         if sum(count_elements(header) for header, _ in encodings) > MAX_NUMEL:
             raise ValueError("its tensors have more than 2^28 elements")
         tensors = [decode_to(item, _CPU if item.header["on_cpu"] else device) for item in encodings]
-        remaining = iter(tensors)
-        values = [trees.join(structure, islice(remaining, len(headers))) for structure, headers in parts]
-        return Contents(values, encodings, tensors)
+        return Contents(trees.join(structure, tensors), encodings, tensors)

@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any
 
 import torch
+from msgspec import structs
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -51,7 +52,7 @@ def run_with_private_rng(
     try:
         set_random_state(lent_state, device)
         with _PrivateDraws(rng):
-            result = run(replace(call, random_state=None))
+            result = run(structs.replace(call, random_state=None))
         if call.random_state is None:
             return result
         return replace(result, random_state={**get_random_state(device), "cpu": rng.get_state()})

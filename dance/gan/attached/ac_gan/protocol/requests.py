@@ -1,19 +1,19 @@
 """What a site asks the G-Node to do with the generator, and the checks of these requests.
 
-A dataclass travels as a dictionary of its fields, and the receiver checks them against their annotations.
 Parameters and modules are named by their index in ``generator.parameters()`` and ``generator.modules()``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
-from typing import Protocol, TypeAlias, TypeVar
+from dataclasses import dataclass
+from typing import TypeAlias, TypeVar
 
 from torch import Tensor
 
 from dance.gan.attached.base.modes import CallModes, Hyperparameters
-from dance.gan.common.trees import DTYPES, map_tensors
+from dance.gan.attached.links.wire import Tagged
+from dance.gan.common.trees import DTYPES
 
 CHANGES = ("mul_", "div_", "clamp_")  # the methods that the G-Node applies to gradients on request
 Inputs: TypeAlias = tuple[list[object], dict[str, object]]  # positional and keyword arguments
@@ -23,8 +23,7 @@ GradOperation: TypeAlias = tuple[int, str, list[float | None]]  # a parameter's 
 _T = TypeVar("_T")
 
 
-@dataclass(frozen=True)
-class Call:
+class Call(Tagged):
     """Runs the generator's forward pass. The answer is a `CallResult`, or None after a `Failure`."""
 
     number: int  # counts the calls of one site
@@ -38,8 +37,7 @@ class Call:
         return not self.modes.is_grad_enabled and not self.modes.training[0]
 
 
-@dataclass(frozen=True)
-class Gradients:
+class Gradients(Tagged):
     """Backpropagates feedback."""
 
     outputs: list[list[OutputId]]  # one list per backward pass
@@ -49,75 +47,45 @@ class Gradients:
     feedback: list[list[Tensor]]  # the gradients at ``outputs``
 
 
-@dataclass(frozen=True)
 class Leftover(Gradients):
     """A copy of the feedback that no step has taken by an epoch's last batch, for a step after the loop."""
 
     zeroed_parameters: list[int]  # whose gradients are zeros, and not None
 
 
-@dataclass(frozen=True)
-class Norms:
+class Norms(Tagged):
     """Asks for the norm of the gradient of every parameter."""
 
     order: float
 
 
-@dataclass(frozen=True)
-class Change:
+class Change(Tagged):
     """Scales or clamps gradients in place."""
 
     operations: list[GradOperation]
 
 
-@dataclass(frozen=True)
-class Step:
+class Step(Tagged):
     """Steps the generator's optimizer."""
 
     param_groups: Hyperparameters
     steps_taken: int
     parameters_with_grad: list[int]
 
-    def freeze_rates(self) -> Step:
-        """Returns a copy for a queue, since a scheduler changes a rate that is a tensor in place."""
-        return replace(self, param_groups=map_tensors(Tensor.clone, self.param_groups))
 
-
-@dataclass(frozen=True)
-class Finite:
+class Finite(Tagged):
     """Asks for a GradScaler whether the gradients of the weights are finite."""
 
 
-@dataclass(frozen=True)
-class Meeting:
+class Meeting(Tagged):
     """Says that a discriminator has stepped, and asks whether all sites wait for each other at this point."""
 
     is_idle: bool  # a site without a batch only follows the others, and asks until the answer is no
 
 
-Update: TypeAlias = Gradients | Change | Step  # which a site need not wait for
+Update: TypeAlias = Gradients | Leftover | Change | Step  # which a site need not wait for
 Query: TypeAlias = Call | Norms | Finite | Meeting
 Request: TypeAlias = Update | Query
-
-
-class RequestQueue(Protocol):
-    """The queue in which a site collects requests, so that several share one message."""
-
-    @property
-    def is_exact(self) -> bool:
-        """Whether results must equal those of the plain script: one site, and no compression."""
-
-    def enqueue(self, update: Update) -> None:
-        """Queues ``update`` for the next message."""
-
-    def enqueue_step(self, step: Step) -> None:
-        """Queues ``step``, and sends the queue if rank 0 waits for it."""
-
-    def enqueue_scaled(self, gradients: Gradients) -> bool:
-        """Queues the feedback of a GradScaler, and returns whether it counts as finite at the G-Node."""
-
-    def ask(self, answer_type: type[_T], *queries: Query) -> list[_T]:
-        """Sends the queue and ``queries``, and returns the answers to the latter."""
 
 
 @dataclass(frozen=True)

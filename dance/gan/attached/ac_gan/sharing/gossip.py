@@ -27,7 +27,7 @@ from dance.gan.attached.base import weights
 from dance.gan.attached.base.codecs import GOSSIP_CODEC, LIMITS, WHOLE_CODEC
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
@@ -81,7 +81,7 @@ class SlicedGossip(Sharing):
         super().__init__(setup, links)
         options = setup.options
         self._max_rounds = None if options.is_lock_step else options.max_lag + 2
-        self._arrived: dict[int, deque[object]] = defaultdict(deque)  # the unmixed slices of each neighbour
+        self._arrived: dict[int, deque[Tensor]] = defaultdict(deque)  # the unmixed slices of each neighbour
         self._lone_backups: list[Tensor] = []  # of each slice, while there is no neighbour
         self._slices = _divide(self._models.trained_parameters(), self._max_slices)
         self._trained: set[Tensor] = set()
@@ -146,8 +146,7 @@ class SlicedGossip(Sharing):
         codec = self._links.choose_codec(_KIND, numel, self._peers, is_awaited=is_awaited)
         packets = [self._encode(index, codec) for index in indices]
         saved_nbytes = sum(self._nodes[index].theta.nbytes for index in indices) - sum(map(len, packets))
-        parts = [Part(packet) for packet in packets]
-        self._links.send(dict.fromkeys(self._peers, parts), saved_nbytes=saved_nbytes, is_gossip=True)
+        self._links.send(dict.fromkeys(self._peers, packets), saved_nbytes=saved_nbytes, is_gossip=True)
         self._rounds.append(_Round(indices, due_step))
         self._num_sent += len(indices)
 
@@ -197,10 +196,10 @@ class SlicedGossip(Sharing):
         """Reads until ``count`` slices of ``peer`` are here, and returns how many are. All keep one order."""
         slices = self._arrived[peer]
         while len(slices) < count and (self._max_rounds is None or self._links.has_gossip(peer)):
-            slices.extend(self._links.receive(peer, is_gossip=True))
+            slices.extend(self._links.receive(peer, list[Tensor], is_gossip=True))
         return len(slices)
 
-    def _mix_slice(self, index: int, parts: Mapping[int, object]) -> None:
+    def _mix_slice(self, index: int, parts: Mapping[int, Tensor]) -> None:
         node = self._nodes[index]
         change = node.theta.zero_()  # mixing only adds to theta, and the script has trained since it was read
         node.receive({peer: unpack_packet(part, len(change), peer) for peer, part in parts.items()})

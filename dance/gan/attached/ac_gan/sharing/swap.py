@@ -9,7 +9,6 @@ from typing import Any
 from torch import Tensor
 
 from dance.base.interrupts import defer_interrupt
-from dance.base.records import convert
 from dance.distributed.pcie import are_finite
 from dance.errors import blame_sender
 from dance.gan.attached.ac_gan.protocol.messages import Tuning
@@ -17,7 +16,7 @@ from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.codecs import SWAP
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.attached.links.peer_links import Links
 
 
 def find_partner(site: int, sites: Sequence[int], swap: int) -> int | None:
@@ -57,7 +56,7 @@ class Swap(Sharing):
             return
         moving = self._models.find_moving()
         trained = {index: x.detach().flatten() for index, x in enumerate(self._parameters) if x in moving}
-        self._links.send({self._partner: [Part(trained, SWAP)]}, is_gossip=True)
+        self._links.send({self._partner: trained}, dict.fromkeys(trained.values(), SWAP), is_gossip=True)
 
     def must_mix_before(self, step: int) -> bool:
         return self._partner is not None
@@ -66,10 +65,9 @@ class Swap(Sharing):
         partner = self._partner
         if partner is None or not (self._is_lock_step or self._links.has_gossip(partner)):
             return
-        parts = self._links.receive(partner, is_gossip=True)
+        arrived = self._links.receive(partner, dict[int, Tensor], is_gossip=True)
         with defer_interrupt(), blame_sender(partner):
             self._partner = None
-            [arrived] = convert(parts, tuple[dict[int, Tensor]])
             shapes = {index: (parameter.numel(),) for index, parameter in enumerate(self._parameters)}
             if any(values.shape != shapes.get(index) for index, values in arrived.items()):
                 raise ValueError("its weights are of another discriminator")

@@ -22,9 +22,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.base.patching import PatchSet
-from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Inputs, RequestQueue
+from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Inputs
 from dance.gan.attached.ac_gan.stub import stand_ins
 from dance.gan.attached.ac_gan.stub.remote_gradients import RemoteGradients, RemoteGraph
+from dance.gan.attached.ac_gan.stub.updates import UpdateQueue
 from dance.gan.attached.base.modes import CallModes, Hyperparameters, Modes, drop_params, set_hyperparameters
 from dance.gan.attached.base.rng import (
     RandomState,
@@ -105,7 +106,7 @@ class RemoteGenerator:
         self,
         generator: nn.Module,
         optimizer: Optimizer,
-        requests: RequestQueue,
+        requests: UpdateQueue,
         sectors: Sectors,
         noise_only: bool,
         matcher: Matcher,
@@ -208,7 +209,7 @@ class RemoteGenerator:
         modes = self._read_modes()
         if self._guard is not None:
             self._guard.check_inputs(input_tensors, is_training=modes.is_grad_enabled or modes.training[0])
-        if self._noise_only and not self._requests.is_exact:
+        if self._noise_only and not self._requests.site.is_exact:
             reply = self._fetch_from_noise(modes, inputs)
         else:
             [reply] = self._fetch([(modes, inputs)])
@@ -296,7 +297,7 @@ class RemoteGenerator:
     def _fetch(self, calls: list[tuple[CallModes, Inputs]]) -> list[_Reply]:
         """Runs ``calls`` at the G-Node, in one round trip."""
         # The random state travels there and back, so that dropout draws what it would in the plain script.
-        state = self._lend_random_state() if self._requests.is_exact else None
+        state = self._lend_random_state() if self._requests.site.is_exact else None
         graphs = []
         requests = []
         for modes, inputs in calls:

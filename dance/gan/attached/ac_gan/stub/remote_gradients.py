@@ -25,11 +25,13 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     GradOperation,
     Leftover,
     Norms,
-    RequestQueue,
+    OutputId,
     Step,
 )
+from dance.gan.attached.ac_gan.stub.updates import UpdateQueue
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.role import LOG
+from dance.gan.common import trees
 
 
 @dataclass(eq=False)
@@ -59,14 +61,15 @@ class _FeedbackState(Enum):
 class RemoteGradients:
     """Turns a script's use of the gradients, which `stand_ins` passes on, into requests."""
 
-    def __init__(self, parameters: list[nn.Parameter], optimizer: Optimizer, requests: RequestQueue) -> None:
+    def __init__(self, parameters: list[nn.Parameter], optimizer: Optimizer, requests: UpdateQueue) -> None:
         self.steps = 0
         """The number of steps of ``optimizer``."""
         self.num_lost = 0
         """How often feedback was left out, because it was not finite."""
         self._optimizer = optimizer
         self._requests = requests
-        self._optimized_parameters = _find_optimized_indices(parameters, optimizer)
+        optimized = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+        self._optimized_parameters = {index for index, each in enumerate(parameters) if each in optimized}
         self._parameters_with_grad: set[int] = set()
         self._zeroed_parameters: set[int] = set()
         self._pending_passes: list[dict[_Output, Tensor]] = []  # the unsent feedback of each backward pass
@@ -103,24 +106,17 @@ class RemoteGradients:
         if not self._must_zero_grad and (self.steps or self._feedback_state is not _FeedbackState.UNSENT):
             return None
         self._must_zero_grad = True  # the same feedback comes again if the next epoch continues this update
-        passes = self._pending_passes
-        output_ids = [
-            [(output.graph.call_number, output.tensor_index) for output in grads] for grads in passes
-        ]
-        feedback = [list(grads.values()) for grads in passes]
+        output_ids, feedback = _list_passes(self._pending_passes)
+        parameters_with_grad = sorted(self._parameters_with_grad)
         return Leftover(
-            output_ids,
-            True,
-            1.0,
-            sorted(self._parameters_with_grad),
-            feedback,
-            sorted(self._zeroed_parameters),
+            output_ids, True, 1.0, parameters_with_grad, feedback, sorted(self._zeroed_parameters)
         )
 
     def step(self) -> None:
         """Queues all that is pending, and then a step of the optimizer with its current hyperparameters."""
         self._flush()
-        param_groups = read_hyperparameters(self._optimizer)
+        # A scheduler changes a rate that is a tensor in place, while the step waits in the queue.
+        param_groups = trees.map_tensors(Tensor.clone, read_hyperparameters(self._optimizer))
         request = Step(param_groups, self.steps, sorted(self._parameters_with_grad))
         self.steps += 1
         self._feedback_state = _FeedbackState.UNSENT
@@ -187,16 +183,12 @@ class RemoteGradients:
         passes = self._pending_passes
         self._pending_passes = []
         self._cached_norms = {}
-        output_ids = []
-        feedback = []
-        for backward_pass in passes:
-            if any(output.graph.steps < self.steps for output in backward_pass):
-                raise RuntimeError(
-                    "attach: these gradients are of samples from before the generator's last step; call the "
-                    "generator again after each step"
-                )
-            output_ids.append([(output.graph.call_number, output.tensor_index) for output in backward_pass])
-            feedback.append(list(backward_pass.values()))
+        if any(output.graph.steps < self.steps for output in chain(*passes)):
+            raise RuntimeError(
+                "attach: these gradients are of samples from before the generator's last step; call the "
+                "generator again after each step"
+            )
+        output_ids, feedback = _list_passes(passes)
 
         has_scaler = inverse_scale != 1.0
         self._is_finite = are_finite(chain.from_iterable(feedback))
@@ -216,9 +208,6 @@ class RemoteGradients:
         return request
 
 
-def _find_optimized_indices(parameters: list[nn.Parameter], optimizer: Optimizer) -> set[int]:
-    """Returns the indices of the ``parameters`` that ``optimizer`` steps."""
-    optimized_ids: set[int] = set()
-    for group in optimizer.param_groups:
-        optimized_ids.update(id(parameter) for parameter in group["params"])
-    return {index for index, parameter in enumerate(parameters) if id(parameter) in optimized_ids}
+def _list_passes(passes: list[dict[_Output, Tensor]]) -> tuple[list[list[OutputId]], list[list[Tensor]]]:
+    output_ids = [[(output.graph.call_number, output.tensor_index) for output in grads] for grads in passes]
+    return output_ids, [list(grads.values()) for grads in passes]

@@ -34,7 +34,7 @@ class Site(Protocol):
 
 
 class UpdateQueue:
-    """The `RequestQueue` behind the stubs of the generator and of its optimizer."""
+    """The requests of the stubs of the generator and of its optimizer, several of which share a message."""
 
     def __init__(self, site: Site) -> None:
         self.is_in_loop = False
@@ -44,20 +44,12 @@ class UpdateQueue:
         """Whether the script has stepped the generator since the last report."""
         self.overflow = 0.0
         """The `Delivery.overflow` that the script's GradScaler has not yet learned of."""
-        self._site = site
+        self.site = site
         self._notices = Notices()
-        self._updates: list[Update] = []
+        self.updates: list[Update] = []
         self._question_numbers = count()
         self._steps_after_loop = 0  # that the script may still take
         self._first_call_outside = math.inf  # since the last batch
-
-    @property
-    def is_exact(self) -> bool:
-        return self._site.is_exact
-
-    @property
-    def has_updates(self) -> bool:
-        return bool(self._updates)
 
     def start_batch(self, steps_after_loop: int) -> None:
         self.is_in_loop = True
@@ -66,13 +58,13 @@ class UpdateQueue:
         self._first_call_outside = math.inf
 
     def take_updates(self) -> list[Update]:
-        updates = self._updates
-        self._updates = []
+        updates = self.updates
+        self.updates = []
         return updates
 
     def enqueue(self, update: Update) -> None:
         if self.is_in_loop:
-            self._updates.append(update)
+            self.updates.append(update)
         elif isinstance(update, Gradients):
             last_call = max((number for number, _ in chain(*update.outputs)), default=-1)
             if last_call >= self._first_call_outside:
@@ -80,9 +72,9 @@ class UpdateQueue:
 
     def enqueue_step(self, step: Step) -> None:
         if self.is_in_loop:
-            self._updates.append(step.freeze_rates())
+            self.updates.append(step)
             self.has_step = True
-            self._site.notice_step()
+            self.site.notice_step()
         elif step.parameters_with_grad:
             self._steps_after_loop -= 1
             if self._steps_after_loop < 0:
@@ -98,12 +90,12 @@ class UpdateQueue:
         self.enqueue(gradients)
         is_finite = gradients.inverse_scale > self.overflow  # or it has lowered its scale since
         self.overflow = 0.0
-        return self.ask(bool, Finite())[0] if self._site.is_direct else is_finite
+        return self.ask(bool, Finite())[0] if self.site.is_direct else is_finite
 
     def ask(self, answer_type: type[_T], *queries: Query) -> list[_T]:
         if not self.is_in_loop and isinstance(queries[0], Call):
             self._first_call_outside = min(self._first_call_outside, queries[0].number)
-        return [take_result(answer_type, answer) for answer in self._site.ask(queries)]
+        return [take_result(answer_type, answer) for answer in self.site.ask(queries)]
 
     def make_questions(
         self, queries: Sequence[Query], live_calls: list[int], *, is_aside: bool
@@ -112,14 +104,11 @@ class UpdateQueue:
         rows: list[list[Request]] = [[query] for query in queries] or [[]]
         if not is_aside:
             rows[0][:0] = self.take_updates()
-        may_be_alone = any(self._may_be_alone(query) for query in queries)
+        calls = [query for query in queries if isinstance(query, Call)]
+        may_be_alone = any(self.has_step or not call.modes.is_grad_enabled for call in calls)
         return [
-            Question(next(self._question_numbers), live_calls, is_aside, may_be_alone, requests=requests)
-            for requests in rows
+            Question(next(self._question_numbers), row, live_calls, is_aside, may_be_alone) for row in rows
         ]
-
-    def _may_be_alone(self, query: Query) -> bool:
-        return isinstance(query, Call) and (self.has_step or not query.modes.is_grad_enabled)
 
 
 def take_result(result_type: type[_T], reply: Delivery | Answer) -> _T:
