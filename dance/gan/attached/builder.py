@@ -19,7 +19,7 @@ from dance.distributed import exchange
 from dance.distributed.members import Members, NoteStore
 from dance.gan.attached.base.arguments import describe_settings, name_tensors_in_errors
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress, Role
 from dance.gan.attached.base.rules import Options
 from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
@@ -72,7 +72,7 @@ class RoleBuilder:
         self._constants = ConstantBuffers(discriminators)
         self._marked_sectors = take_mark(self.models.optimizers)
         self._settings = describe_settings(options, self.models)
-        self._discriminator_backup: ModelState | None = None
+        self._discriminator_backup: State | None = None
         self._progress = Progress()
         self.cluster = None if self.is_alone else Cluster(members, self._settings, options, self._progress)
 

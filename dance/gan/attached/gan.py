@@ -680,10 +680,10 @@ class AttachedGan:
             compression), ``wait_s`` (seconds spent waiting for peers) and ``codecs`` (the last one for each
             kind of tensor). The model parallel layout adds ``bytes_received``, ``messages_sent`` and
             ``links``: for each peer, the estimated ``mbps`` towards it, the ``codecs``, and as ``coding``
-            each kind's ``format``, ``bits_per_value`` and ``rms_error`` in its own units. The data parallel
-            layout adds ``skew``, once it is measured. ``link_mbps``, ``link_is_lower_bound``,
-            ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
-            AC-GAN adds its present ``lag`` and ``gossip_every``, and at rank 0 ``site_wait_s``.
+            each kind's ``format``, ``bits_per_value`` and ``rms_error`` in its own units. ``link_mbps``,
+            ``link_is_lower_bound``, ``round_trip_s`` and ``packet_loss`` describe the connections to other
+            machines, or are None. AC-GAN adds its present ``lag`` and ``gossip_every``, and at rank 0
+            ``site_wait_s``.
         """
         role = self._role
         return {

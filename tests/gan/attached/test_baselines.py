@@ -23,7 +23,7 @@ from dance.distributed.members import Members
 from dance.gan import attach
 from dance.gan.attached.ac_gan.sharing.swap import find_partner
 from dance.gan.attached.base.graphs import Graphs
-from dance.gan.attached.data_parallel.migration import convert_mean
+from dance.gan.attached.data_parallel.mean import convert_mean
 
 METHODS = ("md-gan", "fl-gan", "gossip-gan")
 RANKS, EPOCHS, STEPS, EVERY = 4, 2, 5, 2

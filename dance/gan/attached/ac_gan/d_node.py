@@ -11,10 +11,10 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from msgspec import structs
 
@@ -43,12 +43,12 @@ from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Meetin
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
 from dance.gan.attached.ac_gan.sharing.mean import Mean
-from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
+from dance.gan.attached.ac_gan.stub.remote_generator import RemoteGenerator
 from dance.gan.attached.ac_gan.stub.updates import UpdateQueue, take_result
 from dance.gan.attached.ac_gan.watches import ContainerWatch
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
-from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Notices, Role
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
@@ -61,14 +61,6 @@ from dance.gan.attached.links.peer_links import Links
 from dance.gan.noise.sectors import Sectors
 
 _T = TypeVar("_T")
-
-
-class DNodeState(ModelState):
-    generator: GeneratorState
-    slices: Mapping[str, Any] | None  # of the `Sharing`
-    site_overflow: float
-    average: Mapping[str, Any]  # of the `Mean`
-    retired: object  # what a method of an earlier release has stored; it is dropped when training goes on
 
 
 class DNode(Role):
@@ -115,8 +107,8 @@ class DNode(Role):
         self._nodes: tuple[int, ...] = ()
         self._sites: Sequence[int] = ()
         self._main_has_data = False  # whether rank 0 is in this site's ring
-        self._waiting_state: DNodeState | None = None  # of a ring with rank 0, until that is formed
-        self._retired_state: object = None
+        self._waiting_state: State | None = None  # of a ring with rank 0, until that is formed
+        self._retired_state: object = None  # of a method of an earlier release, until training goes on
         self._notices = Notices()
         self._sampler: Sampler | None = None  # of the next epoch, if that orders its samples
         self._hello: Hello | None = None  # of the latest epoch in which this site has taken part
@@ -522,12 +514,12 @@ class DNode(Role):
         """Whether this site's own discriminator suits it better than that of a peer in a run in progress."""
         return self.sectors.is_used or not self.has_joined
 
-    def restore_discriminator(self, state: ModelState) -> None:
+    def restore_discriminator(self, state: State) -> None:
         if self._prefers_saved_weights:
             self._discriminator.load_state_dict(state)
             self._sharing.load_state_dict(None)
 
-    def state_dict(self) -> DNodeState:
+    def state_dict(self) -> State:
         return {
             **super().state_dict(),
             "generator": self._generator.state_dict(),
@@ -537,21 +529,20 @@ class DNode(Role):
             "retired": self._retired_state,
         }
 
-    def load_state_dict(self, state: ModelState) -> None:
-        site_state = cast(DNodeState, state)
+    def load_state_dict(self, state: State) -> None:
         self.models.load_state_dict(state, load_weights=self._prefers_saved_weights)
-        self._generator.load_state_dict(site_state["generator"])
-        self._updates.overflow = site_state["site_overflow"]
-        self._retired_state = site_state["retired"]
+        self._generator.load_state_dict(state["generator"])
+        self._updates.overflow = state["site_overflow"]
+        self._retired_state = state["retired"]
         self._constants.has_own_values |= bool(self.sectors.weights)
         if self.has_joined or not self.options.is_lock_step:  # the sites are in different rounds
             self._sharing.load_state_dict(None)
         elif self.is_main_a_site and not self._main_has_data:
-            self._waiting_state = site_state
+            self._waiting_state = state
         else:
-            self._load_sharing(site_state)
+            self._load_sharing(state)
 
-    def _load_sharing(self, state: DNodeState) -> None:
+    def _load_sharing(self, state: State) -> None:
         self._waiting_state = None
         self._sharing.load_state_dict(state["slices"])
         self._mean.load_state_dict(state["average"])

@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from statistics import fmean
-from typing import cast
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
@@ -16,7 +15,7 @@ from dance.errors import PeerError
 from dance.gan.attached.ac_gan.epoch_end import find_end_step
 from dance.gan.attached.ac_gan.epoch_planner import EpochPlanner
 from dance.gan.attached.ac_gan.flights import Flight, Flights
-from dance.gan.attached.ac_gan.generator import Attendees, LookAheadGenerator, LookAheadState
+from dance.gan.attached.ac_gan.generator import Attendees, LookAheadGenerator
 from dance.gan.attached.ac_gan.mailboxes import Mailboxes
 from dance.gan.attached.ac_gan.protocol.messages import (
     Close,
@@ -39,7 +38,7 @@ from dance.gan.attached.ac_gan.quorum import Standing, decide
 from dance.gan.attached.ac_gan.sharing.mean import average
 from dance.gan.attached.ac_gan.tuner import Tuner
 from dance.gan.attached.ac_gan.watches import StallWatch, TurnWatch
-from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Progress, Role
 from dance.gan.attached.base.rules import describe_interval
 from dance.gan.attached.base.stats import RankStats
@@ -49,10 +48,6 @@ from dance.gan.attached.links.peer_links import Links
 
 _CATCH_UP_S = 10.0  # a site that is silent for longer may wait for rank 0 in a collective of the script
 _WAITING_STEPS = 20  # for which a question keeps an automatic lag at 0, since it waits at any lag
-
-
-class GNodeState(ModelState, LookAheadState):
-    """The saved state of a `GNode`."""
 
 
 class GNode(Role):
@@ -458,12 +453,12 @@ class GNode(Role):
         self.move_to(Progress(status["epoch"], status["round"]))
         self._epochs.until_step = status["until_step"]
 
-    def state_dict(self) -> GNodeState:
+    def state_dict(self) -> State:
         return {**super().state_dict(), **self.generator.state_dict()}
 
-    def load_state_dict(self, state: ModelState) -> None:
+    def load_state_dict(self, state: State) -> None:
         super().load_state_dict(state)
-        self.generator.load_state_dict(cast(GNodeState, state))
+        self.generator.load_state_dict(state)
 
     def describe_choices(self) -> list[str]:
         wait_s = fmean(self.site_waits.values() or [0.0])

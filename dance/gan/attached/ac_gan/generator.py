@@ -15,7 +15,6 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from typing import TypedDict
 
 import torch
 from msgspec import structs
@@ -25,7 +24,6 @@ from dance.base.interrupts import defer_interrupt
 from dance.gan.attached.ac_gan.memory import MemoryMeter
 from dance.gan.attached.ac_gan.passes.backward import BackwardPasses
 from dance.gan.attached.ac_gan.passes.forward import CallTree, ForwardPasses
-from dance.gan.attached.ac_gan.passes.joining import JoiningState
 from dance.gan.attached.ac_gan.passes.private_rng import keep_script_rng, run_with_private_rng
 from dance.gan.attached.ac_gan.passes.versions import WeightVersions
 from dance.gan.attached.ac_gan.protocol.failures import Failures
@@ -45,7 +43,7 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     Update,
     narrow,
 )
-from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.modes import check_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.rng import get_random_state
 from dance.gan.attached.base.role import MAIN_RANK, Progress
@@ -65,13 +63,6 @@ class Attendees:
     timely_sites: Collection[int]  # whose reports are of this round's step
     held_sites: Collection[int]  # that have missed a part of an update, so that only their feedback counts
     period: int  # as in `Flights`
-
-
-class LookAheadState(TypedDict):
-    joining: JoiningState
-    velocity: list[Tensor]
-    overflow: float
-    rhythm: tuple[int, int]  # the period and the age
 
 
 class LookAheadGenerator:
@@ -338,7 +329,7 @@ class LookAheadGenerator:
         for number in outputs.keys() - live_calls:
             del outputs[number]
 
-    def state_dict(self) -> LookAheadState:
+    def state_dict(self) -> State:
         return {
             "joining": self.joining.state_dict(),
             "velocity": [tensor.clone() for tensor in self._velocity],
@@ -346,7 +337,7 @@ class LookAheadGenerator:
             "rhythm": (self._period, self._age),
         }
 
-    def load_state_dict(self, state: LookAheadState) -> None:
+    def load_state_dict(self, state: State) -> None:
         self.joining.load_state_dict(state["joining"])
         for tensor, saved_tensor in zip(self._velocity, state["velocity"], strict=False):
             tensor.copy_(saved_tensor)

@@ -15,9 +15,8 @@ from typing import TypeVar, cast
 from msgspec import structs
 
 from dance.distributed.recovery import Roster
-from dance.gan.attached.ac_gan.d_node import DNode, DNodeState
+from dance.gan.attached.ac_gan.d_node import DNode
 from dance.gan.attached.ac_gan.g_node import GNode
-from dance.gan.attached.ac_gan.generator import LookAheadState
 from dance.gan.attached.ac_gan.mailboxes import Uplink
 from dance.gan.attached.ac_gan.protocol.messages import (
     Answer,
@@ -30,7 +29,7 @@ from dance.gan.attached.ac_gan.protocol.messages import (
 from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.stub.hosted import HostedGenerator
-from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.stats import RankStats
@@ -40,10 +39,6 @@ from dance.gan.attached.links.peer_links import Links
 from dance.gan.common import trees
 
 _T = TypeVar("_T")
-
-
-class MainSiteState(DNodeState, LookAheadState):
-    """The saved state of a `MainSite`."""
 
 
 class _LocalUplink(Uplink):
@@ -155,12 +150,12 @@ class MainSite(DNode):
     def status(self) -> RunStatus:
         return self._g_node.status()
 
-    def state_dict(self) -> MainSiteState:
+    def state_dict(self) -> State:
         return {**super().state_dict(), **self._g_node.generator.state_dict()}
 
-    def load_state_dict(self, state: ModelState) -> None:
+    def load_state_dict(self, state: State) -> None:
         super().load_state_dict(state)
-        self._g_node.generator.load_state_dict(cast(MainSiteState, state))
+        self._g_node.generator.load_state_dict(state)
 
     def describe_choices(self) -> list[str]:
         return self._g_node.describe_choices()

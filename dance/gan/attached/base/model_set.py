@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypedDict, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -17,14 +17,10 @@ from dance.gan.attached.base.foreign_memory import load_values
 from dance.gan.attached.base.sector_marks import drop_mark
 from dance.gan.attached.base.wrappers import drop_wrapper, load_wrapper, save_wrapper
 
+State: TypeAlias = dict[str, Any]
+"""The result of a ``state_dict``. Its keys are stored, so `saving.migration` must follow any change."""
+
 _T = TypeVar("_T")
-
-
-class ModelState(TypedDict):
-    """The saved state of a `ModelSet`."""
-
-    tensors: list[Tensor]  # in the order of `ModelSet.tensors`
-    optimizers: list[StateDict]
 
 
 @dataclass(frozen=True)
@@ -49,11 +45,8 @@ class ModelSet:
 
     def trained_parameters(self) -> list[Tensor]:
         """Returns the parameters of the optimizers, each once."""
-        parameters: list[Tensor] = []
-        for optimizer in self.optimizers:
-            for group in optimizer.param_groups:
-                parameters.extend(group["params"])
-        return _drop_repeats(parameters)
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        return _drop_repeats([parameter for group in groups for parameter in group["params"]])
 
     def list_unfrozen_parameters(self) -> list[Tensor]:
         """A script that has frozen them all thaws them for each step."""
@@ -78,10 +71,7 @@ class ModelSet:
 
     def layers(self) -> list[nn.Module]:
         """Returns the networks and all their submodules, each once."""
-        layers: list[nn.Module] = []
-        for module in self.modules:
-            layers.extend(module.modules())
-        return _drop_repeats(layers)
+        return _drop_repeats([layer for module in self.modules for layer in module.modules()])
 
     def list_batch_norms(self) -> list[nn.Module]:
         return [layer for layer in self.layers() if is_batch_norm(layer)]
@@ -103,7 +93,7 @@ class ModelSet:
                     steps = max(steps, int(state.get("step", 1)))
         return steps
 
-    def state_dict(self) -> ModelState:
+    def state_dict(self) -> State:
         """Returns copies of the parameters and buffers, and the states of the optimizers."""
         return {
             "tensors": [tensor.detach().clone() for tensor in self.tensors()],
@@ -117,7 +107,7 @@ class ModelSet:
         state = drop_mark(save_state(optimizer))
         return state | save_wrapper(self.wrappers[optimizer]) if optimizer in self.wrappers else state
 
-    def load_state_dict(self, state: ModelState, *, load_weights: bool = True) -> None:
+    def load_state_dict(self, state: State, *, load_weights: bool = True) -> None:
         """Loads the optimizers, and with ``load_weights`` also the parameters and buffers."""
         saved_shapes = [tensor.shape for tensor in state["tensors"]]
         if saved_shapes != [tensor.shape for tensor in self.tensors()]:

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.rules import Method, Options, resolve_method
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
@@ -253,14 +253,14 @@ class Role:
         """
         return self.advance(is_done=True)
 
-    def restore_discriminator(self, state: ModelState) -> None:
+    def restore_discriminator(self, state: State) -> None:
         """Takes back a trained discriminator, if that is better than the one that a peer has sent."""
 
-    def state_dict(self) -> ModelState:
+    def state_dict(self) -> State:
         """Returns the state of the networks. Subclasses add the state of their communication."""
         return self.models.state_dict()
 
-    def load_state_dict(self, state: ModelState) -> None:
+    def load_state_dict(self, state: State) -> None:
         """Loads a state of the same role. A rank that has joined a run keeps its newer weights."""
         self.models.load_state_dict(state, load_weights=not self.has_joined)
 

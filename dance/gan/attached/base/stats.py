@@ -46,4 +46,3 @@ class RankStats(_CommonStats, total=False):
     rounds: int  # all-reduces, each of which waits for the other sites
     # The data parallel layout:
     extra_steps: int  # taken while a round waited for a slower site or link
-    skew: float | None  # how much each site keeps pulling the networks in a direction of its own

@@ -2,15 +2,13 @@
 
 Under local SGD, FL-GAN and Gossip GAN the sites step alone, and meet in a round every few steps:
 
-    worker                       the epochs of a rank, and when it enters a round
-    rounds, round_threads        one round, its thread, and its repair after a lost rank
-    messages                     what the ranks tell each other in it
-    mixer, mean, gossip          how they combine their trained weights
-    unstepped                    the tensors that change without an optimizer
-    local_training, drift        what corrects the steps between two rounds
-    conditions, skew_meter       whether the sites have labels, and how much their data differ
-    migration                    the states of earlier releases
+    worker                  the epochs of a rank, and when it enters a round
+    rounds, messages        one round and its repair after a lost rank, and what the ranks say in it
+    mixer, mean, gossip     how they combine their trained weights
+    unstepped               the tensors that change without an optimizer
+    local_training, drift   what corrects the steps between two rounds
+    conditions              whether the sites have labels
 
-Under `synchronous` they average their gradients instead. It checks the script with `comparisons`,
-`sample_moments` and `unseen_steps`, and `copied_objects` gives the schedulers to a site that joins.
+Under `synchronous` they average their gradients instead. It checks the script with `comparisons` and
+`unseen_steps`, and `copied_objects` gives the schedulers to a site that joins.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypedDict, TypeGuard
+from typing import TypeGuard
 
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.packing import pack
 from dance.distributed.model_tensors import digest
+from dance.gan.attached.base.model_set import State
 from dance.synchronous.training_state import Stateful
 
 
@@ -36,13 +37,6 @@ def _can_travel(target: Stateful) -> bool:
     return True
 
 
-class ModuleState(TypedDict):
-    """What a `SharedModule` sends."""
-
-    values: dict[str, Any]
-    is_updated: bool  # by the sender's script
-
-
 class SharedModule:
     """A module such as a moving average, which the script may update at one rank only.
 
@@ -58,11 +52,11 @@ class SharedModule:
     def _compute_digests(self) -> list[int]:
         return [digest(value) for value in self._module.state_dict().values() if isinstance(value, Tensor)]
 
-    def state_dict(self) -> ModuleState:
+    def state_dict(self) -> State:
         self._is_updated = self._is_updated or self._compute_digests() != self._loaded_digests
-        return ModuleState(values=self._module.state_dict(), is_updated=self._is_updated)
+        return {"values": self._module.state_dict(), "is_updated": self._is_updated}
 
-    def load_state_dict(self, state: ModuleState) -> None:
+    def load_state_dict(self, state: State) -> None:
         if state["is_updated"] or not self._may_be_newer():
             self._module.load_state_dict(state["values"])
             self._loaded_digests = self._compute_digests()

@@ -2,45 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack
-from typing import TypedDict
+from typing import Any
 
 from torch import Tensor
 
-from dance.batch_norm import AllSitesNorm, NormState
+from dance.batch_norm import AllSitesNorm
 from dance.distributed.scaled_rates import restore_rates
-from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.rules import Method
+from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.drift import DriftCorrection
 from dance.local_sgd.learning_rate import RateScale
 
 _MAX_LEARNERS = 9.0  # a site must stay stable by itself, so its learning rates are at most tripled
 
 
-class LocalTrainingState(TypedDict):
-    """The saved state of `LocalTraining`."""
-
-    drift: Tensor | None
-    batch_norm: NormState | None
-
-
 class LocalTraining:
     """Applies ``norm``, `DriftCorrection` and `RateScale` during an epoch, as far as the method has them."""
 
-    def __init__(
-        self,
-        generators: ModelSet,
-        discriminators: ModelSet,
-        shared_weights: Tensor,
-        norm: AllSitesNorm,
-        method: Method,
-    ) -> None:
-        models = generators + discriminators
+    def __init__(self, setup: RankSetup, shared_weights: Tensor, norm: AllSitesNorm) -> None:
+        models = setup.models
+        method = setup.options.method
         self.drift = DriftCorrection(models, shared_weights) if method.drift else None
         self.shares_norms = False
         """Whether the rounds carry the summaries of BatchNorm now; it is equal at all ranks."""
-        self._discriminators = discriminators
+        self._discriminators = setup.discriminators
         self._norm = norm
         self._overrides = ExitStack()
         self._corrects_drift = False
@@ -84,13 +71,13 @@ class LocalTraining:
         self.pause()
         self._rate_scale.close()
 
-    def state_dict(self) -> LocalTrainingState:
+    def state_dict(self) -> dict[str, object]:
         return {
             "drift": None if self.drift is None else self.drift.per_step.clone(),
             "batch_norm": self._norm.state_dict() if self._norm.layers else None,
         }
 
-    def load_state_dict(self, state: LocalTrainingState) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self.drift is not None and state["drift"] is not None:
             self.drift.per_step.copy_(state["drift"])
         norm_state = state["batch_norm"]

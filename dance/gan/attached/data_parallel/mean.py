@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from dance.base.snapshot import unwrap_snapshot
 from dance.codecs.coding import decode, encode, encode_feedback
 from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.pcie import move_packet
@@ -23,7 +24,6 @@ from dance.errors import PeerError
 from dance.gan.attached.base.codecs import MODEL
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.messages import Outcome
-from dance.gan.attached.data_parallel.migration import convert_mean
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
@@ -47,7 +47,6 @@ class Mean(Mixer):
     """
 
     is_mean = True
-    warns_of_skew = True
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup, links)
@@ -179,8 +178,6 @@ class Mean(Mixer):
 class HubMean(Mean):
     """The first rank owns all weights, so a site sends and receives them only once."""
 
-    warns_of_skew = False
-
     def cut(self, nodes: Sequence[int]) -> dict[int, range]:
         return {nodes[0]: range(len(self.vector))}
 
@@ -203,3 +200,21 @@ def _join_small(sizes: Sequence[int]) -> tuple[list[int], list[int]]:
             follows_small = is_small
         parts.append(max(len(part_sizes) - 1, 0))
     return part_sizes, parts
+
+
+def convert_mean(state: Mapping[str, Any], part_sizes: Sequence[int]) -> Mapping[str, Any]:
+    """Converts the state of a release up to 0.13, in which `LocalSGD` averaged the networks.
+
+    Each part that had travelled had a residual; before 0.7 all had one.
+    """
+    if "local" not in state:
+        return state
+    feedback = unwrap_snapshot(state["local"])["feedback"]
+    residuals = {} if feedback is None else unwrap_snapshot(feedback)["residuals"]
+    residual = residuals.get("weights")
+    if residual is None:
+        residual = torch.zeros(sum(part_sizes), dtype=torch.float32, device="cpu")
+        for index, part in enumerate(torch.split(residual, list(part_sizes))):
+            part.copy_(residuals.get(f"weights_{index:05}", part))
+    is_moving = torch.ones(len(part_sizes), dtype=torch.float32, device="cpu")
+    return {"shared": {"is_moving": is_moving, **state["shared"]}, "residual": residual}

@@ -43,7 +43,6 @@ class Report:
     row: Row | None = None
     moves: Moves | None = None
     summary: Tensor | None = None  # of BatchNorm
-    sketches: list[Tensor] = field(default_factory=list)  # at most one, for the `SkewMeter`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +53,6 @@ class Outcome:
     lacks_site: bool = False  # only ranks without data have rows, while another rank is just returning
     moves: Moves | None = None
     summary: Tensor | None = None
-    sketches: list[Tensor] = field(default_factory=list)
 
     @property
     def site_weights(self) -> dict[int, float]:

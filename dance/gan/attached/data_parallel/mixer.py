@@ -38,8 +38,6 @@ class Mixer(ABC):
 
     is_mean: ClassVar[bool]
     """Whether all ranks end a round with the same weights."""
-    warns_of_skew: ClassVar[bool] = False
-    """A baseline does not advise other methods."""
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         self.links = links

@@ -7,28 +7,30 @@ donor's networks, and takes part without a row in the round that the others repe
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 
+import torch
 from torch import Tensor
 
 from dance.base.records import convert
 from dance.batch_norm import AllSitesNorm
 from dance.distributed.recovery import Roster, transfer
+from dance.distributed.streams import use_stream
 from dance.errors import PeerError, blame_sender
-from dance.gan import skew
 from dance.gan.attached.base.foreign_memory import make_writable
 from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel import round_threads
 from dance.gan.attached.data_parallel.messages import Outcome, Report, check_vector
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.data_parallel.unstepped import Unstepped
 from dance.gan.attached.links.wire import to_values
 from dance.gan.noise.sectors import Sectors
+from dance.local_sgd.script_calls import DeadlockError, DeadlockGuard, get_guard
 
 _FIRST_ROUND_S = 15.0  # assumed until a round has been timed
 _MAX_NOTES_NBYTES = 1 << 26  # that a rank accepts from its donor, beside the networks in float32
@@ -85,12 +87,23 @@ class Rounds:
     def _peers(self) -> list[int]:
         return [node for node in self.nodes if node != self._links.node]
 
+    @contextmanager
+    def outside_script(self) -> Iterator[None]:
+        """Marks the time between two batches, in which ``extra_steps`` may lead to a deadlock."""
+        with self._get_guard().outside_script() if self._has_extra_steps else nullcontext():
+            yield
+        if self._has_extra_steps:
+            self._get_guard()  # that of a new group must see the next batch
+
+    def _get_guard(self) -> DeadlockGuard:
+        return get_guard(self._cluster.group.process_group, self._cluster.group.message_group)
+
     def start(self, report: Report, change: Change | None) -> None:
         self.is_open = True
         self.was_away = False
         self._report = report
         self._change = change
-        self._attempt = round_threads.run_in_thread(self._exchange, self._mixer.vector.device)
+        self._attempt = _run_in_thread(self._exchange, self._mixer.vector.device)
 
     def finish(self) -> Outcome:
         """Waits for the round, which is repeated if a lost rank interrupts it."""
@@ -106,9 +119,18 @@ class Rounds:
     def _await_attempt(self) -> None:
         if self._attempt is None and self._report is None:
             return
-        attempt = self._attempt or round_threads.run_in_thread(self._exchange, self._mixer.vector.device)
+        attempt = self._attempt or _run_in_thread(self._exchange, self._mixer.vector.device)
         self._attempt = attempt
-        round_threads.wait(attempt, self._cluster, has_extra_steps=self._has_extra_steps)
+        try:
+            if self._has_extra_steps:
+                self._get_guard().wait_until(attempt.done)
+        except DeadlockError:
+            raise DeadlockError(
+                "attach: with extra_steps, skip collectives while gan.is_late, and let gan.step decide when "
+                f"to log and stop: another rank waits in a collective that rank {self._links.node} has not "
+                "reached"
+            ) from None
+        attempt.exception()  # waits
         self._attempt = None
         attempt.result()
 
@@ -166,7 +188,6 @@ class Rounds:
             lacks_site=not outcome.site_weights and len(rows) < len(reports),
             moves=self._unstepped.average(moved, shares),
             summary=sum(summaries[1:], summaries[0]) if 0 < len(summaries) == len(sites) else None,
-            sketches=[sketch for each in sites.values() for sketch in each.sketches],
         )
         self._links.send(dict.fromkeys(self._peers, outcome))
         return outcome
@@ -176,8 +197,6 @@ class Rounds:
             self._unstepped.split(message.moves)
         if message.summary is not None:
             check_vector(message.summary, self._norm.numel)
-        for sketch in message.sketches:
-            check_vector(sketch, skew.SIZE)
 
     def _copy_networks(self, donor: int, receivers: Collection[int]) -> None:
         """Gives ``receivers`` exact copies of all parameters and buffers of ``donor``, and its BatchNorm."""
@@ -271,3 +290,24 @@ class Rounds:
                 self._cluster.run(self._await_receipts)
         self._links.close()
         self._cluster.close(finished=not failed)
+
+
+def _run_in_thread(action: Callable[[], None], device: torch.device) -> Future[None]:
+    """Starts ``action`` in a new thread, on the caller's CUDA stream of ``device``.
+
+    Unlike the thread of an executor, this one does not keep a failed script from ending.
+    """
+    future: Future[None] = Future()
+    stream_context = use_stream(torch.cuda.current_stream(device)) if device.type == "cuda" else nullcontext()
+
+    def run() -> None:
+        try:
+            with stream_context:
+                action()
+        except BaseException as error:
+            future.set_exception(error)
+        else:
+            future.set_result(None)
+
+    threading.Thread(target=run, name="dance-gan-round", daemon=True).start()
+    return future

@@ -16,15 +16,15 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from dance.batch_norm import AllSitesNorm, NormState, find_layers_before_head
+from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.codecs import Like
 from dance.distributed.meters import GroupLink
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import Method, Options
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel.comparisons import ComparisonCheck, refuse_comparison
+from dance.gan.attached.data_parallel.comparisons import ComparisonCheck
 from dance.gan.attached.data_parallel.copied_objects import SharedModule, is_common_state
 from dance.gan.attached.data_parallel.unseen_steps import UnseenSteps
 from dance.gan.attached.diagnostics import advice
@@ -32,7 +32,6 @@ from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
 from dance.synchronous.compression import parse_gradient_codec
-from dance.synchronous.lockstep import LockstepState
 from dance.synchronous.rounds import Round
 from dance.synchronous.training_state import Snapshot, TrainingState, list_params
 from dance.synchronous.watched import WatchedLockstep
@@ -50,13 +49,6 @@ class _PlayersLookAhead(LookAhead):
 
     def find_length(self, group: Mapping[str, object]) -> float:
         return min(compute_lag(group), 1.0)
-
-
-class DNodeState(ModelState):
-    """The saved state of a `SynchronousSite`."""
-
-    lockstep: LockstepState
-    norm: NormState
 
 
 @dataclass
@@ -239,7 +231,13 @@ class SynchronousSite(Role):
         if not is_over and not self._has_left:
             if self._comparisons.will_collapse:
                 self._has_left = True
-                refuse_comparison()
+                raise ValueError(
+                    "attach: the discriminator compares samples, as minibatch deviation and packing do, and "
+                    "the sites' data differ. A real batch has one site's data, so the generator would "
+                    "collapse to those of one site. Give each sample a group of its own, as "
+                    "mbstd_group_size=1 does in StyleGAN2 and StyleGAN3, and pac=1 in CTGAN. "
+                    'without=["probe"] turns this check off'
+                )
             self._lockstep.begin_step()
         return is_over
 
@@ -290,22 +288,21 @@ class SynchronousSite(Role):
             sums = self._lockstep.add_up("the statistics of a BatchNorm", lambda _: parts)
         return values if sums is None else sums.double().view(2, -1).sum(0).to(values.device)
 
-    def state_dict(self) -> DNodeState:
+    def state_dict(self) -> State:
         return {
             **super().state_dict(),
             "lockstep": self._lockstep.state_dict(),
             "norm": self.norm.state_dict(),
         }
 
-    def load_state_dict(self, state: ModelState) -> None:
-        """Loads a `DNodeState`, or the networks of another method; nothing at a site that has joined."""
+    def load_state_dict(self, state: State) -> None:
+        """Loads its own state, or the networks of another method; nothing at a site that has joined."""
         if self.has_joined:
             return
         super().load_state_dict(state)
         if "lockstep" in state:
-            site_state = cast(DNodeState, state)
-            self._lockstep.load_state_dict(site_state["lockstep"])
-            self.norm.load_state_dict(site_state["norm"])
+            self._lockstep.load_state_dict(state["lockstep"])
+            self.norm.load_state_dict(state["norm"])
 
     def stats(self) -> RankStats:
         reading = None if self._is_closed else GroupLink(self._cluster.group.message_group).read()

@@ -7,26 +7,21 @@ round, on batches that do not count as steps of the epoch.
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any, cast
-
 import torch
 from torch import Tensor
 
 from dance.distributed.pcie import are_finite
 from dance.gan.attached.base import weights
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
-from dance.gan.attached.base.rules import Method, resolve_method
+from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel import round_threads
 from dance.gan.attached.data_parallel.conditions import ConditionWatch
 from dance.gan.attached.data_parallel.local_training import LocalTraining
 from dance.gan.attached.data_parallel.messages import Outcome, Report, Row
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.data_parallel.rounds import Rounds
-from dance.gan.attached.data_parallel.skew_meter import SkewMeter, warn_about_skew
 from dance.gan.attached.data_parallel.unstepped import Unstepped
 from dance.gan.attached.diagnostics import advice
 from dance.gan.attached.links.peer_links import Links
@@ -44,8 +39,6 @@ class Worker(Role):
         options = setup.options
         self._generators = setup.generators
         self._discriminators = setup.discriminators
-        self._steps_per_round = options.method.every
-        self._max_extra_steps = options.extra_steps  # per round
         self._cluster = setup.cluster
         self._rank = setup.cluster.node
         if options.fullest_method.batch_norm == "all-sites":
@@ -56,11 +49,8 @@ class Worker(Role):
         averaged_models = self.models if self._mixer.is_mean else ModelSet([], [])
         self._unstepped = Unstepped(averaged_models, has_parameters=options.method.untrained)
         self._rounds = Rounds(setup, self._mixer, self._unstepped, self.norm, self.sectors)
-        self._training = LocalTraining(
-            setup.generators, setup.discriminators, self._mixer.vector, self.norm, options.method
-        )
+        self._training = LocalTraining(setup, self._mixer.vector, self.norm)
         self._conditions = ConditionWatch(setup.generators)
-        self._skew_meter = SkewMeter()
 
         # The current epoch.
         self._has_loaded = False
@@ -88,12 +78,10 @@ class Worker(Role):
     def has_discriminator_offsets(self) -> bool:
         return self.norm.has_offsets(self._discriminators.modules)
 
-    def _resolve_method(self) -> Method:
-        """Returns the method of the run, which `method` adapts to a rank with ``nn.DataParallel``."""
-        return resolve_method(self.options, self.sectors, has_offsets=self.has_discriminator_offsets)
-
-    def _outside_script(self) -> AbstractContextManager[None]:
-        return round_threads.outside_script(self._cluster) if self._max_extra_steps > 0 else nullcontext()
+    def _follow_method(self) -> None:
+        """Takes the method of the run, and not `method`, which differs at a rank with ``nn.DataParallel``."""
+        method = resolve_method(self.options, self.sectors, has_offsets=self.has_discriminator_offsets)
+        self._training.follow_sites(self._site_weights.values(), method)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         if self.is_behind_run:
@@ -106,7 +94,7 @@ class Worker(Role):
         if self._cluster.recovery is not None:
             self._cluster.recovery.needs_site = weight == 0
         while not self._is_epoch_open and not self.is_behind_run:
-            with self._outside_script():
+            with self._rounds.outside_script():
                 if not self._rounds.is_open:
                     self._until_step = self.progress.step + length
                     self._rounds.start(Report(row=self._make_row(is_opening=True)), None)
@@ -115,7 +103,7 @@ class Worker(Role):
             return None
         self._has_reported_done = False
         self._steps_since_round = -1  # `advance` is called once before the first batch
-        self._training.follow_sites(self._site_weights.values(), self._resolve_method())
+        self._follow_method()
         return self._until_step
 
     def _plan_epoch(self, outcome: Outcome) -> None:
@@ -123,7 +111,6 @@ class Worker(Role):
         if starts := outcome.find_unequal_starts():
             self.run_epoch, self.progress.step = max(starts.values())
             self._last_round_step = self.progress.step
-            self._skew_meter.stop()
             self._write_weights()
             if self._rank == MAIN_RANK:
                 advice.log_catch_up(starts)
@@ -143,7 +130,7 @@ class Worker(Role):
     def leave_epoch(self) -> bool:
         """Reports in a round that the script has left its loop, and returns whether the epoch is over."""
         self._has_reported_done = False  # makes a round due
-        with self._outside_script():
+        with self._rounds.outside_script():
             is_epoch_over = self._advance(is_done=True, may_train_on=False)
         self._training.pause()
         return is_epoch_over
@@ -151,8 +138,8 @@ class Worker(Role):
     def advance(self, is_done: bool) -> bool:
         """Runs a round if one is due. A rank that ``is_done`` still trains on until all ranks are."""
         self._follow_conditions()
-        may_train_on = self._max_extra_steps > 0 and self._sends_weights and not self._has_reported_done
-        with self._outside_script():
+        may_train_on = self.options.extra_steps > 0 and self._sends_weights and not self._has_reported_done
+        with self._rounds.outside_script():
             is_epoch_over = self._advance(is_done=is_done, may_train_on=may_train_on)
         if is_epoch_over:
             self._training.pause()
@@ -173,7 +160,7 @@ class Worker(Role):
         self.norm.end_step()
         if not self._rounds.is_open:
             self._steps_since_round += 1
-        elif may_train_on and self._rounds.is_waiting and self._extra_steps < self._max_extra_steps:
+        elif may_train_on and self._rounds.is_waiting and self._extra_steps < self.options.extra_steps:
             self._begin_extra_step()
             return False
         elif self._finish_round():
@@ -182,7 +169,7 @@ class Worker(Role):
             may_train_on = False
 
         must_report = self._weight == 0 or (is_done and not self._has_reported_done)
-        if not must_report and self._steps_since_round < self._steps_per_round:
+        if not must_report and self._steps_since_round < self.options.method.every:
             return False
         self._start_round(is_done=is_done and not may_train_on)
         if not may_train_on:
@@ -234,7 +221,6 @@ class Worker(Role):
             row=row,
             moves=self._unstepped.collect(is_healthy=is_healthy),
             summary=self.norm.summarize() if self._training.shares_norms else None,
-            sketches=self._skew_meter.make_sketches(values) if self._mixer.warns_of_skew else [],
         )
         self._rounds.start(report, Change(values, self._find_trained(values), row.step))
 
@@ -288,19 +274,15 @@ class Worker(Role):
         self._has_reported_done = False
         self._weights_before_extra_steps = None
         self._training.forget_drift()
-        self._skew_meter.stop()
-        self._write_weights()
-        self._write_statistics(outcome)
+        self._write_result(outcome)
 
     def _apply_round(self, outcome: Outcome, num_steps: int) -> None:
         self._has_reported_done = outcome.rows[self._rank].is_done and not self.was_absent
-        self._training.follow_sites(self._site_weights.values(), self._resolve_method())
+        self._follow_method()
         if self._training.drift is not None:
             self._training.drift.end_round(self._steps_since_round)
         if outcome.shares:
-            self._write_weights()
-            self._write_statistics(outcome)
-            self._check_skew(outcome)
+            self._write_result(outcome)
         if outcome.is_epoch_over:
             self._rounds.share_networks(outcome)
         if self._weight == 0:
@@ -320,27 +302,12 @@ class Worker(Role):
                 weights.reset_after_nan(self.models, self._rank)
         weights.assign(self._mixer.parameters, vector)
 
-    def _write_statistics(self, outcome: Outcome) -> None:
+    def _write_result(self, outcome: Outcome) -> None:
+        self._write_weights()
         if outcome.moves is not None:
             self._unstepped.apply(outcome.moves)
         if outcome.summary is not None:
             self.norm.update(outcome.summary)
-
-    def _check_skew(self, outcome: Outcome) -> None:
-        """Warns at the first site if the data differ more than these networks and their noise can bear."""
-        skew = self._skew_meter.measure(outcome.sketches)
-        if skew is None or self._rank != min(self._site_weights):
-            return
-        has_sectors = self.sectors.is_used and not self.sectors.unlike_sites
-        is_local = self._resolve_method().batch_norm == "local"
-        if has_sectors or skew > SkewMeter.MAX_SKEW:  # with sectors it says little about the data
-            warn_about_skew(
-                skew,
-                self._discriminators,
-                num_sectors=len(self._site_weights) if has_sectors else 0,
-                has_plain_noise=not has_sectors and not self._conditions.has_seen_conditions(),
-                has_local_norm=is_local and self.options.has_generator_norms,
-            )
 
     def _run_step_hooks(self, num_steps: int) -> None:
         """Runs the hooks of the generator's optimizers, such as a moving average, at a rank without data."""
@@ -348,25 +315,22 @@ class Worker(Role):
             for optimizer in self._generators.optimizers:
                 optimizer.step()  # without gradients it changes no weight
 
-    def state_dict(self) -> ModelState:
-        own_state = {"rounds": self._skew_meter.rounds, "training": self._training.state_dict()}
-        return cast(ModelState, {**super().state_dict(), **self._mixer.state_dict(), **own_state})
+    def state_dict(self) -> State:
+        return {**super().state_dict(), **self._mixer.state_dict(), "training": self._training.state_dict()}
 
-    def load_state_dict(self, state: ModelState) -> None:
+    def load_state_dict(self, state: State) -> None:
         """A rank that has joined a run in progress loads only its optimizers."""
         super().load_state_dict(state)
         if self.has_joined:
             return
-        own_state = cast(dict[str, Any], state)
         self._has_loaded = True
-        self._mixer.load_state_dict(own_state)
+        self._mixer.load_state_dict(state)
         self._unstepped.restart()
-        self._skew_meter.rounds = own_state["rounds"]
-        self._training.load_state_dict(own_state["training"])
+        self._training.load_state_dict(state["training"])
 
     def stats(self) -> RankStats:
-        stats: RankStats = {**self._stats, "wait_s": self._rounds.wait_s, "skew": self._skew_meter.skew}
-        if self._max_extra_steps > 0:
+        stats: RankStats = {**self._stats, "wait_s": self._rounds.wait_s}
+        if self.options.extra_steps > 0:
             stats["extra_steps"] = self._total_extra_steps
         return stats
 

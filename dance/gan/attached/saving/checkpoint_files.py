@@ -20,7 +20,7 @@ from dance.base.packing import pack, unpack
 from dance.base.store import CheckpointStore, hash_bytes, read_verified
 from dance.batch_norm import NormState
 from dance.errors import DanceError
-from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import Hyperparameters
 from dance.gan.attached.base.rng import RandomState
 from dance.gan.attached.base.role import LOG, Position
@@ -59,7 +59,7 @@ class Checkpoint:
     position: Position
     settings: Mapping[str, object]
     exact_nodes: list[int]
-    role: ModelState
+    role: State
     sectors: SectorState
     param_groups: list[Hyperparameters] = field(default_factory=list)
     random: RandomState = field(default_factory=dict)

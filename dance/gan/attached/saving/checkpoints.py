@@ -29,7 +29,7 @@ from dance.distributed.scaled_rates import restore_rates
 from dance.errors import DanceError
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.loaders import BatchCounts
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role, Stateful
@@ -276,7 +276,7 @@ class Checkpoints:
             position=position,
             settings=self._settings,
             exact_nodes=list(role.stats()["nodes"]) if is_exact else [],
-            role=role.state_dict() if is_exact else cast(ModelState, {**self._models.state_dict(), **rules}),
+            role=role.state_dict() if is_exact else self._models.state_dict() | rules,
             sectors=role.sectors.state_dict(),
             method=role.method.to_dict(),
             offsets=role.norm.state_dict() if role.norm.layers else None,

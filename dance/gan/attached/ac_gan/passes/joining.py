@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypedDict
 
 import torch
 from torch import Tensor, nn
@@ -11,6 +10,7 @@ from torch.utils._pytree import tree_leaves
 
 from dance.batch_norm.conditions import are_plain_images
 from dance.batch_norm.finding import is_batch_norm
+from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.role import Notices
 from dance.gan.attached.base.rules import BatchNormSetting
 from dance.gan.attached.coding.headers import refine_kind
@@ -19,14 +19,6 @@ from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
 _NO_LABELS = LabelCounts(calls=0, rows=0, counts={})
 _ALIGN_CALLS = "pass tensors with a row for each sample, and derive other arguments from gan.step"
 _FREE_BATCH_SIZE = "let the generator take any batch size, and return the batch first"
-
-
-class JoiningState(TypedDict):
-    """The outcome of the joint passes so far. They round and draw differently from separate ones."""
-
-    joins_calls: bool
-    has_joined_calls: bool
-    is_pinned: bool
 
 
 class Joining:
@@ -124,14 +116,15 @@ class Joining:
         if self.has_batch_norm:
             self._notices.log_once(topic, f"the generator's BatchNorm {text}")
 
-    def state_dict(self) -> JoiningState:
+    def state_dict(self) -> State:
+        """Returns the outcome of the joint passes, which round and draw differently from separate ones."""
         return {
             "joins_calls": self.is_on,
             "has_joined_calls": self.has_succeeded,
             "is_pinned": self.is_pinned,
         }
 
-    def load_state_dict(self, state: JoiningState) -> None:
+    def load_state_dict(self, state: State) -> None:
         self.is_on = state["joins_calls"]
         self.has_succeeded = state["has_joined_calls"]
         self.is_pinned = state["is_pinned"]

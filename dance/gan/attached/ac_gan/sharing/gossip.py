@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
-from typing import Any, ClassVar, TypedDict
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -25,6 +25,7 @@ from dance.gan.attached.ac_gan.protocol.messages import Tuning
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.codecs import GOSSIP_CODEC, LIMITS, WHOLE_CODEC
+from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
@@ -36,14 +37,6 @@ from dance.topology import Topology
 
 _KIND = "discriminator"
 _MIN_SLICE_NUMEL = 8192  # a message for fewer weights costs more CPU time than it saves on the link
-
-
-class SlicedGossipState(TypedDict):
-    sites: list[int]
-    nodes: list[dict[str, object]]
-    num_sent: int
-    knows_copies: bool
-    trained: list[bool]  # for each parameter
 
 
 @dataclass(frozen=True)
@@ -229,7 +222,7 @@ class SlicedGossip(Sharing):
                 else:
                     self._trained.discard(parameter)
 
-    def state_dict(self) -> SlicedGossipState | None:
+    def state_dict(self) -> State | None:
         if self._max_rounds is not None:  # a round may be open
             return None
         return {

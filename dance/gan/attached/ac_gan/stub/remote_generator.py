@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from types import MethodType
-from typing import Any, TypedDict
+from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
@@ -26,7 +26,8 @@ from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Inputs
 from dance.gan.attached.ac_gan.stub import stand_ins
 from dance.gan.attached.ac_gan.stub.remote_gradients import RemoteGradients, RemoteGraph
 from dance.gan.attached.ac_gan.stub.updates import UpdateQueue
-from dance.gan.attached.base.modes import CallModes, Hyperparameters, Modes, drop_params, set_hyperparameters
+from dance.gan.attached.base.model_set import State
+from dance.gan.attached.base.modes import CallModes, Modes, drop_params, set_hyperparameters
 from dance.gan.attached.base.rng import (
     RandomState,
     find_advanced_generators,
@@ -38,13 +39,6 @@ from dance.gan.attached.coding.matching import Matcher
 from dance.gan.attached.diagnostics.data_guard import DataGuard
 from dance.gan.common import trees
 from dance.gan.noise.sectors import Sectors
-
-
-class GeneratorState(TypedDict):
-    """The part of the generator's optimizer that lives at a site."""
-
-    groups: Hyperparameters
-    steps: int
 
 
 @dataclass(frozen=True)
@@ -189,11 +183,12 @@ class RemoteGenerator:
         self._batch_specs = []
         self._prefetched_replies = []
 
-    def state_dict(self) -> GeneratorState:
+    def state_dict(self) -> State:
+        """Returns the part of the generator's optimizer that lives at a site."""
         groups = [drop_params(group) for group in self._optimizer.param_groups]
-        return GeneratorState(groups=trees.map_tensors(torch.clone, groups), steps=self.gradients.steps)
+        return {"groups": trees.map_tensors(torch.clone, groups), "steps": self.gradients.steps}
 
-    def load_state_dict(self, state: GeneratorState) -> None:
+    def load_state_dict(self, state: State) -> None:
         set_hyperparameters(self._optimizer, state["groups"])
         self.gradients.steps = state["steps"]
 
