@@ -25,11 +25,10 @@ from dance.distributed.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.base.arguments import check_one_of, unwrap_optimizer
 from dance.gan.attached.base.codecs import Tolerance
-from dance.gan.attached.base.generator_turn import GeneratorTurn
 from dance.gan.attached.base.loaders import count_samples, get_length
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Notices, Role, Stateful
-from dance.gan.attached.base.sampler import Sampler
+from dance.gan.attached.base.sampler import GeneratorTurn, Sampler
 from dance.gan.attached.batches import Batches
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance

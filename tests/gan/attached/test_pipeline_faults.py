@@ -17,7 +17,7 @@ from processes import run_ranks, wait_for
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan import attach
-from dance.gan.attached.ac_gan import watches
+from dance.gan.attached.ac_gan import standby
 
 pytestmark = pytest.mark.processes
 STEPS, EPOCHS, LAG = 12, 4, 2
@@ -227,7 +227,7 @@ def test_the_others_go_on_without_a_late_site_until_it_has_caught_up(
 
 
 def wait_to_be_named(rank, stuck_site, folder):
-    mock.patch.object(watches, "STALL_S", 0.1).start()
+    mock.patch.object(standby, "STALL_S", 0.1).start()
     logging.getLogger("dance.gan").addHandler(logging.FileHandler(folder / "log"))
     g, d = mlp(4, 8, 3), mlp(3, 8, 1)
     gan = attach(g, d, *adams(g, d), method="ac-gan", pipeline=LAG, main_has_data=True, every=1)

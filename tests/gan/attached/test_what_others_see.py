@@ -51,8 +51,7 @@ ROWS = {
     "The site's weight, which": "Hello(weight) Row(weight)",
     "Whether a step had": "StepReport(has_lost_feedback has_step) Gradients(inverse_scale) Step(steps_taken)",
     "Times of computing and": (
-        "StepReport(busy_us wait_ms clock_offset_s) LinkReport(estimate "
-        "is_lower_bound speedup) Row(wait_ms pace)"
+        "StepReport(busy_us wait_ms clock_offset_s) LinkReport(estimate is_lower_bound speedup) Row(pace)"
     ),
     "torch's seed, if it": "Hello(public_seed) Row(seed)",
     "The whole random state": "Call(random_state)",

@@ -12,10 +12,10 @@ A step that calls the generator itself, or reads its gradients, waits for an ans
 measures each link for the controller, whose choices travel with the samples. Nothing else depends on timing,
 unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without late sites (`quorum`).
 
-    stub, updates                       the generator as a site's script sees it, and what that does to it
-    orders, reuse                       a site's batches that wait for samples, and their protection
-    protocol, mailboxes                 what the nodes say to each other, and the ends of their links
-    passes, memory, standby             the G-Node's work, its memory, and answers while its script is away
-    flights, epoch_planner, epoch_end   unanswered replies, and an epoch's first and last step
-    tuning, watches, main_site          settings that change, warnings, and a rank 0 with data
+    stub                      the generator as a site's script sees it
+    orders                    a site's batches that wait for samples
+    protocol, mailboxes       what the nodes say to each other, and the ends of their links
+    passes, memory, standby   the G-Node's work, its memory, and answers while its script is away
+    flights, epoch_planner    unanswered replies and an epoch's last step, and its first one
+    main_site                 a rank 0 with data
 """

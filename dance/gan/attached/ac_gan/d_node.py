@@ -45,10 +45,10 @@ from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
 from dance.gan.attached.ac_gan.sharing.mean import Mean
 from dance.gan.attached.ac_gan.stub.remote_generator import RemoteGenerator
 from dance.gan.attached.ac_gan.stub.updates import UpdateQueue, take_result
-from dance.gan.attached.ac_gan.watches import ContainerWatch
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import State
+from dance.gan.attached.base.modes import ContainerWatch
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Notices, Role
 from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from dance.gan.attached.ac_gan.epoch_end import Demand
 from dance.gan.attached.ac_gan.protocol.messages import StepReport
 
 
@@ -33,13 +32,6 @@ class Lane:
     end_step: int | None = None  # as in its last report
     has_orders: bool = False  # whether it had batches left in that report, and had not left its loop
     is_open: bool = True  # until it is told that the epoch has ended
-
-    def describe_demand(self, *, has_length: bool, is_slow: bool) -> Demand:
-        ends = [flight.step + 1 for flight in self.flights if flight.has_samples and self.has_orders]
-        has_skipped = self.has_skipped if self.has_had_samples else None
-        return Demand(
-            self.end_step, has_length, is_slow, self.last_step + 1, max(ends, default=0), has_skipped
-        )
 
 
 class Flights:
@@ -107,3 +99,35 @@ class Flights:
         stride = max(self.period, lane.idle_batches + 1)  # the script may have changed its period
         missed_steps = max(self.step + len(lane.flights) - next_step, 0)
         return next_step + missed_steps // stride * stride
+
+    def find_end_step(
+        self,
+        first_step: int,
+        planned_end: int,
+        lengths: Mapping[int, int],
+        is_slow: Callable[[int], bool] | None,
+    ) -> int | None:
+        """Returns the step from which no site needs batches, or None while the end of one is unknown.
+
+        Sites that may skip steps come with ``is_slow``. The batches that a slow one has left at the
+        ``planned_end`` do not count. Samples on their way do, even if they have skipped beyond it. A site that
+        has skipped steps does not make up for them after a prompt one has ended, since it would train alone.
+        """
+        lanes = {site: lane for site, lane in self.lanes.items() if lane.has_reported}  # not just returning
+        prompt_lanes = [lane for lane in lanes.values() if lane.has_had_samples and not lane.has_skipped]
+        has_prompt_end = any(lane.end_step is not None for lane in prompt_lanes)
+        ends = [first_step]
+        for site, lane in lanes.items():
+            limits = [] if lane.end_step is None else [lane.end_step]
+            if lane.has_had_samples and lane.has_skipped and has_prompt_end:
+                limits.append(lane.last_step + 1)
+            if is_slow is not None and lengths.get(site):
+                limits.append(planned_end)
+            elif is_slow is not None and lane.has_had_samples and is_slow(site):
+                limits.append(max(planned_end, lane.last_step + 1))
+            if not limits:
+                return None
+            ends.append(min(limits))
+            if is_slow is not None and lane.has_orders:
+                ends += [flight.step + 1 for flight in lane.flights if flight.has_samples]
+        return max(ends)

@@ -12,7 +12,6 @@ from statistics import fmean
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.ac_gan.epoch_end import find_end_step
 from dance.gan.attached.ac_gan.epoch_planner import EpochPlanner
 from dance.gan.attached.ac_gan.flights import Flight, Flights
 from dance.gan.attached.ac_gan.generator import Attendees, LookAheadGenerator
@@ -36,8 +35,8 @@ from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Meetin
 from dance.gan.attached.ac_gan.questions import Questions
 from dance.gan.attached.ac_gan.quorum import Standing, decide
 from dance.gan.attached.ac_gan.sharing.mean import average
+from dance.gan.attached.ac_gan.standby import StallWatch
 from dance.gan.attached.ac_gan.tuner import Tuner
-from dance.gan.attached.ac_gan.watches import StallWatch, TurnWatch
 from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Progress, Role
 from dance.gan.attached.base.rules import describe_interval
@@ -60,7 +59,6 @@ class GNode(Role):
         self._discriminators = setup.discriminators
         self._has_main_site = False
         self._stalls = StallWatch()
-        self._turns = TurnWatch()
         self._flights = Flights()
         self._round_start_s = time.monotonic()
         self._patience_s: float | None = None  # until all sites of a group have agreed on their epoch
@@ -271,13 +269,11 @@ class GNode(Role):
                 self.missed_steps[site] -= 1
 
     def _update(self, step: int, reports: Mapping[int, StepReport], due: Mapping[int, Flight]) -> None:
-        attendees = self._list_attendees(step, reports, due)
-        self._turns.check(reports, [site for site in attendees.timely_sites if due[site].has_samples])
         if any(
             report.end_step is None or report.end_step > due[site].step for site, report in reports.items()
         ):
             self.generator.count_batch(step)
-        self.generator.update(reports, attendees)
+        self.generator.update(reports, self._list_attendees(step, reports, due))
 
     def _list_attendees(self, step: int, sites: Collection[int], due: Mapping[int, Flight]) -> Attendees:
         sampled_sites = [site for site, flight in due.items() if flight.has_samples]
@@ -312,16 +308,10 @@ class GNode(Role):
         planned_end = self._epochs.until_step
         if planned_end is None:  # the epoch has ended for other sites
             return self._end_step
-        skips_steps = self.options.extra_steps > 0
-        demands = [
-            lane.describe_demand(
-                has_length=bool(self._epochs.loader_lengths.get(site)),
-                is_slow=skips_steps and lane.has_had_samples and self._tuner.is_slow(site),
-            )
-            for site, lane in self._flights.lanes.items()
-            if lane.has_reported  # any other is just returning
-        ]
-        return find_end_step(demands, self._first_step, planned_end, skips_steps=skips_steps)
+        is_slow = self._tuner.is_slow if self.options.extra_steps else None
+        return self._flights.find_end_step(
+            self._first_step, planned_end, self._epochs.loader_lengths, is_slow
+        )
 
     def _deliver_samples(self, calls: Mapping[int, Call | None], position: int) -> None:
         results = self.generator.generate(
@@ -470,9 +460,8 @@ class GNode(Role):
         ]
 
     def stats(self) -> RankStats:
-        stats = self._links.stats((MAIN_RANK, *self.mailboxes.peers))
         return {
-            **stats,
+            **self._links.stats((MAIN_RANK, *self.mailboxes.peers)),
             "lag": self._tuner.lag,
             "gossip_every": self._tuner.gossip_every,
             "site_wait_s": dict(self.site_waits),

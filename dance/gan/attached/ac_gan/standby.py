@@ -21,6 +21,7 @@ from dance.gan.attached.base.role import LOG
 
 _GRACE_S = 0.5  # a script that returns sooner serves the requests itself, in their fixed order
 _POLL_S = 0.01
+STALL_S = 20.0
 
 
 class Standby:
@@ -85,4 +86,28 @@ class Standby:
             LOG.warning(
                 f"dance.gan: rank 0 could not run a copy of the generator for a site ({error!r:.200}). The "
                 "site waits until rank 0 trains again; if a collective comes first, validate at rank 0 only"
+            )
+
+
+class StallWatch:
+    """At the G-Node: a step that takes very long. A run whose steps all do so gets one line."""
+
+    def __init__(self) -> None:
+        self._last_round_s = time.monotonic()
+        self._named_site: int | None = None
+
+    def record_round(self) -> None:
+        if time.monotonic() < self._last_round_s + STALL_S:
+            self._named_site = None
+        self.restart_clock()
+
+    def restart_clock(self) -> None:
+        self._last_round_s = time.monotonic()
+
+    def check(self, awaited_site: int) -> None:
+        if awaited_site != self._named_site and time.monotonic() > self._last_round_s + STALL_S:
+            self._named_site = awaited_site
+            LOG.warning(
+                f"dance.gan: the run has waited {STALL_S:g} s for site {awaited_site}; look at its loader "
+                "and its log. With patience_s in attach, the others go on without any late site but rank 0"
             )

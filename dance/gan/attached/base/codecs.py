@@ -44,6 +44,7 @@ class Tolerance:
 
 MODEL = "model"
 SWAP = "swap"  # whole discriminators, whose error no later message makes up for
+# No ladder has rice: on real feedback it takes more bits than eden:bits=1, and saves little at 3 bits.
 # Samples with two or more spatial dimensions are images; tables and signals are not.
 LIMITS = {
     "input": Limits("fp16", "int8"),

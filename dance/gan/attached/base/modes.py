@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 from operator import is_
@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
+from dance.gan.common import trees
 from dance.gan.common.trees import DTYPES, PLAIN_TYPES
 
 Hyperparameters: TypeAlias = list[dict[str, object]]  # an optimizer's `param_groups` without the parameters
@@ -129,12 +130,17 @@ class Modes:
     def apply_to_layers(self, modes: CallModes) -> Iterator[None]:
         """Gives the generator a site's training mode and attributes, within a block."""
         with ExitStack() as stack:
-            for module, training in zip(self._modules, modes.training, strict=True):
-                if module.training is not training:
-                    _override_attribute(module, "training", training, stack)
-            for index, name, value in modes.attributes:
-                if _is_setting(name) and (index, name) not in self._written:
-                    _override_attribute(self._modules[index], name, value, stack)
+            overrides: list[tuple[int, str, object]] = [
+                (index, "training", training) for index, training in enumerate(modes.training)
+            ]
+            overrides += [
+                each for each in self.drop_written_attributes(modes).attributes if _is_setting(each[1])
+            ]
+            for index, name, value in overrides:
+                attributes = vars(self._modules[index])
+                if value is not attributes.get(name) and _is_plain_change(attributes.get(name), value):
+                    stack.callback(attributes.__setitem__, name, attributes.get(name))
+                    attributes[name] = value
             with self.note_written_switches():
                 yield
 
@@ -160,6 +166,32 @@ class Modes:
             yield
 
 
+class ContainerWatch:
+    """At a site: lists and dicts of the generator whose changes would not reach its samples."""
+
+    def __init__(self, generator: nn.Module) -> None:
+        self._containers = []
+        for path, module in generator.named_modules(prefix="generator"):
+            for name, value in list_own_attributes(module):
+                if type(value) in (list, dict) and (content := _describe(value)):
+                    self._containers.append((f"{path}.{name}", value, content))
+
+    def check(self, *, main_has_data: bool) -> None:
+        """Raises ValueError if the script has changed one, unless it also runs its steps at rank 0."""
+        for path, value, content in () if main_has_data else self._containers:
+            if _describe(value) != content:
+                raise ValueError(
+                    f"attach: this site has changed {path} in place, which does not reach rank 0; set a "
+                    "number or a string as an attribute, or pass the value to the generator"
+                )
+
+
+def _describe(container: object) -> str | None:
+    with suppress(ValueError):
+        return repr(trees.split(container)[0])
+    return None
+
+
 def list_own_attributes(module: nn.Module) -> list[tuple[str, object]]:
     """Returns the attributes that not every module has."""
     return [item for item in vars(module).items() if item[0] not in BASE_ATTRIBUTES]
@@ -167,11 +199,10 @@ def list_own_attributes(module: nn.Module) -> list[tuple[str, object]]:
 
 def read_hyperparameters(optimizer: Optimizer) -> Hyperparameters:
     """Returns the learning rates and other numbers of each group, which a site's schedulers set."""
-    groups = []
-    for group in optimizer.param_groups:
-        hyperparameters = {name: value for name, value in group.items() if _is_hyperparameter(value)}
-        groups.append(hyperparameters)
-    return groups
+    return [
+        {name: value for name, value in group.items() if _is_hyperparameter(value)}
+        for group in optimizer.param_groups
+    ]
 
 
 def check_hyperparameters(optimizer: Optimizer, new_groups: Hyperparameters) -> None:
@@ -217,15 +248,6 @@ def _is_hyperparameter(value: object) -> bool:
     if isinstance(value, tuple):
         return all(map(_is_hyperparameter, value))
     return isinstance(value, (*PLAIN_TYPES, Tensor))
-
-
-def _override_attribute(module: nn.Module, name: str, value: object, stack: ExitStack) -> None:
-    """Sets a plain attribute until ``stack`` closes."""
-    attributes = vars(module)
-    old_value = attributes.get(name)
-    if _is_plain_change(old_value, value):
-        stack.callback(attributes.__setitem__, name, old_value)
-        attributes[name] = value
 
 
 def _is_plain_change(old_value: object, new_value: object) -> bool:

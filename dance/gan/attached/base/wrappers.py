@@ -5,7 +5,6 @@ from __future__ import annotations
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.base.packing import pack
-from dance.gan.attached.base.migration import find_wrapper_state
 
 _KEY = "dance_wrapper"
 _TYPE_KEY = "dance_wrapper_type"
@@ -52,8 +51,8 @@ def load_wrapper(wrapper: Optimizer, state: StateDict) -> None:
         raise ValueError(state[_ERROR_KEY])
     if state.get(_TYPE_KEY) == type(wrapper).__name__:
         _load(wrapper, state[_KEY])
-    elif own_state := find_wrapper_state(state, save_wrapper(wrapper).get(_KEY, {}).keys()):
-        _load(wrapper, own_state)
+    elif (own_keys := save_wrapper(wrapper).get(_KEY, {}).keys()) and own_keys <= state.keys():
+        _load(wrapper, state)  # version 0.7 saved only the wrapper's state, and 0.8 only its optimizer's
 
 
 def _load(wrapper: Optimizer, state: StateDict) -> None:

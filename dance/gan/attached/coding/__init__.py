@@ -6,6 +6,6 @@ and `deflate` shortens masks and backgrounds. `forms` decodes them all.
 An `encoder.Encoder` serves one link, and fits images into a policy's `ImageBudget` with `image_coders`.
 Images are *matched* if their site rounds its real ones alike (`matching`).
 
-    images, rates, tally     which tensors are images, the steps that meet a budget, and the real cost
+    images, tally            which tensors are images, and their real cost
     headers, torch_columns   what a receiver learns beside the bytes, and `columns` in torch's operations
 """

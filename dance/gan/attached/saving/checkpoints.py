@@ -36,7 +36,6 @@ from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role, Statefu
 from dance.gan.attached.base.wrappers import check_wrapper
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
-from dance.gan.attached.saving.lr_schedulers import find_schedulers
 from dance.gan.attached.saving.network_copies import NetworkCopies
 from dance.gan.attached.saving.resumption import Resumption
 from dance.gan.attached.saving.schedule import Schedule
@@ -151,26 +150,23 @@ class Checkpoints:
         """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
         if self._has_begun_training:
             raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
-        schedules = self.schedules.add(find_schedulers(objects), self.position)
-        self._record_settings(objects, schedules)
-        self._add_objects({name: target for name, target in objects.items() if name not in schedules})
+        schedules = self.schedules.add(objects, self.position)
+        self._record_settings(schedules)
+        for name, target in objects.items():
+            if name not in schedules:
+                pack(target.state_dict(), f"attach: the state of {name}")  # so that it raises now, if at all
+                self._objects[name] = target
+                if self._resumption is not None:
+                    self._resumption.load_object(name, target)
         if self._resumption is not None:
             self._resumption.load_schedules(schedules, self.position, are_registered=True)
 
-    def _record_settings(self, objects: Mapping[str, Stateful], schedules: Mapping[str, Schedule]) -> None:
-        for name, target in objects.items():
-            self._script.objects[name] = {"type": type(target).__name__, **list_settings(target.state_dict())}
-        for schedule in schedules.values():
+    def _record_settings(self, schedules: Mapping[str, Schedule]) -> None:
+        for name, schedule in schedules.items():
+            settings = list_settings(schedule.scheduler.state_dict())
+            self._script.objects[name] = {"type": type(schedule.scheduler).__name__, **settings}
             groups = reset_rates(read_hyperparameters(self._optimizers[schedule.index]))
             self._script.scheduled_groups.setdefault(schedule.index, list_settings(groups))
-
-    def _add_objects(self, objects: Mapping[str, Stateful]) -> None:
-        for name, target in objects.items():
-            # Serialize the state on trial, so that one that cannot be saved raises now, not after an epoch.
-            pack(target.state_dict(), f"attach: the state of {name}")
-            self._objects[name] = target
-            if self._resumption is not None:
-                self._resumption.load_object(name, target)
 
     def begin_epoch(self, found: Mapping[str, Schedule], position: Position) -> None:
         """Adds the schedulers that were ``found`` for this epoch, and before the first one ends the resume.
@@ -178,7 +174,7 @@ class Checkpoints:
         That includes the random state, which the script may have reset since `attach`. ``position`` is where
         the run continues.
         """
-        self._record_settings({name: schedule.scheduler for name, schedule in found.items()}, found)
+        self._record_settings(found)
         if self._has_begun_training:
             return
         self._has_begun_training = True
@@ -249,7 +245,9 @@ class Checkpoints:
             self._files.write(self._add_script_state(make_checkpoint(), position))
         except (DanceError, ValueError) as error:
             if not self._has_failed:
-                self._warn_about_failure(position, error)
+                saved_step = self.position.step
+                fallback = f"that of step {saved_step} stays" if saved_step else "there is none yet"
+                LOG.warning(f"dance.gan: no checkpoints from step {position.step} on: {error}; {fallback}")
             self._has_failed = True
         else:
             if self._has_failed:
@@ -257,12 +255,6 @@ class Checkpoints:
             self._has_failed = False
             self._record_position(position)
         self._last_save_s = time.monotonic()
-
-    def _warn_about_failure(self, position: Position, error: Exception) -> None:
-        fallback = "there is none yet"
-        if self.position.step > 0:
-            fallback = f"that of step {self.position.step} stays"
-        LOG.warning(f"dance.gan: no checkpoints from step {position.step} on: {error}; {fallback}")
 
     def _make_checkpoint(self, role: Role, position: Position, is_exact: bool) -> Checkpoint:
         """Returns a checkpoint without the script's state.

@@ -1,11 +1,11 @@
-"""Finds a script's learning rate schedulers, reads them, and replays their steps."""
+"""Reads a script's learning rate schedulers, and replays their steps."""
 
 from __future__ import annotations
 
 import inspect
 import math
 import warnings
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any
@@ -13,40 +13,10 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
-from dance.base.instances import find_instances
 from dance.base.packing import pack
-from dance.gan.attached.base.arguments import unwrap_optimizer
-from dance.gan.attached.saving.script_settings import list_settings
 
 _ENDS = ("T_max", "total_iters", "milestones")
 _PLATEAU_PROGRESS = ("best", "num_bad_epochs", "cooldown_counter", "last_epoch")
-
-
-def find_schedulers(objects: Mapping[str, object]) -> dict[str, LRScheduler]:
-    """Returns the learning rate schedulers among ``objects``, by name."""
-    schedulers = {}
-    for name, target in objects.items():
-        scheduler = getattr(target, "scheduler", target)  # Accelerate wraps it
-        if isinstance(scheduler, LRScheduler):
-            schedulers[name] = scheduler
-    return schedulers
-
-
-def search_schedulers(optimizers: Sequence[Optimizer], *, with_frozen: bool) -> list[list[LRScheduler]]:
-    """Returns the schedulers of each optimizer, except the parts of a SequentialLR or ChainedScheduler."""
-    found = [
-        each for each in find_instances(LRScheduler, with_frozen=with_frozen) if hasattr(each, "optimizer")
-    ]
-    parts = {part for scheduler in found for part in getattr(scheduler, "_schedulers", ())}
-    roots = [scheduler for scheduler in found if scheduler not in parts]
-    return [[root for root in roots if unwrap_optimizer(root.optimizer) is each] for each in optimizers]
-
-
-def describe_scheduler(scheduler: LRScheduler) -> str:
-    """Returns a text by which the schedulers of one optimizer have the same order in every run."""
-    functions = getattr(scheduler, "lr_lambdas", ())
-    lines = [f"{each.__code__.co_firstlineno:08}" for each in functions if inspect.isfunction(each)]
-    return f"{type(scheduler).__name__} {lines} {list_settings(read_state(scheduler))}"
 
 
 def read_state(scheduler: LRScheduler) -> dict[str, Any]:

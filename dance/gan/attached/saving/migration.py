@@ -1,6 +1,6 @@
 """Converts the states of earlier releases on loading, so that the roles know only the present form.
 
-What depends on the present run is converted later, by the `migration` of `base` and `data_parallel`.
+What depends on the present run is converted later, by `base.wrappers` and `data_parallel.mean`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ def convert_checkpoint(fields: Mapping[str, Any]) -> dict[str, Any]:
     converted = convert_gan_state(fields)
     if settings.get("pipeline") is not None and "patience_s" not in settings:
         _pin_joining(converted["role"])
+    if converted.get("script"):  # up to 0.13 it also listed the scalar buffers
+        converted["script"].pop("buffers", None)
     if "schedule_units" in converted:  # up to 0.13
         units = converted.pop("schedule_units")
         converted["paces"] = _convert_units(units)

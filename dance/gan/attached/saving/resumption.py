@@ -23,7 +23,6 @@ from dance.gan.attached.saving.script_settings import (
     merge_hyperparameters,
     needs_new_state,
     reset_rates,
-    warn_about_replaced,
 )
 
 _SCHEDULERS_WITH_RATES = {"OneCycleLR", "CyclicLR"}  # they replace the rate of the optimizer
@@ -68,11 +67,7 @@ class Resumption:
         new_groups = self._script.param_groups[index]
         if self._has_new_type(index):
             return deepcopy(new_groups)
-        if self.checkpoint.script is None:
-            saved_settings = list_settings(reset_rates(saved_groups))
-            new_settings = saved_settings | list_settings(reset_rates(new_groups))
-            warn_about_replaced(name, saved_settings, new_settings, "attach")
-        elif changes := describe_changes(list_settings(old_groups), list_settings(new_groups)):
+        if changes := describe_changes(list_settings(old_groups), list_settings(new_groups)):
             LOG.warning(f"dance.gan: the run follows the script, which changes {changes} in {name}")
         return merge_hyperparameters(saved_groups, old_groups, new_groups)
 
@@ -90,7 +85,6 @@ class Resumption:
             for group, values in zip(state["param_groups"], self._list_initial_groups(index), strict=True):
                 group.update(values)
         models.load_state_dict(self.checkpoint.role)
-        warn_about_replaced("its buffers", self._old_script.buffers, self._script.buffers, "attach")
 
     def _list_initial_groups(self, index: int) -> Hyperparameters:
         """Returns the hyperparameters that an optimizer has right after `attach`.
@@ -124,13 +118,10 @@ class Resumption:
         set_hyperparameters(self._optimizers[index], deepcopy(self._param_groups[index]))
 
     def load_object(self, name: str, target: Stateful) -> None:
-        """Loads a newly registered object, whose settings have been added to those of the script."""
-        if name not in self.checkpoint.objects:
-            warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=5)
-            return
-        load_state(target, self.checkpoint.objects[name])
-        settings = self._script.objects[name]
-        warn_about_replaced(name, self._old_script.objects.get(name, settings), settings, "registering it")
+        if name in self.checkpoint.objects:
+            load_state(target, self.checkpoint.objects[name])
+        else:
+            warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=4)
 
     def finish(self, found: Mapping[str, Schedule], position: Position) -> None:
         """Loads the schedulers that were ``found``, and undoes what the script has done to all schedules.
@@ -186,9 +177,7 @@ class Resumption:
                 has_new_rates = True
             elif pace is not None and not are_registered and schedule.adopt_shift(pace, position):
                 schedule.continue_pace(pace, position)
-                has_new_rates |= isinstance(
-                    schedule.scheduler, LambdaLR
-                )  # the others go on from the saved rate
+                has_new_rates |= isinstance(schedule.scheduler, LambdaLR)  # others go on from the saved rate
             else:
                 stored[name] = schedule
         changes = self._describe_schedule_changes(index, stored) if stored else ""

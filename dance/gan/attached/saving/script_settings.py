@@ -16,12 +16,11 @@ from torch.optim import Optimizer
 
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Hyperparameters, read_hyperparameters
-from dance.gan.attached.base.role import LOG
 
 Settings: TypeAlias = dict[str, str]  # the text of each plain value, by its path in a state dict
 
 _MAX_ITEMS = 64  # a longer container holds data
-_COUNTERS = ("last_epoch", "_step_count", "_last_lr", "_is_initial", "T_cur", "T_i", "num_batches_tracked")
+_COUNTERS = ("last_epoch", "_step_count", "_last_lr", "_is_initial", "T_cur", "T_i")
 _OPTIONS_WITH_STATE = ("amsgrad", "centered", "momentum")  # turned on, they need a state that was not saved
 
 
@@ -31,21 +30,15 @@ class ScriptSettings:
 
     optimizer_types: list[str]
     param_groups: list[Hyperparameters]
-    buffers: Settings
     objects: dict[str, Settings] = field(default_factory=dict)
     scheduled_groups: dict[int, Settings] = field(default_factory=dict)
     """By the index of an optimizer, its hyperparameters when its first scheduler was registered."""
 
 
 def read_script_settings(models: ModelSet) -> ScriptSettings:
-    buffers: Settings = {}
-    for module in models.modules:
-        for name, buffer in module.named_buffers(type(module).__name__):
-            buffers.update(list_settings(buffer, name))
     return ScriptSettings(
         optimizer_types=[type(optimizer).__name__ for optimizer in models.optimizers],
         param_groups=[deepcopy(read_hyperparameters(optimizer)) for optimizer in models.optimizers],
-        buffers=buffers,
     )
 
 
@@ -72,15 +65,6 @@ def describe_changes(old: Settings, new: Settings) -> str:
     """Returns a phrase such as "lr from 0.1 to 0.01", or "" if nothing differs."""
     paths = [path for path in old | new if old.get(path) != new.get(path)]
     return ", ".join(f"{path} from {old.get(path)} to {new.get(path)}" for path in paths)
-
-
-def warn_about_replaced(owner: str, old: Settings, new: Settings, loading_call: str) -> None:
-    """Names the changed values that the checkpoint replaces, because they may be state and not settings."""
-    if changes := describe_changes(old, new):
-        LOG.warning(
-            f"dance.gan: the script changes {changes} in {owner}, but the checkpoint's values are used; to "
-            f"change them, set them after {loading_call}"
-        )
 
 
 def merge_hyperparameters(

@@ -10,11 +10,10 @@ A run ``is_exact`` if it has one site and no compression; it must then give the 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from types import MethodType
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import torch
@@ -41,16 +40,14 @@ from dance.gan.common import trees
 from dance.gan.noise.sectors import Sectors
 
 
-@dataclass(frozen=True)
-class _Reply:
+class _Reply(NamedTuple):
     """The result of a call, and the handle that keeps its graph alive at the G-Node."""
 
     graph: RemoteGraph
     result: CallResult
 
 
-@dataclass(frozen=True)
-class _NoiseSpec:
+class _NoiseSpec(NamedTuple):
     """With ``noise_only``, calls that agree in these are interchangeable."""
 
     shape: torch.Size
@@ -208,10 +205,7 @@ class RemoteGenerator:
             reply = self._fetch_from_noise(modes, inputs)
         else:
             [reply] = self._fetch([(modes, inputs)])
-        differentiable_inputs = []
-        if modes.is_grad_enabled:
-            differentiable_inputs = [tensor for tensor in input_tensors if tensor.requires_grad]
-        return self._connect_to_autograd(reply, differentiable_inputs)
+        return self._connect_to_autograd(reply, input_tensors if modes.is_grad_enabled else [])
 
     def make_call(self, inputs: Inputs, batch: object) -> Call:
         """Returns the request for a later ``batch``, for a caller that sends it and then calls `adopt`."""
@@ -223,22 +217,20 @@ class RemoteGenerator:
     def adopt(self, call: Call, result: CallResult) -> object:
         """Returns the differentiable output of ``call``, as if the script had made that call just now."""
         self.gradients.end_backward_pass()
-        graph = self._make_graph(call.number, call.modes)
-        differentiable_inputs = [tensor for tensor in trees.list_tensors(call.inputs) if tensor.requires_grad]
-        return self._connect_to_autograd(_Reply(graph, result), differentiable_inputs)
+        return self._connect_to_autograd(
+            _Reply(self._make_graph(call), result), trees.list_tensors(call.inputs)
+        )
 
-    def _make_graph(self, number: int, modes: CallModes) -> RemoteGraph:
-        trainable_indices = [
-            index for index, requires_grad in enumerate(modes.requires_grad) if requires_grad
-        ]
-        graph = RemoteGraph(number, trainable_indices, self.gradients.steps)
-        self._graphs[number] = graph
+    def _make_graph(self, call: Call) -> RemoteGraph:
+        indices = [index for index, requires_grad in enumerate(call.modes.requires_grad) if requires_grad]
+        graph = self._graphs[call.number] = RemoteGraph(call.number, indices, self.gradients.steps)
         return graph
 
-    def _connect_to_autograd(self, reply: _Reply, differentiable_inputs: list[Tensor]) -> object:
+    def _connect_to_autograd(self, reply: _Reply, inputs: list[Tensor]) -> object:
         """Returns the output of a call, with tensors whose gradients become feedback."""
         structure, outputs = trees.split(reply.result.output)
         self._matcher.adopt(outputs)
+        differentiable_inputs = [tensor for tensor in inputs if tensor.requires_grad]
         inputs_need_grad = bool(differentiable_inputs)
         parameters = [self._parameters[index] for index in reply.graph.trainable_parameters]
         dependencies = [*differentiable_inputs, *parameters]
@@ -264,44 +256,36 @@ class RemoteGenerator:
 
         The first call of a batch also prefetches the later calls that the last batch made, from new noise.
         """
-        noise = _get_noise(inputs)
+        args, kwargs = inputs
+        noise = args[0] if len(args) == 1 and not kwargs else None
+        if not isinstance(noise, Tensor) or not noise.is_floating_point():
+            raise RuntimeError("attach: the generator takes more than noise; leave out noise_only=True")
         spec = _NoiseSpec(noise.shape, noise.dtype, modes)
         self._batch_specs.append(spec)
-        if self._prefetched_replies:
-            next_spec, reply = self._prefetched_replies[0]
-            if next_spec == spec:
-                del self._prefetched_replies[0]
-                return reply
+        if self._prefetched_replies and self._prefetched_replies[0][0] == spec:
+            return self._prefetched_replies.pop(0)[1]
         calls = [(modes, inputs)]
-        is_first_call = len(self._batch_specs) == 1
-        later_specs = self._last_batch_specs[1:] if is_first_call else []
-        for later_spec in later_specs:
-            later_noise = self._draw_noise(later_spec, noise.device)
-            later_inputs: Inputs = ([later_noise], {})
-            calls.append((later_spec.modes, later_inputs))
+        later_specs = self._last_batch_specs[1:] if len(self._batch_specs) == 1 else []
+        draw = self._sectors.randn if self._sectors.is_used else torch.randn  # as the script does
+        for later in later_specs:
+            later_noise = draw(later.shape, dtype=later.dtype, device=noise.device)
+            calls.append((later.modes, ([later_noise], {})))
         reply, *later_replies = self._fetch(calls)
         self._prefetched_replies.extend(zip(later_specs, later_replies, strict=True))
         return reply
-
-    def _draw_noise(self, spec: _NoiseSpec, device: torch.device) -> Tensor:
-        """Draws noise for a prefetched call as the script does: by ``gan.randn`` or by `torch.randn`."""
-        if self._sectors.is_used:
-            return self._sectors.randn(*spec.shape, dtype=spec.dtype, device=device)
-        return torch.randn(spec.shape, dtype=spec.dtype, device=device)
 
     def _fetch(self, calls: list[tuple[CallModes, Inputs]]) -> list[_Reply]:
         """Runs ``calls`` at the G-Node, in one round trip."""
         # The random state travels there and back, so that dropout draws what it would in the plain script.
         state = self._lend_random_state() if self._requests.site.is_exact else None
-        graphs = []
-        requests = []
-        for modes, inputs in calls:
-            number = next(self._call_numbers)
-            graphs.append(self._make_graph(number, modes))
-            requests.append(Call(number, modes, state, inputs))
+        requests = [Call(next(self._call_numbers), modes, state, inputs) for modes, inputs in calls]
+        graphs = [self._make_graph(call) for call in requests]
         results = self._requests.ask(CallResult, *requests)
         if state is not None and results[0].random_state is not None:
-            self._take_back_random_state(state, results[0].random_state)
+            new_state = results[0].random_state
+            names = find_advanced_generators(state, new_state)
+            self._used_rngs = names.union(self._used_rngs or ())
+            set_random_state({name: new_state[name] for name in names}, self.device)
         return [_Reply(graph, result) for graph, result in zip(graphs, results, strict=True)]
 
     def _lend_random_state(self) -> RandomState:
@@ -315,11 +299,6 @@ class RemoteGenerator:
             return state
         return {name: state[name] for name in state if name == "cpu" or name in self._used_rngs}
 
-    def _take_back_random_state(self, lent_state: RandomState, new_state: RandomState) -> None:
-        names = find_advanced_generators(lent_state, new_state)
-        self._used_rngs = names.union(self._used_rngs or ())
-        set_random_state({name: new_state[name] for name in names}, self.device)
-
 
 def _list_input_tensors(inputs: Inputs) -> list[Tensor]:
     try:
@@ -329,11 +308,3 @@ def _list_input_tensors(inputs: Inputs) -> list[Tensor]:
             f"attach: the generator got {error}, which cannot travel to the G-Node; pass tensors, "
             f"numbers and strings in lists, tuples, dicts or dataclasses, or {USE_DATA_PARALLEL}"
         ) from None
-
-
-def _get_noise(inputs: Inputs) -> Tensor:
-    """Returns the only argument of a call. Raises RuntimeError unless that is one floating-point tensor."""
-    args, kwargs = inputs
-    if kwargs or len(args) != 1 or not isinstance(args[0], Tensor) or not args[0].is_floating_point():
-        raise RuntimeError("attach: the generator takes more than noise; leave out noise_only=True")
-    return args[0]
