@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from processes import run_once
 from torch import nn
 
+from dance.base.records import convert
 from dance.errors import PeerError, blame_sender
 from dance.gan import attach
 from dance.gan.attached.ac_gan.protocol import messages
@@ -29,7 +30,6 @@ from dance.gan.attached.ac_gan.protocol.requests import (
     Norms,
     Step,
 )
-from dance.gan.attached.ac_gan.stub.stand_ins import convert
 from dance.gan.attached.ac_gan.stub.updates import take_result
 from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.diagnostics import habits

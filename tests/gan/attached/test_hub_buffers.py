@@ -1,6 +1,5 @@
 """Buffers of the generator that are large, or mapped from a file without the right to write."""
 
-import weakref
 from contextlib import nullcontext
 
 import numpy as np
@@ -54,28 +53,6 @@ def trains_and_resumes(rank, numel, options, folder):
 )
 def test_a_read_only_buffer_is_never_written(numel, options, tmp_path):
     run_ranks(trains_and_resumes, 2, numel, options, tmp_path)
-
-
-def counts_copies(rank):
-    copies, counts = weakref.WeakSet(), [0]
-
-    class Projection(Lookup):
-        def forward(self, _):
-            copies.add(self.table.untyped_storage())
-            counts.append(len(copies))
-            return (self.weight * self.table[None]).mean()
-
-    gan, g_adam = start(Projection(torch.ones(LARGE)), **PIPELINE)
-    for _, fake in gan.samples(range(12) if rank else None, torch.tensor):
-        descend(g_adam, fake)
-    gan.close()
-    return max(counts), len(copies)
-
-
-def test_the_passes_share_one_copy_of_a_large_constant_and_then_free_it():
-    most, last = run_ranks(counts_copies, 2)[0]
-    assert most <= 2
-    assert last <= 1
 
 
 class Counting(Lookup):

@@ -113,7 +113,7 @@ class Flights:
         ``planned_end`` do not count. Samples on their way do, even if they have skipped beyond it. A site that
         has skipped steps does not make up for them after a prompt one has ended, since it would train alone.
         """
-        lanes = {site: lane for site, lane in self.lanes.items() if lane.has_reported}  # not just returning
+        lanes = {site: lane for site, lane in self.lanes.items() if lane.has_reported}
         prompt_lanes = [lane for lane in lanes.values() if lane.has_had_samples and not lane.has_skipped]
         has_prompt_end = any(lane.end_step is not None for lane in prompt_lanes)
         ends = [first_step]

@@ -25,14 +25,14 @@ def write_back(tensor: Tensor, values: Tensor) -> None:
 
 def load_values(tensor: Tensor, values: Tensor) -> None:
     """For any ``values``. A read-only tensor gets other memory if they differ."""
-    if not _is_read_only(tensor):
+    if not is_read_only(tensor):
         write_back(tensor, values)
     elif not are_same(tensor, values):
         tensor.data = values.to(tensor, copy=True)
 
 
 def make_writable(tensor: Tensor) -> None:
-    if _is_read_only(tensor):
+    if is_read_only(tensor):
         tensor.data = tensor.data.clone()
 
 
@@ -43,7 +43,7 @@ def _may_refuse_writes(tensor: Tensor) -> bool:
     )
 
 
-def _is_read_only(tensor: Tensor) -> bool:
+def is_read_only(tensor: Tensor) -> bool:
     if not (_may_refuse_writes(tensor) and tensor.is_cpu):
         return False
     address = tensor.data_ptr()

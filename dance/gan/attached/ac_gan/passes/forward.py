@@ -130,7 +130,7 @@ class ForwardPasses:
             return [output.tensors for output in repeated_outputs]
 
         graph = Graph(self.parts, modes, repeat)
-        with graph.use_copies() if self.has_versions else nullcontext():
+        with self.parts.buffers.use_copies() if self.has_versions else nullcontext():
             outputs = run_pass(group)
             version = self.parts.take_snapshot() if self.has_versions else None
         self._name_side_outputs()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from dance.gan.attached.ac_gan.passes.versions import BufferVersions, PassBuffers, Snapshot
+from dance.gan.attached.ac_gan.passes.versions import BufferVersions, Snapshot
 from dance.gan.attached.base.modes import CallModes, Modes, list_own_attributes
 
 _SEARCHED_ITEMS = 256  # of a container; longer ones are tables, such as a vocabulary
@@ -90,14 +90,10 @@ class Graph:
         self._modes = modes
         self._repeat = repeat
         self._circumstances = _Circumstances(parts)
-        self._buffers = PassBuffers({buffer: buffer.data.clone() for buffer in parts.buffers.list_mutable()})
+        self._first_buffers = {buffer: buffer.data.clone() for buffer in parts.buffers.list_mutable()}
         self._outputs: Outputs | None = None
         self._version: Snapshot | None = None
         self._num_writes = 0
-
-    def use_copies(self) -> AbstractContextManager[None]:
-        """Gives the pass within the block its own version of the buffers."""
-        return self._parts.buffers.use_copies(self._buffers)
 
     def make_backward_key(self) -> Hashable:
         """Graphs with equal keys can share a backward pass: they are there, and need the same generator."""
@@ -105,7 +101,7 @@ class Graph:
             return self
         if self._version is None:
             return None
-        if self._buffers.first_values or self._buffers.shared_copies:  # each pass needs its own values
+        if self._first_buffers:  # each pass needs its own values
             return self
         return (repr(self._modes), self._num_writes, *self._version.list_addresses())
 
@@ -123,7 +119,6 @@ class Graph:
         with ExitStack() as stack:
             if self._version is not None:
                 stack.enter_context(self._version.apply())
-                self._buffers.undo_later_writes(stack)
                 stack.enter_context(self._parts.modes.apply_to_layers(self._modes))  # for checkpointed ones
             if outputs is None:
                 self._rewind(stack)
@@ -137,7 +132,7 @@ class Graph:
         if self._parts.count_writes() != self._num_writes:
             raise RuntimeError("the generator's weights have changed since these samples were drawn")
         stack.callback(_Circumstances(self._parts).restore)
-        self._parts.buffers.rewind(self._buffers.first_values, stack)
+        self._parts.buffers.rewind(self._first_buffers, stack)
         for parameter in self._parts.parameters:
             stack.callback(parameter.requires_grad_, parameter.requires_grad)
         self._parts.modes.freeze(self._modes)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
 from itertools import pairwise
 
 import torch
@@ -17,12 +16,7 @@ from torch import Tensor, nn
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from dance.distributed.pcie import read_scalars
-from dance.gan.attached.base.foreign_memory import are_same, write_back
-
-# BatchNorm and writes to `.data` do not count as writes, so small buffers are copied for each pass in any
-# case. The first passes share one copy of each large buffer, and show whether they change it.
-_SMALL_BUFFER_NUMEL = 1 << 18
-_TRIAL_PASSES = 8
+from dance.gan.attached.base.foreign_memory import is_read_only, write_back
 
 
 class Snapshot:
@@ -126,35 +120,16 @@ def _point_to(tensors: Iterable[Tensor], memories: Iterable[Tensor]) -> None:
     torch.clear_autocast_cache()  # it has casts of other versions
 
 
-@dataclass
-class _SharedCopy:
-    memory: Tensor
-    lost_values: Tensor | None = None  # if a later pass has overwritten them
-
-
-@dataclass
-class PassBuffers:
-    """The values of the mutable buffers before a pass, and the shared copies that it has left unchanged."""
-
-    first_values: dict[Tensor, Tensor]
-    shared_copies: list[_SharedCopy] = field(default_factory=list)
-
-    def undo_later_writes(self, stack: ExitStack) -> None:
-        for copy in self.shared_copies:
-            if copy.lost_values is not None:
-                stack.callback(copy.memory.copy_, copy.memory.clone())
-                copy.memory.copy_(copy.lost_values)
-
-
 class BufferVersions:
-    """Buffers change from pass to pass, so each gets its own copy of those that may be written."""
+    """Buffers change from pass to pass, so each gets its own copy of those that can be written.
+
+    Autograd's count would miss the writes of BatchNorm, and those to ``.data``.
+    """
 
     def __init__(self, modules: Sequence[nn.Module]) -> None:
         self._modules = modules
-        self._trials_left = _TRIAL_PASSES
-        self._trial_copies: dict[Tensor, _SharedCopy] = {}
         self._originals: dict[Tensor, Tensor] = {}  # the memories of the buffers that point to copies
-        self._first_writes = {id(buffer): buffer._version for buffer in self.list_all()}
+        self._read_only = set(filter(is_read_only, self.list_all()))
         attributes = {x for module in modules for x in vars(module).values() if isinstance(x, Tensor)}
         addresses = {
             x: x.untyped_storage().data_ptr()
@@ -172,18 +147,11 @@ class BufferVersions:
         ]
 
     def list_mutable(self) -> list[Tensor]:
-        return list(filter(self._is_mutable, self.list_all()))
-
-    def _is_mutable(self, buffer: Tensor) -> bool:
-        return buffer.numel() <= _SMALL_BUFFER_NUMEL or buffer._version != self._first_writes.get(id(buffer))
-
-    def _list_constant(self) -> list[Tensor]:
-        return [x for x in self.list_all() if x.layout is torch.strided and not self._is_mutable(x)]
+        return [buffer for buffer in self.list_all() if buffer not in self._read_only]
 
     def find_backups(self) -> dict[Tensor, Tensor]:
         """Returns the present values of buffers, as far as they lie in memory that the next pass spares."""
-        constants = [] if self._trials_left else self._list_constant()
-        return {buffer: buffer.data for buffer in constants} | self._originals
+        return {buffer: buffer.data for buffer in self._read_only} | self._originals
 
     def rewind(self, earlier: Mapping[Tensor, Tensor], stack: ExitStack) -> None:
         """Gives buffers, and their views, their ``earlier`` values until ``stack`` closes."""
@@ -196,48 +164,20 @@ class BufferVersions:
                 buffer.data = values.clone()
 
     @contextmanager
-    def use_copies(self, record: PassBuffers) -> Iterator[None]:
+    def use_copies(self) -> Iterator[None]:
         """The buffers keep their addresses and the results of the block, and its graph keeps the copies."""
-        if self._trials_left:
-            self._trial_copies = {buffer: self._share_copy(buffer) for buffer in self._list_constant()}
-        copies = {x: x.data.clone() for x in self.list_mutable() if x not in self._aliased}
-        copies |= {x: copy.memory for x, copy in self._trial_copies.items() if x not in self._aliased}
-        self._originals = {buffer: buffer.data for buffer in copies}
-        _point_to(copies, copies.values())
+        self._originals = {x: x.data for x in self.list_mutable() if x not in self._aliased}
+        _point_to(self._originals, [memory.clone() for memory in self._originals.values()])
         try:
             yield
         finally:
-            if self._trials_left:
-                self._end_trial(record)
-            self._return_to_originals()
-
-    def _share_copy(self, buffer: Tensor) -> _SharedCopy:
-        copy = self._trial_copies.get(buffer)
-        return copy if copy and are_same(copy.memory, buffer) else _SharedCopy(buffer.data.clone())
-
-    def _end_trial(self, record: PassBuffers) -> None:
-        """Makes the large buffers mutable that a pass has changed. The others return to their memory."""
-        for buffer, copy in self._trial_copies.items():
-            earlier = self._originals.get(buffer, copy.memory)
-            if self._is_mutable(buffer) or not are_same(buffer, earlier):
-                del self._first_writes[id(buffer)]
-                copy.lost_values = earlier.clone()
-                record.first_values[buffer] = copy.lost_values
-            elif buffer in self._originals:
-                buffer.data = self._originals.pop(buffer)
-                record.shared_copies.append(copy)
-        self._trials_left -= 1
-        if not self._trials_left:
-            self._trial_copies = {}
-
-    def _return_to_originals(self) -> None:
-        for buffer, memory in self._originals.items():
-            if _can_hold(memory, buffer):
-                write_back(memory, buffer.data)
-                buffer.data = memory
-            else:
-                buffer.data = buffer.data.clone()
-        self._originals = {}
+            for buffer, memory in self._originals.items():
+                if _can_hold(memory, buffer):
+                    write_back(memory, buffer.data)
+                    buffer.data = memory
+                else:
+                    buffer.data = buffer.data.clone()
+            self._originals = {}
 
 
 def _can_hold(memory: Tensor, values: Tensor) -> bool:
