@@ -110,7 +110,6 @@ def train(rank, make_layer, options):
 
 
 def train_all_pairs(rank, _world):
-    warnings.filterwarnings("ignore", "attach: the sites pull apart")
     return {
         (layer, method): [train(rank, make_layer, METHODS[method]) for make_layer in LAYERS[layer]]
         for layer, method in PAIRS

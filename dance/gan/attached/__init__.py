@@ -15,9 +15,9 @@ Terms:
 **Begin with `ac_gan/`**, the method that the README uses. The files at this level are what
 a script calls: `attach`, then `builder`, `gan` and `loop`. These serve them:
 
-    batches, launchers             an epoch's iterator with its length, and connecting the ranks
-    generator_losses, step_watch   the generator's own losses, and what precedes any optimizer step
-    history, rescue                the bytes, rate and bits of each step, and a refused save at a server
+    batches, launchers   an epoch's iterator with its length, and connecting the ranks
+    step_watch           what precedes any optimizer step
+    history, rescue      the bytes, rate and bits of each step, and a refused save at a server
 
 Each of these imports only those below it:
 

@@ -34,13 +34,12 @@ from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.cluster.private_world import find_script_group
 from dance.gan.attached.diagnostics.report import Report
-from dance.gan.attached.generator_losses import GeneratorLosses, LossFunction
 from dance.gan.attached.history import History
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.rescue import Rescue, allow_saving, forbid_saving
 from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.attached.saving.script_state import ScriptState
-from dance.gan.attached.step_watch import StepWatch
+from dance.gan.attached.step_watch import GeneratorLosses, LossFunction, StepWatch
 from dance.gan.common.torch_defaults import use_eval_mode
 from dance.gan.scores.at_sites.evaluator import Evaluation, Evaluator, Moment
 from dance.gan.scores.at_sites.summary import Dinov2Features, Summarizer

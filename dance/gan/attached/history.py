@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import time
 from statistics import fmean
+from typing import Any
 
 from dance.gan.attached.base.role import MAIN_RANK, Role
-from dance.gan.attached.base.stats import RankStats
 
 MAX_ROWS = 4096
 _RAW_BITS = 32
@@ -57,7 +57,7 @@ class History:
         self._last_step = self.role.progress.step
         self._last_stats = stats
 
-    def _make_row(self, stats: RankStats) -> dict[str, float]:
+    def _make_row(self, stats: dict[str, Any]) -> dict[str, float]:
         nbytes = stats["bytes_sent"] - self._last_stats["bytes_sent"]
         raw_nbytes = stats["raw_bytes"] - self._last_stats["raw_bytes"]
         last_bits = self._rows[-1]["bits"] if self._rows else math.nan

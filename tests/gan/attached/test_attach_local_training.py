@@ -15,7 +15,7 @@ import pytest
 import simulated_gpu
 import torch
 import torch.distributed as dist
-from own_gans import adams, d_loss, descend, mlp
+from own_gans import descend
 from processes import run_ranks, wait_for
 from simulated_ranks import on_gpu
 from torch import nn
@@ -119,20 +119,6 @@ def resume(rank):
     return [state["role"]["tensors"] for state in states]
 
 
-def train_gan(rank, *, d_norm=nn.Identity):
-    generator = mlp(8, 32, 16, norm=nn.BatchNorm1d)
-    discriminator = mlp(16, 32, 1, norm=d_norm)
-    g_adam, d_adam = adams(generator, discriminator)
-    gan = attach(generator, discriminator, g_adam, d_adam, layout="data-parallel", codec="int8")
-    centre = 3 * torch.randn(16)
-    for _ in take_steps(gan, 110):
-        fake = generator(gan.randn(16, 8))
-        descend(d_adam, d_loss(discriminator(centre + torch.randn(16, 16)), discriminator(fake.detach())))
-        descend(g_adam, functional.softplus(-discriminator(fake)).mean())
-    gan.close()
-    return gan.stats()["skew"]
-
-
 def keep_frozen(rank):
     """Returns the bytes of two epochs, and the change of a large layer that is frozen in the first."""
     generator = nn.Sequential(nn.Linear(100, 100), nn.Linear(100, 1))
@@ -198,8 +184,6 @@ JOBS = {
     "resume": resume,
     "frozen weights": keep_frozen,
     "codebook": update_codebook,
-    "unequal data": train_gan,
-    "BatchNorm, unequal data": partial(train_gan, d_norm=nn.BatchNorm1d),
 }
 
 
@@ -218,10 +202,6 @@ def run_job(name):
 
 def get_results(name):
     return [result for result, _ in run_job(name)]
-
-
-def get_warnings(name):
-    return [message for _, messages in run_job(name) for message in messages]
 
 
 def test_sites_reach_the_minimum_of_the_sum_of_their_losses():
@@ -273,19 +253,6 @@ def test_only_parameters_that_move_at_several_sites_are_averaged(tmp_path):
         assert uninterrupted == pytest.approx((2 * rank, average, 30 * (0 + 1 + 2) / 3), rel=1e-5)
         assert resumed == pytest.approx(uninterrupted, rel=1e-5)
         assert unshared == pytest.approx((2 * rank, average * (rank == 1), 30 * rank), rel=1e-5)
-
-
-@pytest.mark.exhaustive
-def test_only_batch_norm_in_a_discriminator_of_unequal_data_gets_a_warning():
-    assert get_warnings("unequal data") == []
-    (message,) = get_warnings("BatchNorm, unequal data")
-    assert 'method="synchronous"' in message
-
-
-@pytest.mark.slow
-def test_four_sites_with_sectors_are_told_of_the_synchronous_method():
-    (message,) = [text for _, texts in run_ranks(record_warnings, 1 + 4, "unequal data") for text in texts]
-    assert '4 generators blurs their sectors. Pass method="synchronous"' in message
 
 
 def test_offsets_and_corrections_on_simulated_gpus():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import logging.handlers
-import time
 import warnings
 
 import pytest
@@ -88,23 +87,21 @@ def test_each_habit_is_named_once_at_the_rank_that_has_it():
     assert {words: [text.count(words) for text in messages] for words in expected} == expected
 
 
-def script_with_slow_site(rank, layout):
+def careful_script(rank, layout):
     networks = make_networks()
     gan = attach(*networks, layout=layout, every=1)
     report.INTERVAL_S = 0.0
     for _ in gan.batches(range(8) if rank or layout == "data-parallel" else None):
-        time.sleep(0.3 * (rank == 2))
         train_step(networks, gan.randn(BATCH, 4))
     gan.close()
 
 
 @both_layouts
 def test_rank_0_reports_progress_and_a_careful_script_gets_no_warning(layout):
-    main, *sites = run_ranks(record_messages, 4, script_with_slow_site, layout)
+    main, *sites = run_ranks(record_messages, 4, careful_script, layout)
     assert sites == [""] * 3
     assert "attach:" not in main
     assert "steps per second" in main
-    assert max(range(4), key=lambda site: main.count(f"slowest site: {site}")) == 2
     assert "in total 8 steps" in main
 
 

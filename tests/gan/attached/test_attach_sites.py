@@ -18,7 +18,6 @@ from processes import run_once, run_ranks
 from simulated_ranks import on_gpu
 from torch import nn
 
-import dance
 from benchmarks.outside import tcp_bytes
 from dance.gan import attach
 
@@ -276,26 +275,6 @@ def test_bytes_are_those_of_the_codecs_and_of_the_kernel():
     for _, before, after in ranks:
         counted, messages = (after[name] - before[name] for name in ("bytes_sent", "messages_sent"))
         assert counted < after["tcp"] - before["tcp"] < counted + overhead * messages + 2000
-
-
-@job((False,), (True,))
-def skewed(rank, differ):
-    g, d = mlp(4, 64, 64), mlp(64, 1)
-    g_sgd, d_sgd = sgd(g, d)
-    gan = attach(g, d, g_sgd, d_sgd, layout="data-parallel", every=1)
-    target = torch.randn(4, 64)[rank * differ] * 10
-    torch.manual_seed(rank)
-    for _ in gan.batches(range(12) if rank else None):
-        descend(g_sgd, (g(torch.randn(BATCH, 4)) - target).square().mean() / 100)
-    gan.close()
-    assert dance.codec(gan.stats()["codecs"]["model"])  # the one that "auto" has chosen
-    return gan.stats()["skew"]
-
-
-@pytest.mark.parametrize("differ", [False, True])
-def test_averaging_warns_of_skewed_data(differ):
-    assert len({*results("skewed", differ)}) == 1
-    assert sum('method="synchronous"' in line for line in said("skewed", differ)) == differ
 
 
 @each_layout((0, 0, 1, 2), (5, 7, 6, 7))

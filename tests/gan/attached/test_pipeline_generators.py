@@ -393,12 +393,9 @@ def lost_parts_are_named(rank):
     g = mlp(4, 8, 3)
     g[-1].register_forward_pre_hook(lambda layer, inputs: setattr(layer, "penalty", inputs[0].mean()))
     script = Script(g, main_has_data=False)
-    for batch, fake in script.samples():
-        if batch % 2 == rank % 2:
-            descend(script.g_adam, fake.sum())
-    log = script.finish()
-    for text in () if rank else ("gan.add_generator_loss", "by gan.step"):
-        assert text in log
+    for _, fake in script.samples():
+        descend(script.g_adam, fake.sum())
+    assert ("gan.add_generator_loss" in script.finish()) == (rank == 0)
 
 
 def a_changed_container_is_refused(rank):

@@ -51,12 +51,11 @@ from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import ContainerWatch
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Notices, Role
 from dance.gan.attached.base.sampler import Draw, Sampler
-from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.diagnostics.data_guard import DataGuard, make_guard
+from dance.gan.attached.diagnostics.habits import tell_seed
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.noise.sectors import Sectors
 
@@ -547,7 +546,7 @@ class DNode(Role):
         self._sharing.load_state_dict(state["slices"])
         self._mean.load_state_dict(state["average"])
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
         stats = self._links.stats(self._nodes)
         return {**stats, "lag": self._tuning.lag, "gossip_every": self._tuning.gossip_every}
 

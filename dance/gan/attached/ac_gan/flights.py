@@ -110,8 +110,8 @@ class Flights:
         """Returns the step from which no site needs batches, or None while the end of one is unknown.
 
         Sites that may skip steps come with ``is_slow``. The batches that a slow one has left at the
-        ``planned_end`` do not count. Samples on their way do, even if they have skipped beyond it. A site that
-        has skipped steps does not make up for them after a prompt one has ended, since it would train alone.
+        ``planned_end`` do not count. Samples on their way do, even if they have skipped beyond it. A site
+        that has skipped steps does not make up for them after a prompt one has ended: it would train alone.
         """
         lanes = {site: lane for site, lane in self.lanes.items() if lane.has_reported}
         prompt_lanes = [lane for lane in lanes.values() if lane.has_had_samples and not lane.has_skipped]

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from statistics import fmean
+from typing import Any
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
@@ -40,7 +41,6 @@ from dance.gan.attached.ac_gan.tuner import Tuner
 from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Progress, Role
 from dance.gan.attached.base.rules import describe_interval
-from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
@@ -75,6 +75,7 @@ class GNode(Role):
         self._first_step = 0  # of this epoch in this group
         self._end_step = 0  # of the last epoch that has ended
         self._is_closing = False
+        self._waits_s: dict[int, float] = {}  # of each site for the others; the slowest one waits least
 
     def admit_main(self) -> None:
         """Also serves rank 0 from now on."""
@@ -335,7 +336,7 @@ class GNode(Role):
 
     def _read_counters(self, reports: Mapping[int, StepReport]) -> None:
         for site, report in reports.items():
-            self.site_waits[site] = report.wait_ms / 1000
+            self._waits_s[site] = report.wait_ms / 1000
             self.sectors.is_used = self.sectors.is_used or report.uses_sectors
             if report.labels is not None:
                 self._division.add_labels(site, report.labels)
@@ -451,7 +452,7 @@ class GNode(Role):
         self.generator.load_state_dict(state)
 
     def describe_choices(self) -> list[str]:
-        wait_s = fmean(self.site_waits.values() or [0.0])
+        wait_s = fmean(self._waits_s.values() or [0.0])
         gossip = describe_interval(self._tuner.gossip_every)
         return [
             f"lag {self._tuner.lag}",
@@ -459,12 +460,12 @@ class GNode(Role):
             f"a site has waited {wait_s:.1f} s",
         ]
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
         return {
             **self._links.stats((MAIN_RANK, *self.mailboxes.peers)),
             "lag": self._tuner.lag,
             "gossip_every": self._tuner.gossip_every,
-            "site_wait_s": dict(self.site_waits),
+            "site_wait_s": dict(self._waits_s),
         }
 
     def close(self, *, failed: bool) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from msgspec import structs
 
@@ -32,7 +32,6 @@ from dance.gan.attached.ac_gan.stub.hosted import HostedGenerator
 from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import RunStatus
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
@@ -100,7 +99,6 @@ class MainSite(DNode):
         self._g_node = g_node
         self._uplink = _LocalUplink(links, setup, g_node, self._run_g_node)
         self.models = setup.models
-        self.site_waits = self._g_node.site_waits
         self.missed_steps = self._g_node.missed_steps
         self.lasting_rules = g_node.lasting_rules
         self._is_serving = False
@@ -160,7 +158,7 @@ class MainSite(DNode):
     def describe_choices(self) -> list[str]:
         return self._g_node.describe_choices()
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
         return self._g_node.stats()
 
     def close(self, *, failed: bool) -> None:

@@ -18,7 +18,6 @@ from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.rules import Method, Options, resolve_method
 from dance.gan.attached.base.sampler import Draw, Sampler
-from dance.gan.attached.base.stats import RankStats
 from dance.gan.common.trees import find_tensors
 from dance.gan.noise.sectors import Sectors
 
@@ -144,10 +143,6 @@ class Role:
         """The BatchNorm layers that see all sites, whose offsets are in every checkpoint."""
         self.lasting_rules: dict[str, Stateful] = {}
         """By their keys in `state_dict`, the parts that a run keeps even if it cannot resume exactly."""
-        self.site_waits: dict[int, float] = {}
-        """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
-        self.site_paces: dict[int, float] = {}
-        """With extra steps, the batches that each site has lately trained on per step."""
         self.missed_steps = Counter[int]()
         """The steps in which a site was in the group, but its feedback was missing or not finite."""
         self.run_epoch = 0
@@ -264,7 +259,8 @@ class Role:
         """Loads a state of the same role. A rank that has joined a run keeps its newer weights."""
         self.models.load_state_dict(state, load_weights=not self.has_joined)
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
+        """Returns this role's part of `AttachedGan.stats`, which explains the keys."""
         return {"bytes_sent": 0, "raw_bytes": 0, "wait_s": 0.0, "codecs": {}, "nodes": (MAIN_RANK,)}
 
     def close(self, *, failed: bool) -> None:

@@ -1,7 +1,7 @@
 """The tensors of GAN messages as bytes. Unlike `dance.codecs`, this layer knows their shapes.
 
 A header names the form of its tensor: `columns` wraps the packets of `dance.codecs`, `cosine` codes images,
-and `deflate` shortens masks and backgrounds. `forms` decodes them all.
+and `forms` shortens masks and backgrounds, and decodes them all.
 
 An `encoder.Encoder` serves one link, and fits images into a policy's `ImageBudget` with `image_coders`.
 Images are *matched* if their site rounds its real ones alike (`matching`).

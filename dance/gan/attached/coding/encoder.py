@@ -13,7 +13,7 @@ from dance.codecs.images import ImageBudget
 from dance.codecs.packet import derive_seed
 from dance.gan.attached.base.codecs import LIMITS
 from dance.gan.attached.coding.columns import ColumnCodec, Leaf, encode_all
-from dance.gan.attached.coding.deflate import deflate
+from dance.gan.attached.coding.forms import deflate
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.image_coders import ImageStream, MatchedSamples, encode_source
 from dance.gan.attached.coding.images import Shape, has_image_shape, is_source_image

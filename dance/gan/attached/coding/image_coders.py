@@ -10,8 +10,7 @@ from torch import Tensor
 from dance.gan.attached.base.codecs import find_least_feedback_bits
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import SAFE_STEP, CosineCodec, Rounding
-from dance.gan.attached.coding.deflate import add_extremes, deflate
-from dance.gan.attached.coding.forms import decode_to
+from dance.gan.attached.coding.forms import add_extremes, decode_to, deflate
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import (
     Floats,

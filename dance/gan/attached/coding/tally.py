@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from dance.codecs import Codec
 from dance.codecs.images import ImageBudget
 from dance.gan.attached.base.codecs import LIMITS
-from dance.gan.attached.base.stats import CodingStats
 from dance.gan.attached.coding.headers import Encoding
 from dance.gan.attached.coding.images import Shape
 
@@ -41,7 +41,7 @@ class Load:
 
 class Tally:
     def __init__(self) -> None:
-        self.by_kind: dict[str, CodingStats] = {}
+        self.by_kind: dict[str, dict[str, Any]] = {}
         """Of the largest tensor in the latest message with that kind."""
         self.codecs: dict[str, Codec | str] = {}
         """By kind, in which this end has last sent it."""
@@ -67,7 +67,7 @@ class Tally:
             if "error" in encoding.header or name == "exact":
                 error = float(encoding.header.get("error", 0.0))
             bits = 8 * len(encoding.data) / _count_values(encoding)
-            self.by_kind[kind] = CodingStats(format=name, bits_per_value=bits, rms_error=error)
+            self.by_kind[kind] = {"format": name, "bits_per_value": bits, "rms_error": error}
             if kind in codecs:
                 codec = codecs[kind]
                 packets = codec.packets if isinstance(codec, ImageBudget) else codec

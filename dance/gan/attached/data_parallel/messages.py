@@ -23,7 +23,6 @@ class Row:
     weight: NonNegative  # 0 at a rank without data
     pace: Positive
     seed: int  # the result of `tell_seed`
-    wait_ms: Count
     is_halved: bool  # as in `Sectors`: whether the noise is divided into halves
     uses_sectors: bool  # so that a rank without data knows the method too
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -22,12 +22,11 @@ from dance.distributed.meters import GroupLink
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import Method, Options
-from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.comparisons import ComparisonCheck
 from dance.gan.attached.data_parallel.copied_objects import SharedModule, is_common_state
 from dance.gan.attached.data_parallel.unseen_steps import UnseenSteps
-from dance.gan.attached.diagnostics import advice
+from dance.gan.attached.diagnostics import habits
 from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
@@ -204,7 +203,7 @@ class SynchronousSite(Role):
         def make_table(round_: Round) -> Tensor:
             table = torch.zeros(len(round_.nodes), 2, dtype=torch.float32, device="cpu")
             table[round_.nodes.index(self._cluster.node)] = torch.tensor(
-                [length, advice.tell_seed()], device="cpu"
+                [length, habits.tell_seed()], device="cpu"
             )
             return table.flatten()
 
@@ -216,7 +215,7 @@ class SynchronousSite(Role):
         lengths, seeds = table.view(-1, 2).T.long().tolist()
         self._epoch.until_step = self.progress.step + max(lengths)
         if self._cluster.node == MAIN_RANK and self.progress.epoch == 0:
-            advice.warn_about_equal_seeds(dict(zip(self._lockstep.team.nodes, seeds, strict=False)))
+            habits.warn_about_equal_seeds(dict(zip(self._lockstep.team.nodes, seeds, strict=False)))
         return True
 
     def advance(self, is_done: bool) -> bool:
@@ -304,18 +303,18 @@ class SynchronousSite(Role):
             self._lockstep.load_state_dict(state["lockstep"])
             self.norm.load_state_dict(state["norm"])
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
         reading = None if self._is_closed else GroupLink(self._cluster.group.message_group).read()
         team = self._lockstep.team
-        return RankStats(
-            mbps=None if reading is None else reading.rate_mbps,
-            bytes_sent=team.traffic.bytes_sent,
-            raw_bytes=team.traffic.raw_bytes,
-            wait_s=team.traffic.wait_s,
-            codecs=dict(self._lockstep.describe_codecs()),
-            nodes=team.nodes,
-            rounds=team.traffic.rounds,
-        )
+        return {
+            "mbps": None if reading is None else reading.rate_mbps,
+            "bytes_sent": team.traffic.bytes_sent,
+            "raw_bytes": team.traffic.raw_bytes,
+            "wait_s": team.traffic.wait_s,
+            "codecs": dict(self._lockstep.describe_codecs()),
+            "nodes": team.nodes,
+            "rounds": team.traffic.rounds,  # all-reduces, each of which waits for the other sites
+        }
 
     def close(self, *, failed: bool) -> None:
         self._is_closed = True

@@ -7,6 +7,8 @@ round, on batches that do not count as steps of the epoch.
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 
@@ -15,7 +17,6 @@ from dance.gan.attached.base import weights
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.rules import resolve_method
-from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.conditions import ConditionWatch
 from dance.gan.attached.data_parallel.local_training import LocalTraining
@@ -23,7 +24,7 @@ from dance.gan.attached.data_parallel.messages import Outcome, Report, Row
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.data_parallel.rounds import Rounds
 from dance.gan.attached.data_parallel.unstepped import Unstepped
-from dance.gan.attached.diagnostics import advice
+from dance.gan.attached.diagnostics import habits
 from dance.gan.attached.links.peer_links import Links
 
 
@@ -113,14 +114,14 @@ class Worker(Role):
             self._last_round_step = self.progress.step
             self._write_weights()
             if self._rank == MAIN_RANK:
-                advice.log_catch_up(starts)
+                habits.log_catch_up(starts)
         self._until_step = self.progress.step + max(
             row.until_step - row.step for row in outcome.rows.values()
         )
         self._is_only_site = list(self._site_weights) == [self._rank] and self._cluster.recovery is None
         if self._rank != MAIN_RANK or self.progress.epoch > 0:
             return
-        advice.warn_about_equal_seeds({site: outcome.rows[site].seed for site in self._site_weights})
+        habits.warn_about_equal_seeds({site: outcome.rows[site].seed for site in self._site_weights})
         if self._weight == 0:
             LOG.warning(
                 "dance.gan: rank 0 has no data, so a moving average that the loop updates stays "
@@ -194,8 +195,7 @@ class Worker(Role):
             has_weights=self._sends_weights and not is_opening,
             weight=float(self._weight),
             pace=self._pace,
-            seed=advice.tell_seed() if is_opening else 0,
-            wait_ms=round(1000 * self._rounds.wait_s),
+            seed=habits.tell_seed() if is_opening else 0,
             is_halved=self.sectors.is_halved,
             uses_sectors=self.sectors.is_used,
         )
@@ -262,8 +262,6 @@ class Worker(Role):
         self.sectors.is_halved = any(row.is_halved for row in rows.values())
         self.sectors.is_used |= any(row.uses_sectors for row in rows.values())
         self.sectors.set_weights(self._site_weights)
-        self.site_waits = {site: rows[site].wait_ms / 1000 for site in self._site_weights}
-        self.site_paces = {site: rows[site].pace for site in self._site_weights}
 
     def _follow_run(self, outcome: Outcome) -> None:
         """Takes networks and epoch from a round that has no row of this rank, because it was away."""
@@ -328,8 +326,8 @@ class Worker(Role):
         self._unstepped.restart()
         self._training.load_state_dict(state["training"])
 
-    def stats(self) -> RankStats:
-        stats: RankStats = {**self._stats, "wait_s": self._rounds.wait_s}
+    def stats(self) -> dict[str, Any]:
+        stats = {**self._stats, "wait_s": self._rounds.wait_s}
         if self.options.extra_steps > 0:
             stats["extra_steps"] = self._total_extra_steps
         return stats

@@ -2,7 +2,7 @@
 
 Nothing here changes a result.
 
-    report, advice            the log of rank 0; lines that several roles share, and equal seeds
-    habits, stalls            loops that would train one site alone, or never end
+    report                    the log of rank 0
+    habits, stalls            loops that would train one site alone, draw the same noise, or never end
     data_guard, resemblance   real data among the generator's inputs
 """

@@ -1,15 +1,17 @@
-"""Refusals of habits of training scripts that would go wrong in silence over sites.
-
-Calls of the generator travel to rank 0 in the model parallel layout. A rank without data gets no batches, so
-it never runs the body of the script's training loop.
-"""
+"""Refusals and warnings of several roles: steps outside of the loop, endless loops and equal seeds."""
 
 from __future__ import annotations
 
+import secrets
 import time
+import warnings
+from collections import Counter
+from collections.abc import Mapping
 from typing import NoReturn
 
-from dance.gan.attached.base.role import GIVE_MAIN_DATA
+import torch
+
+from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, EpochAndStep
 
 # After the sites have stopped early, a rank without data passes through its remaining epochs, and then saves.
 # Its loop counts as endless only beyond both of these limits.
@@ -19,6 +21,7 @@ COUNT_STEPS = (
     "A rank without data never runs the body of the loop over gan.batches, so a counter there does not "
     f"advance; count with gan.step, or {GIVE_MAIN_DATA}"
 )
+_PUBLIC_SEEDS = 100_000
 
 
 class IdleEpochs:
@@ -53,3 +56,31 @@ def refuse_step_outside(note: str = "") -> NoReturn:
         "under Lightning return that from train_dataloader. To train one rank alone, do so before attach or "
         f"after gan.close(){note}"
     )
+
+
+def log_catch_up(points: Mapping[int, EpochAndStep]) -> None:
+    """Logs that the ranks have resumed from different ``points``, and continue from the latest one."""
+    listing = ", ".join(f"rank {rank} from epoch {points[rank].epoch}" for rank in sorted(points))
+    epoch, step = max(points.values())
+    LOG.warning(f"dance.gan: resumed {listing}; all continue with epoch {epoch}, at step {step}")
+
+
+def tell_seed() -> int:
+    """Returns torch's seed if it is so small that anyone could guess it, and otherwise a random number."""
+    seed = torch.initial_seed()
+    if seed < _PUBLIC_SEEDS:
+        return seed
+    return _PUBLIC_SEEDS + secrets.randbits(23)  # "synchronous" sends it in float32
+
+
+def warn_about_equal_seeds(seeds: Mapping[int, int]) -> None:
+    """Warns if several sites have the same result of `tell_seed`; ``seeds`` is by site."""
+    counts = Counter(seeds.values())
+    ranks = [str(site) for site in sorted(seeds) if counts[seeds[site]] > 1]
+    if ranks:
+        warnings.warn(
+            f"attach: ranks {', '.join(ranks)} share a random seed, so torch.randn and dropout may draw "
+            "the same values there; call torch.manual_seed(seed + gan.rank) after attach, and give "
+            "each site its own data",
+            stacklevel=4,
+        )

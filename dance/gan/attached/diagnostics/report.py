@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 import time
+from typing import Any
 
 from dance.base.write_text import format_bytes
 from dance.gan.attached.base.role import LOG, Role
 from dance.gan.attached.base.rules import Method
-from dance.gan.attached.base.stats import CodingStats, RankStats
 
 INTERVAL_S = 30.0
 
@@ -27,7 +27,6 @@ class Report:
         self._first_step = role.progress.step
         self._last_line_s = self._start_s
         self._last_line_step = self._first_step
-        self._last_line_waits: dict[int, float] = {}
         self._logged_method: Method | None = None
 
     def _log_method(self) -> None:
@@ -38,7 +37,7 @@ class Report:
             LOG.warning("dance.gan: %s", method)
 
     def log_if_due(self) -> None:
-        """Logs speed, traffic, codecs and the slowest site, once per interval while the run advances."""
+        """Logs speed, traffic and codecs, once per interval while the run advances."""
         self._log_method()
         now_s = time.monotonic()
         step = self._role.progress.step
@@ -49,24 +48,9 @@ class Report:
         parts = [f"step {step}", f"{rate:.2f} steps per second", f"{format_bytes(stats['bytes_sent'])} sent"]
         parts += _describe_codecs(stats) + _describe_images(stats)
         parts += self._role.describe_choices()
-        slowest_site = self._find_slowest_site(stats["nodes"])
-        if slowest_site is not None:
-            parts.append(f"slowest site: {slowest_site}")
         LOG.warning("dance.gan: %s", ", ".join(parts))
         self._last_line_s = now_s
         self._last_line_step = step
-        self._last_line_waits = dict(self._role.site_waits)
-
-    def _find_slowest_site(self, live_ranks: tuple[int, ...]) -> int | None:
-        """Returns the site with the fewest extra steps, or else the shortest recent wait, of several."""
-        waits = {}
-        for site, wait_s in self._role.site_waits.items():
-            earlier_wait_s = self._last_line_waits.get(site, 0.0)
-            if site in live_ranks and wait_s >= earlier_wait_s:  # a restarted site counts from 0 again
-                waits[site] = wait_s - earlier_wait_s
-        if len(waits) < 2:
-            return None
-        return min(waits, key=lambda site: (self._role.site_paces.get(site, 1.0), waits[site]))
 
     def log_total(self) -> None:
         """Logs the steps and the time since this report began, and rank 0's bytes."""
@@ -82,25 +66,21 @@ class Report:
         )
 
 
-def _list_codings(stats: RankStats, kind: str) -> list[CodingStats]:
-    links = [link for peer, link in stats.get("links", {}).items() if peer in stats["nodes"]]
-    return [link["coding"][kind] for link in links if kind in link["coding"]]
-
-
-def _describe_codecs(stats: RankStats) -> list[str]:
+def _describe_codecs(stats: dict[str, Any]) -> list[str]:
     """Leaves out the kinds that `_describe_images` has."""
     return [
         f"{kind} in {codec}" for kind, codec in stats["codecs"].items() if not _describe_kind(stats, kind)
     ]
 
 
-def _describe_images(stats: RankStats) -> list[str]:
+def _describe_images(stats: dict[str, Any]) -> list[str]:
     return [text for kind in ("input", "image", "feedback") if (text := _describe_kind(stats, kind))]
 
 
-def _describe_kind(stats: RankStats, kind: str) -> str:
+def _describe_kind(stats: dict[str, Any], kind: str) -> str:
     """Returns the range of the bits and of the errors over all sites, if an error was measured."""
-    codings = _list_codings(stats, kind)
+    links = [link for peer, link in stats.get("links", {}).items() if peer in stats["nodes"]]
+    codings = [link["coding"][kind] for link in links if kind in link["coding"]]
     errors = [coding["rms_error"] or 0.0 for coding in codings]
     if not any(errors):
         return ""

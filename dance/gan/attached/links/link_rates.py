@@ -81,9 +81,6 @@ class LinkRates:
         self._incoming.clear()
         self.outgoing = {peer: report for peer, report in self.outgoing.items() if peer in peers}
 
-    def estimate_to(self, peer: int) -> LinkEstimate | None:
-        return self.outgoing[peer].estimate if peer in self.outgoing else None
-
     def describe(self, site: int, load: Load, *, is_incoming: bool) -> Direction:
         """Is for the hub. A pipeline sends all the time, so only the sustained rate counts."""
         reports = self._incoming if is_incoming else self.outgoing

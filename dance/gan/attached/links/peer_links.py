@@ -14,7 +14,7 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -29,7 +29,6 @@ from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Cou
 from dance.errors import PeerError, blame_sender
 from dance.gan.attached.base.codecs import MODEL, Codecs, check_gossip_codec
 from dance.gan.attached.base.role import MAIN_RANK, Progress
-from dance.gan.attached.base.stats import LinkStats, RankStats
 from dance.gan.attached.coding.columns import Leaf
 from dance.gan.attached.coding.encoder import Encoder, encode_messages
 from dance.gan.attached.coding.headers import refine_kind
@@ -130,7 +129,7 @@ class Links:
     def _ask_policy(self, kind: str, numel: int, peers: Sequence[int], budget_s: float | None) -> Codec:
         if kind in self.codecs.fixed_codecs:
             return self.codecs.fixed_codecs[kind]
-        estimates = [estimate for estimate in map(self.rates.estimate_to, peers) if estimate is not None]
+        estimates = [self.rates.outgoing[peer].estimate for peer in peers if peer in self.rates.outgoing]
         send = Send(
             kind=kind,
             round=self.progress.step + 1,
@@ -266,7 +265,7 @@ class Links:
             self.matcher.record(tensors, encodings)
         inbox.append(value)
 
-    def stats(self, nodes: tuple[int, ...]) -> RankStats:
+    def stats(self, nodes: tuple[int, ...]) -> dict[str, Any]:
         """Returns this rank's traffic and codecs, together with ``nodes``, the ranks that take part."""
         links = {peer: self._describe_link(peer) for peer in sorted(self.tallies) if peer != self.node}
         live_links = [link for peer, link in links.items() if peer in nodes]
@@ -281,14 +280,14 @@ class Links:
             "nodes": nodes,
         }
 
-    def _describe_link(self, peer: int) -> LinkStats:
+    def _describe_link(self, peer: int) -> dict[str, Any]:
         report = self.rates.outgoing.get(peer)
-        return LinkStats(
-            mbps=None if report is None else report.estimate.rate_mbps,
-            is_lower_bound=report is None or report.is_lower_bound,
-            codecs={kind: str(codec) for kind, codec in dict(self.tallies[peer].codecs).items()},
-            coding=dict(self.tallies[peer].by_kind),
-        )
+        return {
+            "mbps": None if report is None else report.estimate.rate_mbps,
+            "is_lower_bound": report is None or report.is_lower_bound,  # the link may be much faster
+            "codecs": {kind: str(codec) for kind, codec in dict(self.tallies[peer].codecs).items()},
+            "coding": dict(self.tallies[peer].by_kind),
+        }
 
     def _choose_codecs(self, peer: int, tensors: Sequence[Tensor], kinds: Mapping[Tensor, str]) -> list[Leaf]:
         """Chooses one codec for each kind of the tensors of a message."""

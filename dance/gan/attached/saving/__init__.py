@@ -3,6 +3,6 @@
 `checkpoints` saves and resumes one rank, in `checkpoint_files`. `resumption` keeps the settings that the
 script has since changed, which `script_settings` finds. `migration` converts what earlier releases saved.
 
-`script_state` follows the loop. `schedules` finds the script's schedulers, and `schedule` moves one of them,
-with the help of `lr_schedulers`. `network_copies` finds a moving average, and `dp_sgd` the parts of Opacus.
+`script_state` follows the loop. `schedules` finds the script's schedulers, and `schedule` moves one of them.
+`network_copies` finds a moving average, and `dp_sgd` the parts of Opacus.
 """

@@ -14,8 +14,14 @@ from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Hyperparameters, read_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.role import LOG, Position, Stateful
 from dance.gan.attached.saving.checkpoint_files import Checkpoint
-from dance.gan.attached.saving.lr_schedulers import has_new_function, replay_scheduler, restart_schedulers
-from dance.gan.attached.saving.schedule import Pace, Schedule, Snapshot
+from dance.gan.attached.saving.schedule import (
+    Pace,
+    Schedule,
+    Snapshot,
+    has_new_function,
+    replay_scheduler,
+    restart_schedulers,
+)
 from dance.gan.attached.saving.script_settings import (
     ScriptSettings,
     describe_changes,
