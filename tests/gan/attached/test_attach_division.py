@@ -13,7 +13,7 @@ from torch.nn.functional import one_hot
 
 from dance.distributed.members import Members
 from dance.gan import attach
-from dance.gan.attached.ac_gan.protocol.noise_division import Division
+from dance.gan.attached.ac_gan.noise_division import Division
 from dance.gan.attached.base.rules import Options, resolve_method
 from dance.gan.attached.saving.migration import convert_gan_state
 from dance.gan.noise.labels import LabelCounts, count_labels, group_sites

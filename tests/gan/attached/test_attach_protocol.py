@@ -17,18 +17,22 @@ from torch import nn
 from dance.base.records import convert
 from dance.errors import PeerError, blame_sender
 from dance.gan import attach
-from dance.gan.attached.ac_gan.protocol import messages
-from dance.gan.attached.ac_gan.protocol.messages import Answer, Close, Hello, Question, StepReport
-from dance.gan.attached.ac_gan.protocol.requests import (
+from dance.gan.attached.ac_gan import protocol
+from dance.gan.attached.ac_gan.protocol import (
+    Answer,
     Call,
     CallResult,
     Change,
+    Close,
     Finite,
     GeneratorSize,
     Gradients,
+    Hello,
     Meeting,
     Norms,
+    Question,
     Step,
+    StepReport,
 )
 from dance.gan.attached.ac_gan.stub.updates import take_result
 from dance.gan.attached.base.modes import CallModes
@@ -54,9 +58,9 @@ def encode(*sent):
 
 def decode(values):
     with blame_sender(1):
-        received = convert(values, list[messages.SiteMessage])
+        received = convert(values, list[protocol.SiteMessage])
         for message in received:
-            messages.check_message(message, SIZE)
+            protocol.check_message(message, SIZE)
     return received
 
 
@@ -109,7 +113,7 @@ def test_a_malformed_message_is_refused(parts):
 
 
 def test_an_answer_of_another_type_is_refused():
-    [answer] = convert(encode(Answer(3, True, None, is_aside=False)), list[messages.Reply])
+    [answer] = convert(encode(Answer(3, True, None, is_aside=False)), list[protocol.Reply])
     with pytest.raises(PeerError, match="node 0 sent an invalid message"):
         take_result(CallResult, answer)
 

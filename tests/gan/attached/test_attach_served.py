@@ -15,7 +15,7 @@ from torch import nn
 
 from dance.gan import attach
 from dance.gan.attached.ac_gan.generator import LookAheadGenerator
-from dance.gan.attached.ac_gan.protocol.requests import Call, Gradients
+from dance.gan.attached.ac_gan.protocol import Call, Gradients
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import Modes
 from dance.gan.attached.base.role import Progress

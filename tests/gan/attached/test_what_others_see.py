@@ -14,19 +14,18 @@ from torch import nn
 
 from dance.distributed.members import Members
 from dance.gan import SiteScores, attach
-from dance.gan.attached.ac_gan.protocol import requests
-from dance.gan.attached.ac_gan.protocol.messages import SiteMessage
+from dance.gan.attached.ac_gan.protocol import Leftover, SiteMessage
 from dance.gan.attached.cluster.groups import RunStatus
 from dance.gan.attached.cluster.start import Status
 from dance.gan.attached.coding import headers
 from dance.gan.attached.coding.matching import Allowance
 from dance.gan.attached.data_parallel.messages import Row
-from dance.gan.attached.diagnostics.advice import tell_seed
+from dance.gan.attached.diagnostics.habits import tell_seed
 from dance.gan.attached.links.link_rates import LinkReport
 from dance.gan.scores.at_sites.evaluator import SampleOrder
 from dance.gan.styled.runs import SiteInfo
 
-MESSAGES = [SiteMessage, requests.Leftover, headers.Header, Allowance]
+MESSAGES = [SiteMessage, Leftover, headers.Header, Allowance]
 MESSAGES += [LinkReport, Row, Status, RunStatus, SampleOrder, SiteScores, SiteInfo]
 # By the first words of an item in the manual's list, the fields that it describes.
 ROWS = {

@@ -15,6 +15,7 @@ unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without late site
     stub                      the generator as a site's script sees it
     orders                    a site's batches that wait for samples
     protocol, mailboxes       what the nodes say to each other, and the ends of their links
+    failures, noise_division  the errors and the sectors that replies carry
     passes, memory, standby   the G-Node's work, its memory, and answers while its script is away
     flights, epoch_planner    unanswered replies and an epoch's last step, and its first one
     main_site                 a rank 0 with data

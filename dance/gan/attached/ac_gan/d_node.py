@@ -21,25 +21,9 @@ from msgspec import structs
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
+from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.mailboxes import Uplink
 from dance.gan.attached.ac_gan.orders import Orders, OrderWriter
-from dance.gan.attached.ac_gan.protocol.messages import (
-    Answer,
-    Close,
-    Delivery,
-    EpochEnd,
-    EpochStart,
-    Excuse,
-    Farewell,
-    Hello,
-    Overtaken,
-    Reply,
-    StepReport,
-    Summary,
-    Tuning,
-    expect,
-)
-from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Meeting, Query, Update
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
 from dance.gan.attached.ac_gan.sharing.mean import Mean
@@ -67,7 +51,7 @@ class DNode(Role):
 
     _generator_class = RemoteGenerator
     _orders: Orders[Any]  # of the current epoch
-    _delivery: Delivery  # the latest
+    _delivery: protocol.Delivery  # the latest
 
     def __init__(
         self, setup: RankSetup, links: Links, sharing: type[Sharing], sectors: Sectors | None = None
@@ -102,7 +86,7 @@ class DNode(Role):
         self._mean = Mean(setup.discriminators, options, links)
         self.norm = self._mean.norm
         self._hooks = [each.register_step_post_hook(self._meet_in_step) for each in self.models.optimizers]
-        self._tuning = Tuning(options.first_lag, options.method.every)
+        self._tuning = protocol.Tuning(options.first_lag, options.method.every)
         self._nodes: tuple[int, ...] = ()
         self._sites: Sequence[int] = ()
         self._main_has_data = False  # whether rank 0 is in this site's ring
@@ -110,8 +94,8 @@ class DNode(Role):
         self._retired_state: object = None  # of a method of an earlier release, until training goes on
         self._notices = Notices()
         self._sampler: Sampler | None = None  # of the next epoch, if that orders its samples
-        self._hello: Hello | None = None  # of the latest epoch in which this site has taken part
-        self._start: EpochStart | None = None  # None between epochs, and at first in a new group
+        self._hello: protocol.Hello | None = None  # of the latest epoch in which this site has taken part
+        self._start: protocol.EpochStart | None = None  # None between epochs, and at first in a new group
         self._delivered_step = 0
         self._next_order_step = 0
         self._asked_step: int | None = None  # in which the latest call has waited for the other sites
@@ -199,7 +183,7 @@ class DNode(Role):
             self._sharing.repair()
         busy_s = time.monotonic() - self._links.wait_s
         with defer_interrupt():
-            report = StepReport(
+            report = protocol.StepReport(
                 end_step=self._orders.end_step,
                 live_calls=self._list_live_calls(),
                 busy_us=round(1e6 * (busy_s - self._last_busy_s)),
@@ -233,7 +217,7 @@ class DNode(Role):
     def _list_live_calls(self) -> list[int]:
         return self._generator.get_trainable_calls() + self._orders.list_call_numbers()
 
-    def _take_updates(self) -> list[Update]:
+    def _take_updates(self) -> list[protocol.Update]:
         """Adds the leftover after a batch that may be the last of its epoch."""
         updates = self._updates.take_updates()
         end_step = self._orders.end_step
@@ -245,19 +229,19 @@ class DNode(Role):
                 self._updates.has_leftover = True
         return updates
 
-    def _take(self, reply: Reply) -> None:
-        if isinstance(reply, Summary):
+    def _take(self, reply: protocol.Reply) -> None:
+        if isinstance(reply, protocol.Summary):
             self._mean.receive(reply)
             return
-        if isinstance(reply, Excuse):
+        if isinstance(reply, protocol.Excuse):
             self._start = None
             self._orders.drop_all()
             return
-        if isinstance(reply, EpochEnd):
+        if isinstance(reply, protocol.EpochEnd):
             self.run_epoch = self.progress.epoch + 1
             self._run_step = reply.step
             return
-        self._delivery = expect(Delivery, reply, MAIN_RANK)
+        self._delivery = protocol.expect(protocol.Delivery, reply, MAIN_RANK)
         if self._delivery.step > self._delivered_step + 1:
             self._postpone(self._delivery.step - self._delivered_step - 1)
         self._delivered_step = self._delivery.step
@@ -272,7 +256,7 @@ class DNode(Role):
         self._skipped_steps += steps
         self.progress.step += steps
 
-    def _adopt_settings(self, reply: EpochStart | Delivery) -> None:
+    def _adopt_settings(self, reply: protocol.EpochStart | protocol.Delivery) -> None:
         self._owes_report = True
         self._tuning = reply.tuning
         self._links.budgets_s[MAIN_RANK] = reply.tuning.value_s
@@ -289,22 +273,22 @@ class DNode(Role):
         assert order is not None
         return Draw(
             self._writer.inputs.recall(order.inputs),
-            self._generator.adopt(order.call, take_result(CallResult, self._delivery)),
+            self._generator.adopt(order.call, take_result(protocol.CallResult, self._delivery)),
         )
 
     def match(self, real: object, tolerance: Tolerance) -> object:
         return self._links.matcher.match(real, tolerance)
 
-    def ask(self, queries: Sequence[Query]) -> list[Answer]:
+    def ask(self, queries: Sequence[protocol.Query]) -> list[protocol.Answer]:
         """Sends the updates of this step so far, and waits for the answers to ``queries``."""
         for query in queries:
-            if isinstance(query, Call) and query.modes.is_grad_enabled and self._updates.is_in_loop:
+            if isinstance(query, protocol.Call) and query.modes.is_grad_enabled and self._updates.is_in_loop:
                 self._writer.count_labels(query)
         return self.run_with_retries(partial(self._ask, queries))
 
-    def _ask(self, queries: Sequence[Query]) -> list[Answer]:
+    def _ask(self, queries: Sequence[protocol.Query]) -> list[protocol.Answer]:
         """A step that a new group has interrupted ends without the others, and its feedback is lost."""
-        is_evaluation = any(isinstance(query, Call) and query.is_evaluation for query in queries)
+        is_evaluation = any(isinstance(query, protocol.Call) and query.is_evaluation for query in queries)
         is_in_turn = self._updates.is_in_loop and self._start is not None
         if is_evaluation and is_in_turn and self._sees_own_steps and self._updates.updates:
             self._ask_in_turn(())
@@ -322,7 +306,7 @@ class DNode(Role):
         """Whether each call uses the weights after all steps that the script has taken."""
         return self.is_direct and self.options.is_lock_step
 
-    def _ask_in_turn(self, queries: Sequence[Query]) -> list[Answer]:
+    def _ask_in_turn(self, queries: Sequence[protocol.Query]) -> list[protocol.Answer]:
         return self._uplink.ask(
             self._updates.make_questions(queries, self._list_live_calls(), is_aside=False)
         )
@@ -345,7 +329,7 @@ class DNode(Role):
         """
         if self._start is None:
             return False
-        [answer] = self._ask_in_turn([Meeting(is_idle)])
+        [answer] = self._ask_in_turn([protocol.Meeting(is_idle)])
         has_all_sites = take_result(bool, answer)
         if has_all_sites:
             self._sharing.exchange(self._tuning)
@@ -369,7 +353,7 @@ class DNode(Role):
         self.is_direct = self._sampler is None
         self._retired_state = None
         if not self.is_behind_run:
-            self._hello = Hello(
+            self._hello = protocol.Hello(
                 epoch=self.progress.epoch,
                 step=self.progress.step,
                 loader_length=length,
@@ -391,20 +375,20 @@ class DNode(Role):
                 structs.replace(self._hello, step=self.progress.step, has_main_in_ring=self._main_has_data)
             )
         self._awaits_start = True
-        while isinstance(reply := self._uplink.receive(), Summary):  # of the last epoch
+        while isinstance(reply := self._uplink.receive(), protocol.Summary):  # of the last epoch
             pass
         self._awaits_start = False
-        if isinstance(reply, Farewell):
+        if isinstance(reply, protocol.Farewell):
             LOG.warning("dance.gan: the script of rank 0 has ended, so this loop yields nothing more")
             self.run_epoch = sys.maxsize
             self._run_step = self.progress.step
             return
-        if isinstance(reply, Overtaken):
+        if isinstance(reply, protocol.Overtaken):
             self.run_epoch = reply.epoch
             self._run_step = reply.step
             self._skip_to(reply.step)
             return
-        self._start = expect(EpochStart, reply, MAIN_RANK)
+        self._start = protocol.expect(protocol.EpochStart, reply, MAIN_RANK)
         self._delivered_step = self._start.first_step - 1
         self._next_order_step = self._start.first_step
         self._until_step = self._start.plan.until_step
@@ -564,7 +548,7 @@ class DNode(Role):
         is_awaited = self._awaits_start or (self.has_joined and self._hello is None)
         if not failed and not is_awaited:
             with suppress(PeerError):
-                self._uplink.send(Close())
+                self._uplink.send(protocol.Close())
                 self._uplink.receive()
         self._links.close()
         self._cluster.close(finished=not failed and not is_awaited)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from dance.gan.attached.ac_gan.protocol.messages import EpochPlan, Hello
-from dance.gan.attached.ac_gan.protocol.noise_division import DivisionHub
+from dance.gan.attached.ac_gan.noise_division import DivisionHub
+from dance.gan.attached.ac_gan.protocol import EpochPlan, Hello
 from dance.gan.attached.base.role import MAIN_RANK, EpochAndStep, Notices, Role
 from dance.gan.attached.diagnostics.habits import log_catch_up, warn_about_equal_seeds
 

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from dance.gan.attached.ac_gan.protocol.messages import StepReport
+from dance.gan.attached.ac_gan.protocol import StepReport
 
 
 @dataclass(frozen=True)

@@ -13,26 +13,12 @@ from typing import Any
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
+from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.epoch_planner import EpochPlanner
 from dance.gan.attached.ac_gan.flights import Flight, Flights
 from dance.gan.attached.ac_gan.generator import Attendees, LookAheadGenerator
 from dance.gan.attached.ac_gan.mailboxes import Mailboxes
-from dance.gan.attached.ac_gan.protocol.messages import (
-    Close,
-    Delivery,
-    EpochEnd,
-    EpochStart,
-    Excuse,
-    Farewell,
-    Hello,
-    Overtaken,
-    Question,
-    SiteMessage,
-    StepReport,
-    expect,
-)
-from dance.gan.attached.ac_gan.protocol.noise_division import DivisionHub
-from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Meeting
+from dance.gan.attached.ac_gan.noise_division import DivisionHub
 from dance.gan.attached.ac_gan.questions import Questions
 from dance.gan.attached.ac_gan.quorum import Standing, decide
 from dance.gan.attached.ac_gan.sharing.mean import average
@@ -111,14 +97,17 @@ class GNode(Role):
             self._cluster.check_membership()
         self._stalls.record_round()
         with defer_interrupt():
-            if is_round and any(isinstance(message, Question) for message in messages.values()):
+            if is_round and any(isinstance(message, protocol.Question) for message in messages.values()):
                 self._serve_questions(messages)
             elif is_round:
                 self.mailboxes.pop(messages)
                 self._run_round(
-                    {site: expect(StepReport, message, site) for site, message in messages.items()}
+                    {
+                        site: protocol.expect(protocol.StepReport, message, site)
+                        for site, message in messages.items()
+                    }
                 )
-            elif all(isinstance(message, Close) for message in messages.values()):
+            elif all(isinstance(message, protocol.Close) for message in messages.values()):
                 return False
             else:
                 self._answer_hellos(messages)
@@ -130,14 +119,14 @@ class GNode(Role):
         """Answers a call of rank 0 that no other site may make, if one of them stays silent."""
         queue = self.mailboxes.queues.get(MAIN_RANK)
         question = queue[-1] if queue else None
-        if not isinstance(question, Question) or not question.may_be_alone or question.query is None:
+        if not isinstance(question, protocol.Question) or not question.may_be_alone or question.query is None:
             return False
         if self.mailboxes.poll_all(self._flights.find_due(), _CATCH_UP_S):
             return False
         self.mailboxes.answer_aside(MAIN_RANK, question)
         return True
 
-    def _collect_messages(self) -> dict[int, SiteMessage]:
+    def _collect_messages(self) -> dict[int, protocol.SiteMessage]:
         """Waits for the sites whose turn it is, and excuses those that are too late."""
         due = self._flights.find_due()
         is_last_wait = self._is_closing and not due
@@ -179,31 +168,31 @@ class GNode(Role):
         lane = self._flights.lanes.pop(site, None)
         # Otherwise its next message is a hello in any case.
         if lane is not None and lane.is_open:
-            self.mailboxes.send({site: Excuse()})
+            self.mailboxes.send({site: protocol.Excuse()})
 
     def _readmit_sites(self) -> None:
         """Lets late sites that have said hello begin after the latest flight."""
         for site in sorted(self.mailboxes.absent_sites):
             hello = next(iter(self.mailboxes.queues[site]), None)
-            if not isinstance(hello, Hello):
+            if not isinstance(hello, protocol.Hello):
                 continue
             self.mailboxes.pop([site])
             if hello.epoch < self._epochs.ended_epochs:
-                self.mailboxes.send({site: Overtaken(self._epochs.ended_epochs, self._first_step)})
+                self.mailboxes.send({site: protocol.Overtaken(self._epochs.ended_epochs, self._first_step)})
                 continue
             step = 1 + max(self._flights.step, *(lane.last_step for lane in self._flights.lanes.values()))
             LOG.warning(f"dance.gan: site {site} has caught up in step {step}")
             self.mailboxes.absent_sites.remove(site)
             self._follow_loops({site: hello})
             plan = self._epochs.plan({site: hello}, len(self.mailboxes.queues))
-            self._send_starts({site: EpochStart(plan, step, self._tuner.tune(site), None)})
+            self._send_starts({site: protocol.EpochStart(plan, step, self._tuner.tune(site), None)})
 
-    def _follow_loops(self, hellos: Mapping[int, Hello]) -> None:
+    def _follow_loops(self, hellos: Mapping[int, protocol.Hello]) -> None:
         self._direct_sites.update(site for site, hello in hellos.items() if hello.is_direct and hello.weight)
         self.mailboxes.ordered_sites = self._direct_sites if self.options.is_lock_step else ()
         self._tuner.follow_loops(is_direct=bool(self._direct_sites))
 
-    def _send_starts(self, starts: Mapping[int, EpochStart]) -> None:
+    def _send_starts(self, starts: Mapping[int, protocol.EpochStart]) -> None:
         self.mailboxes.send(starts)
         for site, start in starts.items():
             self._flights.add(site, Flight(start.first_step - 1, start.tuning.lag, is_start=True))
@@ -214,20 +203,26 @@ class GNode(Role):
         if site != MAIN_RANK or self._flights:
             self._stalls.check(site)
 
-    def _serve_questions(self, messages: Mapping[int, SiteMessage]) -> None:
+    def _serve_questions(self, messages: Mapping[int, protocol.SiteMessage]) -> None:
         """Takes the present step as far as the sites' questions need it."""
         start_s = time.monotonic()
         step = self._flights.step
-        steps: dict[int, Question | StepReport] = {}
+        steps: dict[int, protocol.Question | protocol.StepReport] = {}
         for site, message in messages.items():
-            steps[site] = message if isinstance(message, Question) else expect(StepReport, message, site)
-            if isinstance(message, Question) and not isinstance(message.query, Meeting | None):
+            steps[site] = (
+                message
+                if isinstance(message, protocol.Question)
+                else protocol.expect(protocol.StepReport, message, site)
+            )
+            if isinstance(message, protocol.Question) and not isinstance(
+                message.query, protocol.Meeting | None
+            ):
                 self._last_query_step = step
         self.generator.count_batch(step)
         self._questions.serve(steps, self._list_attendees(step, steps, self._flights.find_due()))
         self._questions_s += time.monotonic() - start_s
 
-    def _generate_now(self, calls: Mapping[int, Call]) -> dict[int, CallResult | None]:
+    def _generate_now(self, calls: Mapping[int, protocol.Call]) -> dict[int, protocol.CallResult | None]:
         absent_sites = () if self.options.is_lock_step else self._flights.lanes.keys() - calls
         return self.generator.generate(calls, 0, absent_sites, self._list_slow_sites(calls))
 
@@ -236,7 +231,7 @@ class GNode(Role):
         parts_slow_sites = self.options.independent_samples and not self.options.is_lock_step
         return [site for site in sites if parts_slow_sites and self._tuner.is_slow(site)]
 
-    def _run_round(self, reports: Mapping[int, StepReport]) -> None:
+    def _run_round(self, reports: Mapping[int, protocol.StepReport]) -> None:
         """Updates the generator on the feedback that has arrived, and fills those sites' pipelines again."""
         self._round_start_s = time.monotonic()
         step = self._flights.step
@@ -261,7 +256,7 @@ class GNode(Role):
         self._questions_s = 0.0
 
     def _count_feedback(
-        self, step: int, reports: Mapping[int, StepReport], landed: Mapping[int, Flight]
+        self, step: int, reports: Mapping[int, protocol.StepReport], landed: Mapping[int, Flight]
     ) -> None:
         if self._is_in_epoch(step):
             self.missed_steps.update(self.mailboxes.queues.keys())
@@ -269,7 +264,9 @@ class GNode(Role):
             if self._is_in_epoch(flight.step) and not flight.is_start and not reports[site].has_lost_feedback:
                 self.missed_steps[site] -= 1
 
-    def _update(self, step: int, reports: Mapping[int, StepReport], due: Mapping[int, Flight]) -> None:
+    def _update(
+        self, step: int, reports: Mapping[int, protocol.StepReport], due: Mapping[int, Flight]
+    ) -> None:
         if any(
             report.end_step is None or report.end_step > due[site].step for site, report in reports.items()
         ):
@@ -288,7 +285,7 @@ class GNode(Role):
             period=self._flights.period,
         )
 
-    def _refill(self, reports: Mapping[int, StepReport], landed: Mapping[int, Flight]) -> None:
+    def _refill(self, reports: Mapping[int, protocol.StepReport], landed: Mapping[int, Flight]) -> None:
         """Gives each site that has reported ``lag + 1`` flights, or else the end of its epoch."""
         lanes = self._flights.lanes
         for position in range(1 + max(flight.lag for flight in landed.values())):
@@ -314,7 +311,7 @@ class GNode(Role):
             self._first_step, planned_end, self._epochs.loader_lengths, is_slow
         )
 
-    def _deliver_samples(self, calls: Mapping[int, Call | None], position: int) -> None:
+    def _deliver_samples(self, calls: Mapping[int, protocol.Call | None], position: int) -> None:
         results = self.generator.generate(
             {site: call for site, call in calls.items() if call is not None},
             steps_ahead=position,
@@ -329,12 +326,12 @@ class GNode(Role):
             failure = None if is_direct else self.generator.failures.pop(site)  # it comes with an answer
             division = self._division.take_division(site)
             tuning = self._tuner.tune(site)
-            deliveries[site] = Delivery(step, results.get(site), failure, overflow, tuning, division)
+            deliveries[site] = protocol.Delivery(step, results.get(site), failure, overflow, tuning, division)
             has_samples = site in results or (is_direct and self._flights.lanes[site].has_orders)
             self._flights.add(site, Flight(step, tuning.lag, has_samples=has_samples))
         self.mailboxes.send(deliveries)
 
-    def _read_counters(self, reports: Mapping[int, StepReport]) -> None:
+    def _read_counters(self, reports: Mapping[int, protocol.StepReport]) -> None:
         for site, report in reports.items():
             self._waits_s[site] = report.wait_ms / 1000
             self.sectors.is_used = self.sectors.is_used or report.uses_sectors
@@ -346,20 +343,24 @@ class GNode(Role):
             self.mailboxes.broadcast(average(summaries, self._division.weights, numel, self.progress.step))
         self._tuner.follow_noise(self.sectors)
 
-    def _answer_hellos(self, messages: Mapping[int, SiteMessage]) -> None:
+    def _answer_hellos(self, messages: Mapping[int, protocol.SiteMessage]) -> None:
         """Starts an epoch, unless the script of some rank has ended."""
-        ended_sites = [site for site, message in messages.items() if isinstance(message, Close)]
-        hellos = {site: expect(Hello, messages[site], site) for site in messages if site not in ended_sites}
+        ended_sites = [site for site, message in messages.items() if isinstance(message, protocol.Close)]
+        hellos = {
+            site: protocol.expect(protocol.Hello, messages[site], site)
+            for site in messages
+            if site not in ended_sites
+        }
         self.mailboxes.pop(hellos)
         if self._is_closing:
-            self.mailboxes.send(dict.fromkeys(hellos, Farewell()))
+            self.mailboxes.send(dict.fromkeys(hellos, protocol.Farewell()))
         elif ended_sites:
-            self.mailboxes.send(dict.fromkeys(ended_sites, Farewell()))
+            self.mailboxes.send(dict.fromkeys(ended_sites, protocol.Farewell()))
             raise PeerError(f"attach: the script of site {ended_sites[0]} has ended; all need as many epochs")
         else:
             self._start_epoch(hellos)
 
-    def _start_epoch(self, hellos: Mapping[int, Hello]) -> None:
+    def _start_epoch(self, hellos: Mapping[int, protocol.Hello]) -> None:
         self._patience_s = self.options.patience_s
         plan = self._epochs.plan(hellos, len(hellos), self.mailboxes.absent_sites)
         self._direct_sites.clear()
@@ -377,7 +378,7 @@ class GNode(Role):
         starts = {}
         for site in hellos:
             division = self._division.take_division(site)
-            starts[site] = EpochStart(plan, self._first_step, self._tuner.tune(site), division)
+            starts[site] = protocol.EpochStart(plan, self._first_step, self._tuner.tune(site), division)
         self._send_starts(starts)
 
     def _end_epoch(self, sites: Collection[int], step: int) -> None:
@@ -386,7 +387,7 @@ class GNode(Role):
         self._end_step = step  # after a `break` that is before the samples on their way
         for site in sites:
             self._flights.lanes[site].is_open = False
-        self.mailboxes.send(dict.fromkeys(sites, EpochEnd(step)))
+        self.mailboxes.send(dict.fromkeys(sites, protocol.EpochEnd(step)))
 
     def drain(self) -> None:
         """Applies the last feedback of an epoch."""
@@ -482,11 +483,13 @@ class GNode(Role):
     def _serve_to_end(self) -> None:
         while self.serve():
             pass
-        self.mailboxes.send(dict.fromkeys(self.mailboxes.peers, Farewell()))
+        self.mailboxes.send(dict.fromkeys(self.mailboxes.peers, protocol.Farewell()))
         for site in self.mailboxes.peers:
             with suppress(PeerError):  # it hangs up when it has its answer
                 self._links.receive(site, object)
 
 
-def _begins_with_call(message: SiteMessage) -> bool:
-    return isinstance(message, Question) and any(isinstance(first, Call) for first in message.requests[:1])
+def _begins_with_call(message: protocol.SiteMessage) -> bool:
+    return isinstance(message, protocol.Question) and any(
+        isinstance(first, protocol.Call) for first in message.requests[:1]
+    )

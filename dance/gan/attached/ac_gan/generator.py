@@ -21,28 +21,13 @@ from msgspec import structs
 from torch import Tensor, nn
 
 from dance.base.interrupts import defer_interrupt
+from dance.gan.attached.ac_gan import protocol
+from dance.gan.attached.ac_gan.failures import Failures
 from dance.gan.attached.ac_gan.memory import MemoryMeter
 from dance.gan.attached.ac_gan.passes.backward import BackwardPasses
 from dance.gan.attached.ac_gan.passes.forward import CallTree, ForwardPasses
 from dance.gan.attached.ac_gan.passes.private_rng import keep_script_rng, run_with_private_rng
 from dance.gan.attached.ac_gan.passes.versions import WeightVersions
-from dance.gan.attached.ac_gan.protocol.failures import Failures
-from dance.gan.attached.ac_gan.protocol.messages import StepReport
-from dance.gan.attached.ac_gan.protocol.requests import (
-    Call,
-    CallResult,
-    Change,
-    Finite,
-    GeneratorSize,
-    Gradients,
-    Leftover,
-    Norms,
-    Query,
-    Result,
-    Step,
-    Update,
-    narrow,
-)
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.modes import check_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.rng import get_random_state
@@ -81,7 +66,7 @@ class LookAheadGenerator:
         self._parameters = self._forward.parts.parameters
         self._device = self._parameters[0].device
         self.joining = self._forward.joining
-        self.size = GeneratorSize(len(self._forward.parts.modules), len(self._parameters))
+        self.size = protocol.GeneratorSize(len(self._forward.parts.modules), len(self._parameters))
         self.memory = MemoryMeter(self._forward.parts.devices, has_site=False)
         self._options = options
         self._velocity = [torch.zeros_like(weight) for weight in self._list_weights()]
@@ -92,9 +77,9 @@ class LookAheadGenerator:
         self._has_overflowed = False
         self.are_finite = True
         """Whether the sites' GradScalers may take the step of the latest feedback."""
-        self._leftovers: dict[int, Leftover] = {}
-        self._last_calls: dict[int, Call] = {}
-        self._last_steps: dict[int, Step] = {}
+        self._leftovers: dict[int, protocol.Leftover] = {}
+        self._last_calls: dict[int, protocol.Call] = {}
+        self._last_steps: dict[int, protocol.Step] = {}
 
     def admit_main(self) -> None:
         """Notes that this process also runs the script's steps, between the passes."""
@@ -111,11 +96,11 @@ class LookAheadGenerator:
 
     def generate(
         self,
-        calls: Mapping[int, Call],
+        calls: Mapping[int, protocol.Call],
         steps_ahead: int,
         other_sites: Iterable[int],
         slow_sites: Collection[int] = (),
-    ) -> dict[int, CallResult | None]:
+    ) -> dict[int, protocol.CallResult | None]:
         """Runs the calls of one step, before whose feedback that of ``steps_ahead`` others will come."""
         if not calls:
             return {}
@@ -138,7 +123,7 @@ class LookAheadGenerator:
             self._last_calls[site] = calls[site]
         return {site: results.get(site) for site in sites}
 
-    def _admits(self, site: int, call: Call) -> bool:
+    def _admits(self, site: int, call: protocol.Call) -> bool:
         with self.failures.catch(site, "check of inputs"):
             if self._options.check_inputs is not None:
                 args, kwargs = call.inputs
@@ -146,7 +131,9 @@ class LookAheadGenerator:
             return True
         return False
 
-    def _pad(self, calls: Mapping[int, Call], other_sites: Iterable[int]) -> dict[int, Call]:
+    def _pad(
+        self, calls: Mapping[int, protocol.Call], other_sites: Iterable[int]
+    ) -> dict[int, protocol.Call]:
         """Repeats the last inputs of ``other_sites``, so that BatchNorm sees all sites in every pass."""
         if not (calls and self.joining.has_batch_norm and self.joining.is_on):
             return {}
@@ -154,12 +141,12 @@ class LookAheadGenerator:
         sites = sorted(self._last_calls.keys() & other_sites)
         return {site: structs.replace(self._last_calls[site], modes=modes) for site in sites}
 
-    def _make_result(self, output: CallTree) -> CallResult:
+    def _make_result(self, output: CallTree) -> protocol.CallResult:
         indices = [index for index, tensor in enumerate(output.tensors) if tensor.requires_grad]
         state = None if output.call.random_state is None else get_random_state(self._device)
-        return CallResult(trees.join(output.structure, output.tensors), indices, state)
+        return protocol.CallResult(trees.join(output.structure, output.tensors), indices, state)
 
-    def compute_norms(self, queries: Mapping[int, Norms]) -> dict[int, list[float]]:
+    def compute_norms(self, queries: Mapping[int, protocol.Norms]) -> dict[int, list[float]]:
         """Returns for each site the gradient norms of all parameters, of the order that it has asked for."""
         grads = [parameter.grad for parameter in self._parameters]
         norms = {
@@ -168,13 +155,17 @@ class LookAheadGenerator:
         }
         return {site: norms[query.order] for site, query in queries.items()}
 
-    def answer_aside(self, site: int, query: Query) -> Result:
+    def answer_aside(self, site: int, query: protocol.Query) -> protocol.Result:
         """Answers a site that takes no part in the present update, and so has no gradients.
 
         A call runs on a copy, since the script of rank 0 may use the generator, or change its training mode.
         """
-        if not isinstance(query, Call):
-            return [0.0] * self.size.parameters if isinstance(query, Norms) else isinstance(query, Finite)
+        if not isinstance(query, protocol.Call):
+            return (
+                [0.0] * self.size.parameters
+                if isinstance(query, protocol.Norms)
+                else isinstance(query, protocol.Finite)
+            )
         passes = ForwardPasses(_copy_modules(self._generator), self.failures, self._options, Progress())
         call = structs.replace(query, modes=self._forward.parts.modes.drop_written_attributes(query.modes))
         with self.failures.catch(site, "forward pass"):
@@ -188,14 +179,14 @@ class LookAheadGenerator:
         self._age += step != self._counted_step
         self._counted_step = step
 
-    def update(self, reports: Mapping[int, StepReport], attendees: Attendees) -> None:
+    def update(self, reports: Mapping[int, protocol.StepReport], attendees: Attendees) -> None:
         """Does what the sites' scripts have done to the generator in one step, which may be nothing."""
         if any(report.is_accumulating for report in reports.values()):
             self._forward.retains |= self._forward.may_retain  # a repeated pass could see other globals
         queues = {site: deque(report.updates) for site, report in reports.items()}
         leftovers = {}
         for site, queue in queues.items():
-            if queue and isinstance(queue[-1], Leftover):
+            if queue and isinstance(queue[-1], protocol.Leftover):
                 leftovers[site] = queue[-1]
                 queue.pop()
         # If the scripts do not step the generator in each batch, late feedback waits for the next update.
@@ -210,10 +201,10 @@ class LookAheadGenerator:
         for site, report in reports.items():
             self.free_graphs(site, report.live_calls)
 
-    def hold(self, site: int, update: Update) -> None:
+    def hold(self, site: int, update: protocol.Update) -> None:
         """Keeps feedback for the next update of the other sites, and drops anything else."""
         self._leftovers.pop(site, None)
-        if isinstance(update, Gradients):
+        if isinstance(update, protocol.Gradients):
             self._backward.add(site, update)
 
     def apply_leftovers(self, site_weights: Mapping[int, float]) -> None:
@@ -232,7 +223,7 @@ class LookAheadGenerator:
 
     def backpropagate(
         self,
-        requests: Mapping[int, Gradients],
+        requests: Mapping[int, protocol.Gradients],
         site_weights: Mapping[int, float],
         late_sites: Collection[int],
     ) -> bool:
@@ -246,11 +237,11 @@ class LookAheadGenerator:
         with defer_interrupt(signal.SIGTERM) if self._forward.has_versions else nullcontext():
             return self._backward.run(site_weights, late_sites)
 
-    def execute_earliest(self, heads: Mapping[int, Update], attendees: Attendees) -> Collection[int]:
+    def execute_earliest(self, heads: Mapping[int, protocol.Update], attendees: Attendees) -> Collection[int]:
         """Executes those of the sites' next updates that come first in a step, and returns their sites."""
         for site in heads:
             self._leftovers.pop(site, None)
-        if gradients := narrow(heads, Gradients):
+        if gradients := protocol.narrow(heads, protocol.Gradients):
             is_finite = self.backpropagate(gradients, attendees.weights, attendees.expected_sites)
             self._has_overflowed = not is_finite
             # If rank 0 is a site, all skip the step as under DDP. One that has overflowed sends no outputs.
@@ -259,23 +250,23 @@ class LookAheadGenerator:
             if not is_finite:
                 self._overflow = max(request.inverse_scale for request in gradients.values())
             return gradients
-        if changes := narrow(heads, Change):
+        if changes := protocol.narrow(heads, protocol.Change):
             self._change_gradients(changes)
             return changes
         if not self._has_overflowed:  # the sites' GradScalers learn of that too late to skip the step
-            self._step(narrow(heads, Step), attendees.loader_lengths)
+            self._step(protocol.narrow(heads, protocol.Step), attendees.loader_lengths)
         return heads
 
-    def _change_gradients(self, requests: Mapping[int, Change]) -> None:
+    def _change_gradients(self, requests: Mapping[int, protocol.Change]) -> None:
         """Scales or clamps the gradients. All sites have seen the same norms, so the first one decides."""
         for site, request in requests.items():
             with self.failures.catch(site, "clipping"):
                 for index, method, arguments in request.operations:
                     if (grad := self._parameters[index].grad) is not None:
-                        getattr(grad, method)(*arguments)  # checked on receipt against `requests.CHANGES`
+                        getattr(grad, method)(*arguments)  # checked on receipt against `protocol.CHANGES`
                 return
 
-    def _adopt_rates(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
+    def _adopt_rates(self, requests: Mapping[int, protocol.Step], loader_lengths: Mapping[int, int]) -> None:
         """The site with the longest loader decides, and among equals that whose schedulers have run longest.
 
         Those of slow sites are behind, so the last step of an absent site may decide instead.
@@ -293,7 +284,7 @@ class LookAheadGenerator:
                 set_hyperparameters(self._optimizer, requests[site].param_groups)
                 return
 
-    def _step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
+    def _step(self, requests: Mapping[int, protocol.Step], loader_lengths: Mapping[int, int]) -> None:
         """Steps the optimizer. Several steps within one batch count as one update."""
         self._adopt_rates(requests, loader_lengths)
         parameters_with_grad = {

@@ -11,19 +11,8 @@ from itertools import chain
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError, blame_sender
+from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.generator import LookAheadGenerator
-from dance.gan.attached.ac_gan.protocol.messages import (
-    Answer,
-    Delivery,
-    Question,
-    Reply,
-    SiteMessage,
-    StepReport,
-    check_message,
-    find_kinds,
-    list_requests,
-)
-from dance.gan.attached.ac_gan.protocol.requests import Step
 from dance.gan.attached.ac_gan.standby import Standby
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import MAX_LAG
@@ -37,12 +26,12 @@ class Uplink:
     """A D-Node's end."""
 
     def __init__(self, links: Links, cluster: Cluster) -> None:
-        self.replies: deque[Reply] = deque()
+        self.replies: deque[protocol.Reply] = deque()
         """That have arrived, apart from answers."""
         self._links = links
         self._cluster = cluster
-        self._answers: dict[int, Answer] = {}
-        self._held: list[SiteMessage] = []
+        self._answers: dict[int, protocol.Answer] = {}
+        self._held: list[protocol.SiteMessage] = []
 
     @property
     def clock_offset_s(self) -> float | None:
@@ -56,19 +45,19 @@ class Uplink:
     def _open(self, roster: Roster, neighbours: Collection[int]) -> None:
         self._links.connect(roster.group.message_group, roster.nodes, {MAIN_RANK, *neighbours})
 
-    def hold(self, message: SiteMessage) -> None:
+    def hold(self, message: protocol.SiteMessage) -> None:
         """Keeps ``message`` until this site sends or waits."""
         self._held.append(message)
 
-    def send(self, *messages: SiteMessage) -> None:
+    def send(self, *messages: protocol.SiteMessage) -> None:
         """Sends the held messages and these as one."""
         outgoing = [*self._held, *messages]
         self._held.clear()
         if outgoing:
             self._transmit(outgoing)
 
-    def _transmit(self, messages: list[SiteMessage]) -> None:
-        self._links.send({MAIN_RANK: messages}, find_kinds(messages))
+    def _transmit(self, messages: list[protocol.SiteMessage]) -> None:
+        self._links.send({MAIN_RANK: messages}, protocol.find_kinds(messages))
 
     def wait(self) -> None:
         """Waits for the next reply, and leaves it for `receive`."""
@@ -76,11 +65,11 @@ class Uplink:
         while not self.replies:
             self._read()
 
-    def receive(self) -> Reply:
+    def receive(self) -> protocol.Reply:
         self.wait()
         return self.replies.popleft()
 
-    def ask(self, questions: Sequence[Question]) -> list[Answer]:
+    def ask(self, questions: Sequence[protocol.Question]) -> list[protocol.Answer]:
         """Returns the answers to the ``questions`` that have a query."""
         numbers = [question.number for question in questions if question.query is not None]
         self._answers.clear()  # of which the script has missed some if it has caught Ctrl-C
@@ -91,14 +80,14 @@ class Uplink:
 
     def _read(self) -> None:
         for reply in self._fetch():
-            if isinstance(reply, Answer):
+            if isinstance(reply, protocol.Answer):
                 self._answers[reply.number] = reply
             else:
                 self.replies.append(reply)
 
-    def _fetch(self) -> list[Reply]:
+    def _fetch(self) -> list[protocol.Reply]:
         earlier_wait_s = self._links.wait_s
-        replies = self._links.receive(MAIN_RANK, list[Reply])
+        replies = self._links.receive(MAIN_RANK, list[protocol.Reply])
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
         return replies
 
@@ -114,15 +103,15 @@ class Mailboxes:
         self.ordered_sites: Collection[int] = ()
         """Whose questions aside wait for their earlier steps of the generator."""
         self.awaited_sites: list[int] = []
-        self.queues: dict[int, deque[SiteMessage]] = {}
-        self.main_replies: list[Reply] = []
+        self.queues: dict[int, deque[protocol.SiteMessage]] = {}
+        self.main_replies: list[protocol.Reply] = []
         self.standby = Standby(self._read_arrived, check_stall)
         """Answers previews while the script of rank 0 is elsewhere. Pause it to use this object."""
         self._links = links
         self._cluster = cluster
         self._generator = generator
-        self._held: dict[int, list[Reply]] = defaultdict(list)
-        self._waiting: dict[int, Question] = {}  # aside
+        self._held: dict[int, list[protocol.Reply]] = defaultdict(list)
+        self._waiting: dict[int, protocol.Question] = {}  # aside
         self._standby_error: PeerError | None = None
 
     @property
@@ -170,7 +159,7 @@ class Mailboxes:
         self.awaited_sites = []
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
 
-    def peek(self, sites: Collection[int]) -> dict[int, SiteMessage]:
+    def peek(self, sites: Collection[int]) -> dict[int, protocol.SiteMessage]:
         """Returns the oldest message of each of ``sites`` that has one."""
         return {site: queue[0] for site, queue in self.queues.items() if site in sites and queue}
 
@@ -184,12 +173,12 @@ class Mailboxes:
         for site in sites:
             self.queues[site].popleft()
 
-    def broadcast(self, reply: Reply) -> None:
+    def broadcast(self, reply: protocol.Reply) -> None:
         """Gives all sites ``reply`` together with their next one."""
         for site in self.queues:
             (self.main_replies if site == MAIN_RANK else self._held[site]).append(reply)
 
-    def send(self, replies: Mapping[int, Reply]) -> None:
+    def send(self, replies: Mapping[int, protocol.Reply]) -> None:
         """A site that waits for another answer gets earlier answers and empty deliveries together with it."""
         messages = {}
         for site, reply in replies.items():
@@ -199,39 +188,43 @@ class Mailboxes:
             self._held[site].append(reply)
             if not (_may_wait(reply) and any(map(_awaits_answer, self.queues[site]))):
                 messages[site] = self._held.pop(site)
-        self._links.send(messages, find_kinds(chain(*messages.values())))
+        self._links.send(messages, protocol.find_kinds(chain(*messages.values())))
 
     @defer_interrupt()
     def _read(self, sites: Iterable[int]) -> None:
         for site in sites:
-            for message in self._links.receive(site, list[SiteMessage]):
+            for message in self._links.receive(site, list[protocol.SiteMessage]):
                 with blame_sender(site):
-                    check_message(message, self._generator.size)
+                    protocol.check_message(message, self._generator.size)
                 self._accept(site, message)
 
-    def _accept(self, site: int, message: SiteMessage) -> None:
+    def _accept(self, site: int, message: protocol.SiteMessage) -> None:
         is_absent = site in self.absent_sites
-        if isinstance(message, Question) and (message.is_aside or is_absent):
+        if isinstance(message, protocol.Question) and (message.is_aside or is_absent):
             self._waiting[site] = message
             self.answer_waiting([site])
         elif len(self.queues[site]) > MAX_LAG + _MAX_QUEUED_CALLS:
             raise PeerError(f"node {site} sent an invalid message: it has not waited for its samples")
-        elif not (is_absent and isinstance(message, StepReport)):
+        elif not (is_absent and isinstance(message, protocol.StepReport)):
             self.queues[site].append(message)
 
     def answer_waiting(self, sites: Collection[int]) -> None:
         """Answers the questions aside of ``sites``, unless an earlier step has yet to be taken."""
         for site in self._waiting.keys() & sites:
-            requests = chain(*map(list_requests, self.queues[site]))
-            if site not in self.ordered_sites or not any(isinstance(each, Step) for each in requests):
+            requests = chain(*map(protocol.list_requests, self.queues[site]))
+            if site not in self.ordered_sites or not any(
+                isinstance(each, protocol.Step) for each in requests
+            ):
                 self.answer_aside(site, self._waiting.pop(site))
 
-    def answer_aside(self, site: int, question: Question) -> None:
+    def answer_aside(self, site: int, question: protocol.Question) -> None:
         """Takes the query out of ``question``, and answers it without the other sites."""
         if (query := question.query) is not None:
             question.requests.pop()
             result = self._generator.answer_aside(site, query)
-            self.send({site: Answer(question.number, result, self._generator.failures.pop(site), True)})
+            self.send(
+                {site: protocol.Answer(question.number, result, self._generator.failures.pop(site), True)}
+            )
 
     def _read_arrived(self) -> None:
         try:
@@ -241,11 +234,11 @@ class Mailboxes:
             raise
 
 
-def _may_wait(reply: Reply) -> bool:
-    if isinstance(reply, Answer):
+def _may_wait(reply: protocol.Reply) -> bool:
+    if isinstance(reply, protocol.Answer):
         return not reply.is_aside
-    return isinstance(reply, Delivery) and reply.result is None
+    return isinstance(reply, protocol.Delivery) and reply.result is None
 
 
-def _awaits_answer(message: SiteMessage) -> bool:
-    return isinstance(message, Question) and message.query is not None
+def _awaits_answer(message: protocol.SiteMessage) -> bool:
+    return isinstance(message, protocol.Question) and message.query is not None

@@ -15,18 +15,10 @@ from typing import Any, TypeVar, cast
 from msgspec import structs
 
 from dance.distributed.recovery import Roster
+from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.d_node import DNode
 from dance.gan.attached.ac_gan.g_node import GNode
 from dance.gan.attached.ac_gan.mailboxes import Uplink
-from dance.gan.attached.ac_gan.protocol.messages import (
-    Answer,
-    Delivery,
-    Question,
-    Reply,
-    SiteMessage,
-    StepReport,
-)
-from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.stub.hosted import HostedGenerator
 from dance.gan.attached.base.model_set import State
@@ -58,21 +50,21 @@ class _LocalUplink(Uplink):
     def _open(self, roster: Roster, neighbours: Collection[int]) -> None:
         self._g_node.rebuild(roster)
 
-    def _transmit(self, messages: list[SiteMessage]) -> None:
+    def _transmit(self, messages: list[protocol.SiteMessage]) -> None:
         for message in map(_copy_inputs, messages):
-            if isinstance(message, Question) and message.is_aside:
+            if isinstance(message, protocol.Question) and message.is_aside:
                 self._run(partial(self._mailboxes.answer_aside, MAIN_RANK, message))
             else:
                 self._mailboxes.queues[MAIN_RANK].append(message)
 
-    def ask(self, questions: Sequence[Question]) -> list[Answer]:
+    def ask(self, questions: Sequence[protocol.Question]) -> list[protocol.Answer]:
         """Also waits for updates without a query."""
         answers = super().ask(questions)
         if not answers and not questions[0].is_aside:
             self._run(partial(self._serve_while, self._mailboxes.queues[MAIN_RANK].__len__))
         return answers
 
-    def _fetch(self) -> list[Reply]:
+    def _fetch(self) -> list[protocol.Reply]:
         replies = self._mailboxes.main_replies
         if not replies:
             self._run(partial(self._serve_while, lambda: not replies))
@@ -167,19 +159,21 @@ class MainSite(DNode):
         self._g_node.close(failed=failed)
 
 
-def _copy_inputs(message: SiteMessage) -> SiteMessage:
-    if isinstance(message, StepReport):
+def _copy_inputs(message: protocol.SiteMessage) -> protocol.SiteMessage:
+    if isinstance(message, protocol.StepReport):
         calls = {
             step: structs.replace(call, inputs=_copy(call.inputs)) for step, call in message.calls.items()
         }
         return structs.replace(message, calls=calls)
-    if isinstance(message, Question) and isinstance(call := message.query, Call):
+    if isinstance(message, protocol.Question) and isinstance(call := message.query, protocol.Call):
         message.requests[-1] = structs.replace(call, inputs=_copy(call.inputs))
     return message
 
 
-def _copy_samples(reply: Reply) -> Reply:
-    if isinstance(reply, Delivery | Answer) and isinstance(reply.result, CallResult):
+def _copy_samples(reply: protocol.Reply) -> protocol.Reply:
+    if isinstance(reply, protocol.Delivery | protocol.Answer) and isinstance(
+        reply.result, protocol.CallResult
+    ):
         return structs.replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
     return reply
 

@@ -10,8 +10,8 @@ from typing import Generic, TypeVar, cast
 import torch
 from torch import Tensor
 
-from dance.gan.attached.ac_gan.protocol.noise_division import LabelReporter
-from dance.gan.attached.ac_gan.protocol.requests import Call
+from dance.gan.attached.ac_gan.noise_division import LabelReporter
+from dance.gan.attached.ac_gan.protocol import Call
 from dance.gan.attached.ac_gan.stub.remote_generator import RemoteGenerator
 from dance.gan.attached.base.loaders import BatchSource, Marker
 from dance.gan.attached.base.role import Notices, Progress, Role

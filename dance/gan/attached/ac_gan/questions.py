@@ -10,26 +10,20 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.generator import Attendees, LookAheadGenerator
 from dance.gan.attached.ac_gan.mailboxes import Mailboxes
-from dance.gan.attached.ac_gan.protocol.messages import Answer, Question, StepReport
-from dance.gan.attached.ac_gan.protocol.requests import (
-    Call,
-    Change,
-    Finite,
-    Gradients,
-    Leftover,
-    Meeting,
-    Norms,
-    Request,
-    Result,
-    Step,
-    Update,
-    narrow,
-)
 
-_ORDER = (Call, Meeting, Gradients, Norms, Finite, Change, Step)
-Generate = Callable[[Mapping[int, Call]], Mapping[int, Result]]
+_ORDER = (
+    protocol.Call,
+    protocol.Meeting,
+    protocol.Gradients,
+    protocol.Norms,
+    protocol.Finite,
+    protocol.Change,
+    protocol.Step,
+)
+Generate = Callable[[Mapping[int, protocol.Call]], Mapping[int, protocol.Result]]
 
 
 class Questions:
@@ -41,23 +35,29 @@ class Questions:
         self._generate = generate
         self._has_updated = False  # in this round
 
-    def serve(self, messages: Mapping[int, Question | StepReport], attendees: Attendees) -> None:
+    def serve(
+        self, messages: Mapping[int, protocol.Question | protocol.StepReport], attendees: Attendees
+    ) -> None:
         """Executes the earliest requests in the sites' ``messages`` until some question has none left."""
-        questions = {site: message for site, message in messages.items() if isinstance(message, Question)}
+        questions = {
+            site: message for site, message in messages.items() if isinstance(message, protocol.Question)
+        }
         queues: dict[int, list[Any]] = {
-            site: each.requests if isinstance(each, Question) else each.updates
+            site: each.requests if isinstance(each, protocol.Question) else each.updates
             for site, each in messages.items()
         }
         for site in self.held_sites & questions.keys():
-            while queues[site] and isinstance(update := queues[site][0], Update):
+            while queues[site] and isinstance(update := queues[site][0], protocol.Update):
                 self._generator.hold(site, update)
                 del queues[site][0]
         active_sites = [site for site in queues if site in questions or site not in self.held_sites]
-        results: Mapping[int, Result] = {}
+        results: Mapping[int, protocol.Result] = {}
         while all(question.requests for question in questions.values()):
             heads = {site: queues[site][0] for site in active_sites if _has_request(queues[site])}
             requests = _select_earliest(heads)
-            if updates := {site: each for site, each in requests.items() if isinstance(each, Update)}:
+            if updates := {
+                site: each for site, each in requests.items() if isinstance(each, protocol.Update)
+            }:
                 self._generator.execute_earliest(updates, attendees)
                 self._has_updated = True
                 self.held_sites.update(self._mailboxes.queues.keys() - messages.keys())
@@ -71,18 +71,18 @@ class Questions:
         failures = self._generator.failures
         self._mailboxes.send(
             {
-                site: Answer(questions[site].number, results[site], failures.pop(site), False)
+                site: protocol.Answer(questions[site].number, results[site], failures.pop(site), False)
                 for site in results
             }
         )
 
-    def _answer(self, queries: Mapping[int, Request]) -> Mapping[int, Result]:
+    def _answer(self, queries: Mapping[int, protocol.Request]) -> Mapping[int, protocol.Result]:
         """Takes queries of one type."""
-        if calls := narrow(queries, Call):
+        if calls := protocol.narrow(queries, protocol.Call):
             return self._generate(calls)
-        if norms := narrow(queries, Norms):
+        if norms := protocol.narrow(queries, protocol.Norms):
             return self._generator.compute_norms(norms)
-        if meetings := narrow(queries, Meeting):
+        if meetings := protocol.narrow(queries, protocol.Meeting):
             has_stepped = not all(meeting.is_idle for meeting in meetings.values())
             return dict.fromkeys(meetings, has_stepped and meetings.keys() == self._mailboxes.queues.keys())
         return dict.fromkeys(queries, self._generator.are_finite)
@@ -96,22 +96,22 @@ class Questions:
         self._has_updated = False
 
 
-def _has_request(queue: list[Request]) -> bool:
-    return bool(queue) and not isinstance(queue[0], Leftover)
+def _has_request(queue: list[protocol.Request]) -> bool:
+    return bool(queue) and not isinstance(queue[0], protocol.Leftover)
 
 
-def _select_earliest(heads: Mapping[int, Request]) -> dict[int, Request]:
+def _select_earliest(heads: Mapping[int, protocol.Request]) -> dict[int, protocol.Request]:
     """A site without a batch joins any meeting, but learns that there is none only after all else."""
     first = min(heads.values(), key=_find_position)
-    if isinstance(first, Meeting):
-        return dict(narrow(heads, Meeting))
+    if isinstance(first, protocol.Meeting):
+        return dict(protocol.narrow(heads, protocol.Meeting))
     return {site: head for site, head in heads.items() if _find_position(head) == _find_position(first)}
 
 
-def _find_position(request: Request) -> int:
+def _find_position(request: protocol.Request) -> int:
     """Calls without gradients come first, so that a preview never takes the place of a training call."""
-    if isinstance(request, Call) and not request.modes.is_grad_enabled:
+    if isinstance(request, protocol.Call) and not request.modes.is_grad_enabled:
         return -1
-    if isinstance(request, Meeting) and request.is_idle:
+    if isinstance(request, protocol.Meeting) and request.is_idle:
         return len(_ORDER)
     return _ORDER.index(type(request))

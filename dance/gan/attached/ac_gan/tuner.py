@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dance.distributed.connections import estimate_path
 from dance.gan.attached.ac_gan import quorum
-from dance.gan.attached.ac_gan.protocol.messages import StepReport, Tuning
+from dance.gan.attached.ac_gan.protocol import StepReport, Tuning
 from dance.gan.attached.base.codecs import GOSSIP_CODEC, count_bits
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY, RARE_GOSSIP_EVERY, resolve_method

@@ -14,10 +14,10 @@ from torch import Tensor
 
 from dance.distributed.pcie import are_finite
 from dance.errors import PeerError
+from dance.gan.attached.ac_gan.failures import Failures
 from dance.gan.attached.ac_gan.passes.forward import CallTree, ForwardPasses
 from dance.gan.attached.ac_gan.passes.graphs import Graph, OutputPlace
-from dance.gan.attached.ac_gan.protocol.failures import Failures
-from dance.gan.attached.ac_gan.protocol.requests import Call, Gradients
+from dance.gan.attached.ac_gan.protocol import Call, Gradients
 from dance.gan.attached.base.role import LOG
 
 

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from dance.distributed.pcie import are_finite, read_scalars
+from dance.gan.attached.ac_gan.failures import Failures
 from dance.gan.attached.ac_gan.passes.graphs import GeneratorParts, Graph, OutputPlace, Outputs, has_graph
 from dance.gan.attached.ac_gan.passes.joining import Joining
 from dance.gan.attached.ac_gan.passes.versions import BufferBackup
-from dance.gan.attached.ac_gan.protocol.failures import Failures
-from dance.gan.attached.ac_gan.protocol.requests import Call
+from dance.gan.attached.ac_gan.protocol import Call
 from dance.gan.attached.base.modes import CallModes, list_own_attributes
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import USE_DATA_PARALLEL, Notices, Progress

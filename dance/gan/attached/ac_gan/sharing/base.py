@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dance.gan.attached.ac_gan.protocol.messages import Tuning
+from dance.gan.attached.ac_gan.protocol import Tuning
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
 

@@ -24,7 +24,7 @@ from dance.codecs.coding import decode, encode
 from dance.codecs.packet import derive_seed
 from dance.distributed.pcie import are_finite
 from dance.errors import PeerError
-from dance.gan.attached.ac_gan.protocol.messages import Summary
+from dance.gan.attached.ac_gan.protocol import Summary
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.codecs import GOSSIP_CODEC
 from dance.gan.attached.base.model_set import ModelSet

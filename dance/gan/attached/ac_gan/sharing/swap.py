@@ -11,7 +11,7 @@ from torch import Tensor
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.pcie import are_finite
 from dance.errors import blame_sender
-from dance.gan.attached.ac_gan.protocol.messages import Tuning
+from dance.gan.attached.ac_gan.protocol import Tuning
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.codecs import SWAP

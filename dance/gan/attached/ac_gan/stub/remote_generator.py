@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.base.patching import PatchSet
-from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult, Inputs
+from dance.gan.attached.ac_gan.protocol import Call, CallResult, Inputs
 from dance.gan.attached.ac_gan.stub import stand_ins
 from dance.gan.attached.ac_gan.stub.remote_gradients import RemoteGradients, RemoteGraph
 from dance.gan.attached.ac_gan.stub.updates import UpdateQueue

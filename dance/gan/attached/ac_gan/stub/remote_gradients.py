@@ -19,15 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.distributed.pcie import are_finite
-from dance.gan.attached.ac_gan.protocol.requests import (
-    Change,
-    Gradients,
-    GradOperation,
-    Leftover,
-    Norms,
-    OutputId,
-    Step,
-)
+from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.stub.updates import UpdateQueue
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.role import LOG
@@ -73,7 +65,7 @@ class RemoteGradients:
         self._parameters_with_grad: set[int] = set()
         self._zeroed_parameters: set[int] = set()
         self._pending_passes: list[dict[_Output, Tensor]] = []  # the unsent feedback of each backward pass
-        self._pending_operations: list[GradOperation] = []
+        self._pending_operations: list[protocol.GradOperation] = []
         self._pass_has_ended = True
         self._must_zero_grad = False
         self._is_finite = True
@@ -101,14 +93,14 @@ class RemoteGradients:
         """Returns whether some feedback waits for the next step of the optimizer."""
         return any(output.graph.steps == self.steps for output in chain.from_iterable(self._pending_passes))
 
-    def copy_leftover(self) -> Leftover | None:
+    def copy_leftover(self) -> protocol.Leftover | None:
         """Returns all that the gradients consist of; None if a part of that has been sent."""
         if not self._must_zero_grad and (self.steps or self._feedback_state is not _FeedbackState.UNSENT):
             return None
         self._must_zero_grad = True  # the same feedback comes again if the next epoch continues this update
         output_ids, feedback = _list_passes(self._pending_passes)
         parameters_with_grad = sorted(self._parameters_with_grad)
-        return Leftover(
+        return protocol.Leftover(
             output_ids, True, 1.0, parameters_with_grad, feedback, sorted(self._zeroed_parameters)
         )
 
@@ -117,7 +109,7 @@ class RemoteGradients:
         self._flush()
         # A scheduler changes a rate that is a tensor in place, while the step waits in the queue.
         param_groups = trees.map_tensors(Tensor.clone, read_hyperparameters(self._optimizer))
-        request = Step(param_groups, self.steps, sorted(self._parameters_with_grad))
+        request = protocol.Step(param_groups, self.steps, sorted(self._parameters_with_grad))
         self.steps += 1
         self._feedback_state = _FeedbackState.UNSENT
         self._requests.enqueue_step(request)
@@ -146,7 +138,7 @@ class RemoteGradients:
         """Returns the norm of a parameter's gradient. One round trip fetches the norms of all parameters."""
         if self._pending_passes or self._pending_operations or order not in self._cached_norms:
             self._flush()
-            [norms] = self._requests.ask(list, Norms(order))
+            [norms] = self._requests.ask(list, protocol.Norms(order))
             self._cached_norms = {order: norms}
         return self._cached_norms[order][index]
 
@@ -173,12 +165,12 @@ class RemoteGradients:
     def _flush(self) -> None:
         """Queues the pending operations, and then the feedback that has collected after them."""
         if self._pending_operations:
-            self._requests.enqueue(Change(self._pending_operations))
+            self._requests.enqueue(protocol.Change(self._pending_operations))
             self._pending_operations = []
         if self._pending_passes or self._must_zero_grad:
             self._requests.enqueue(self._take_feedback())
 
-    def _take_feedback(self, inverse_scale: float = 1.0) -> Gradients:
+    def _take_feedback(self, inverse_scale: float = 1.0) -> protocol.Gradients:
         """Moves the pending feedback into a request. If any of it is not finite, the request gets none."""
         passes = self._pending_passes
         self._pending_passes = []
@@ -202,12 +194,16 @@ class RemoteGradients:
                 )
 
         parameters_with_grad = sorted(self._parameters_with_grad)
-        request = Gradients(output_ids, self._must_zero_grad, inverse_scale, parameters_with_grad, feedback)
+        request = protocol.Gradients(
+            output_ids, self._must_zero_grad, inverse_scale, parameters_with_grad, feedback
+        )
         self._must_zero_grad = False
         self._feedback_state = _FeedbackState.SENT_AND_UNSCALED if has_scaler else _FeedbackState.SENT
         return request
 
 
-def _list_passes(passes: list[dict[_Output, Tensor]]) -> tuple[list[list[OutputId]], list[list[Tensor]]]:
+def _list_passes(
+    passes: list[dict[_Output, Tensor]],
+) -> tuple[list[list[protocol.OutputId]], list[list[Tensor]]]:
     output_ids = [[(output.graph.call_number, output.tensor_index) for output in grads] for grads in passes]
     return output_ids, [list(grads.values()) for grads in passes]

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.base.patching import PatchSet
-from dance.gan.attached.ac_gan.protocol.requests import CHANGES
+from dance.gan.attached.ac_gan.protocol import CHANGES
 from dance.gan.attached.ac_gan.stub.remote_gradients import RemoteGradients
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
 from dance.gan.common.trees import find_leaves

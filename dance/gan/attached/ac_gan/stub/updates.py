@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from itertools import chain, count
 from typing import Protocol, TypeVar
 
-from dance.gan.attached.ac_gan.protocol.messages import Answer, Delivery, Question, expect
-from dance.gan.attached.ac_gan.protocol.requests import Call, Finite, Gradients, Query, Request, Step, Update
+from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.base.role import MAIN_RANK, Notices
 from dance.gan.attached.diagnostics.habits import refuse_step_outside
 
@@ -28,7 +27,7 @@ class Site(Protocol):
     @property
     def is_exact(self) -> bool: ...
 
-    def ask(self, queries: Sequence[Query]) -> list[Answer]: ...
+    def ask(self, queries: Sequence[protocol.Query]) -> list[protocol.Answer]: ...
 
     def notice_step(self) -> None: ...
 
@@ -46,7 +45,7 @@ class UpdateQueue:
         """The `Delivery.overflow` that the script's GradScaler has not yet learned of."""
         self.site = site
         self._notices = Notices()
-        self.updates: list[Update] = []
+        self.updates: list[protocol.Update] = []
         self._question_numbers = count()
         self._steps_after_loop = 0  # that the script may still take
         self._first_call_outside = math.inf  # since the last batch
@@ -57,20 +56,20 @@ class UpdateQueue:
         self._steps_after_loop = steps_after_loop
         self._first_call_outside = math.inf
 
-    def take_updates(self) -> list[Update]:
+    def take_updates(self) -> list[protocol.Update]:
         updates = self.updates
         self.updates = []
         return updates
 
-    def enqueue(self, update: Update) -> None:
+    def enqueue(self, update: protocol.Update) -> None:
         if self.is_in_loop:
             self.updates.append(update)
-        elif isinstance(update, Gradients):
+        elif isinstance(update, protocol.Gradients):
             last_call = max((number for number, _ in chain(*update.outputs)), default=-1)
             if last_call >= self._first_call_outside:
                 refuse_step_outside()
 
-    def enqueue_step(self, step: Step) -> None:
+    def enqueue_step(self, step: protocol.Step) -> None:
         if self.is_in_loop:
             self.updates.append(step)
             self.has_step = True
@@ -85,34 +84,35 @@ class UpdateQueue:
                 "g_optimizer.step() counts; make that call there too",
             )
 
-    def enqueue_scaled(self, gradients: Gradients) -> bool:
+    def enqueue_scaled(self, gradients: protocol.Gradients) -> bool:
         """Behind a pipeline the GradScaler learns of an overflow some steps later, and need not wait."""
         self.enqueue(gradients)
         is_finite = gradients.inverse_scale > self.overflow  # or it has lowered its scale since
         self.overflow = 0.0
-        return self.ask(bool, Finite())[0] if self.site.is_direct else is_finite
+        return self.ask(bool, protocol.Finite())[0] if self.site.is_direct else is_finite
 
-    def ask(self, answer_type: type[_T], *queries: Query) -> list[_T]:
-        if not self.is_in_loop and isinstance(queries[0], Call):
+    def ask(self, answer_type: type[_T], *queries: protocol.Query) -> list[_T]:
+        if not self.is_in_loop and isinstance(queries[0], protocol.Call):
             self._first_call_outside = min(self._first_call_outside, queries[0].number)
         return [take_result(answer_type, answer) for answer in self.site.ask(queries)]
 
     def make_questions(
-        self, queries: Sequence[Query], live_calls: list[int], *, is_aside: bool
-    ) -> list[Question]:
+        self, queries: Sequence[protocol.Query], live_calls: list[int], *, is_aside: bool
+    ) -> list[protocol.Question]:
         """Returns a question for each query, or a single one for only the queued updates."""
-        rows: list[list[Request]] = [[query] for query in queries] or [[]]
+        rows: list[list[protocol.Request]] = [[query] for query in queries] or [[]]
         if not is_aside:
             rows[0][:0] = self.take_updates()
-        calls = [query for query in queries if isinstance(query, Call)]
+        calls = [query for query in queries if isinstance(query, protocol.Call)]
         may_be_alone = any(self.has_step or not call.modes.is_grad_enabled for call in calls)
         return [
-            Question(next(self._question_numbers), row, live_calls, is_aside, may_be_alone) for row in rows
+            protocol.Question(next(self._question_numbers), row, live_calls, is_aside, may_be_alone)
+            for row in rows
         ]
 
 
-def take_result(result_type: type[_T], reply: Delivery | Answer) -> _T:
+def take_result(result_type: type[_T], reply: protocol.Delivery | protocol.Answer) -> _T:
     """Returns the result, or raises the error that this site has caused at the G-Node."""
     if reply.failure is not None:
         raise reply.failure.to_exception()
-    return expect(result_type, reply.result, MAIN_RANK)
+    return protocol.expect(result_type, reply.result, MAIN_RANK)
