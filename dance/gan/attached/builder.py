@@ -24,8 +24,7 @@ from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress, Rol
 from dance.gan.attached.base.rules import Options
 from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
 from dance.gan.attached.batches import LoaderLengths
-from dance.gan.attached.cluster.groups import Cluster, get_rank, runs_alone
-from dance.gan.attached.cluster.notes import open_notes
+from dance.gan.attached.cluster.groups import Cluster, get_rank, open_notes, runs_alone
 from dance.gan.attached.cluster.start import RankSetup, Start, Status, agree_on_start
 from dance.gan.attached.methods import MethodSpec
 from dance.gan.attached.rescue import allow_saving

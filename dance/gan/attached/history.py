@@ -25,7 +25,7 @@ class History:
         """Forgets the rows. A loaded state has another step, and may have other counters."""
         self._rows: list[dict[str, float]] = []
         self._stride = 1
-        self._first_step = self._last_step = self.role.progress.step
+        self._last_step = self.role.progress.step
         self._first_stats = self._last_stats = self.role.stats()
         self._is_closed = False
 

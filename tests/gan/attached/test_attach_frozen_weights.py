@@ -7,7 +7,7 @@ from processes import run_ranks
 from torch import nn
 
 from dance.gan import attach
-from dance.gan.attached.links.weight_packets import pack_bytes, unpack_bytes
+from dance.gan.attached.links.wire import pack_bytes, unpack_bytes
 
 
 @pytest.mark.parametrize("length", [0, 1, 127, 128, 129, 5000])

@@ -14,7 +14,7 @@ from processes import run_ranks, wait_for
 from torch import nn
 
 from dance.gan import attach
-from dance.gan.attached.ac_gan.quorum import Standing, decide
+from dance.gan.attached.ac_gan.flights import Standing, decide
 
 EXTRA, STEPS, EPOCHS, SITES = 3, 60, 2, 3
 FAST, SLOW, IDLE = Standing(0, 1.0), Standing(0, 4.0), Standing()

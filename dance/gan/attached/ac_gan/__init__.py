@@ -10,7 +10,7 @@ It is the only engine of the model parallel layout. ARCHITECTURE.md follows one 
 
 A step that calls the generator itself, or reads its gradients, waits for an answer (`questions`). `tuner`
 measures each link for the controller, whose choices travel with the samples. Nothing else depends on timing,
-unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without late sites (`quorum`).
+unless ``extra_steps`` or ``patience_s`` lets the G-Node go on without late sites (`flights`).
 
     stub                      the generator as a site's script sees it
     orders                    a site's batches that wait for samples

@@ -34,7 +34,7 @@ from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import ContainerWatch
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Notices, Role
-from dance.gan.attached.base.sampler import Draw, Sampler
+from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
@@ -266,15 +266,13 @@ class DNode(Role):
 
     # Within a step
 
-    def draw(self, sampler: Sampler, batch: object) -> Draw:
+    def draw(self, sampler: Sampler, batch: object) -> tuple[object, object]:
         if self.is_direct:
             return sampler.draw(batch)
         order = self._orders.get_current()
         assert order is not None
-        return Draw(
-            self._writer.inputs.recall(order.inputs),
-            self._generator.adopt(order.call, take_result(protocol.CallResult, self._delivery)),
-        )
+        inputs = self._writer.inputs.recall(order.inputs)
+        return inputs, self._generator.adopt(order.call, take_result(protocol.CallResult, self._delivery))
 
     def match(self, real: object, tolerance: Tolerance) -> object:
         return self._links.matcher.match(real, tolerance)

@@ -15,12 +15,11 @@ from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.epoch_planner import EpochPlanner
-from dance.gan.attached.ac_gan.flights import Flight, Flights
+from dance.gan.attached.ac_gan.flights import Flight, Flights, Standing, decide
 from dance.gan.attached.ac_gan.generator import Attendees, LookAheadGenerator
 from dance.gan.attached.ac_gan.mailboxes import Mailboxes
 from dance.gan.attached.ac_gan.noise_division import DivisionHub
 from dance.gan.attached.ac_gan.questions import Questions
-from dance.gan.attached.ac_gan.quorum import Standing, decide
 from dance.gan.attached.ac_gan.sharing.mean import average
 from dance.gan.attached.ac_gan.standby import StallWatch
 from dance.gan.attached.ac_gan.tuner import Tuner

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from dance.distributed.connections import estimate_path
-from dance.gan.attached.ac_gan import quorum
+from dance.gan.attached.ac_gan.flights import counts_as_slow
 from dance.gan.attached.ac_gan.protocol import StepReport, Tuning
 from dance.gan.attached.base.codecs import GOSSIP_CODEC, count_bits
 from dance.gan.attached.base.role import MAIN_RANK
@@ -66,7 +66,7 @@ class Tuner:
         return self._find_controller(site).step_s or (steps[-1].site_s + steps[-1].g_node_s if steps else 1.0)
 
     def is_slow(self, site: int) -> bool:
-        return site != MAIN_RANK and quorum.is_slow(self.estimate_step_s(site), self._estimate_round_s())
+        return site != MAIN_RANK and counts_as_slow(self.estimate_step_s(site), self._estimate_round_s())
 
     def _estimate_round_s(self) -> float:
         return min(map(self.estimate_step_s, self._sites), default=math.inf)

@@ -17,7 +17,7 @@ from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.rules import Method, Options, resolve_method
-from dance.gan.attached.base.sampler import Draw, Sampler
+from dance.gan.attached.base.sampler import Sampler
 from dance.gan.common.trees import find_tensors
 from dance.gan.noise.sectors import Sectors
 
@@ -208,8 +208,8 @@ class Role:
         if tensor is not None and tensor.dim() > 0:
             self.sectors.shapes.batch_size = len(tensor)
 
-    def draw(self, sampler: Sampler, batch: object) -> Draw:
-        """Returns the generated samples for the current ``batch``."""
+    def draw(self, sampler: Sampler, batch: object) -> tuple[object, object]:
+        """Returns the inputs and the generated samples for the current ``batch``."""
         return sampler.draw(batch)
 
     def match(self, real: object, tolerance: Tolerance) -> object:

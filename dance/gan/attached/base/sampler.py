@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -65,13 +65,6 @@ class GeneratorTurn:
                 self._training_layers = [layer for layer in resting_layers if layer.training]
 
 
-class Draw(NamedTuple):
-    """What the script's function ``inputs`` has returned for a batch, and the generator's output for that."""
-
-    inputs: object
-    fake: object
-
-
 @dataclass(frozen=True)
 class Sampler:
     generator: nn.Module
@@ -97,8 +90,9 @@ class Sampler:
             return nullcontext()
         return torch.autocast(next(self.generator.parameters()).device.type, self.autocast_dtype)
 
-    def draw(self, batch: object) -> Draw:
+    def draw(self, batch: object) -> tuple[object, object]:
+        """Returns the result of the script's function ``inputs``, and the generator's output for that."""
         inputs = self.make_inputs(batch)
         args, kwargs = split_arguments(inputs)
         with self.autocast():
-            return Draw(inputs, self.generator(*args, **kwargs))
+            return inputs, self.generator(*args, **kwargs)

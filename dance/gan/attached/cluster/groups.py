@@ -1,7 +1,7 @@
 """The process groups of `attach`: a fixed one, or one that is formed anew when ranks are lost or return.
 
 A run is fault tolerant if it has `Members`. After a change `Recovery` rebuilds a replica, which here is the
-G-Node, a site, or `LocalSGD`.
+G-Node, a site, or the rounds of the data parallel layout.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dance.base.rendezvous import host_store
 from dance.base.site_names import is_invited
 from dance.distributed import lifetime
 from dance.distributed.freeing import free_in_background
-from dance.distributed.members import Group, Members, agree_on_interface
+from dance.distributed.members import Group, Members, NoteStore, agree_on_interface
 from dance.distributed.meters import add_carrier
 from dance.distributed.recovery import AbortError, Replica, Roster
 from dance.distributed.settings_check import check_same
@@ -284,3 +284,31 @@ def check_main_is_present(roster: Roster, *, may_restart: bool) -> None:
             "attach: the G-Node (rank 0) was lost, and the generator with it; start all ranks again, and "
             "resume with checkpoints=FOLDER or gan.load_state_dict"
         )
+
+
+def open_notes(rank: int, members: Members | None) -> NoteStore:
+    """Returns the store in which ranks leave notes for each other. Each rank calls it once in `attach`."""
+    return _DefaultGroupStore(rank) if members is None else members.notes(lasting=True)
+
+
+class _DefaultGroupStore:
+    """Strings in the store of the default group, apart from those of other calls of `attach`."""
+
+    def __init__(self, rank: int) -> None:
+        store = get_store(find_script_group())
+        attach_count = store.add(f"dance/gan/count/{rank}", 1)
+        self._store = PrefixStore(f"dance/gan/{attach_count}", store)
+
+    def set(self, key: str, text: str | bytes) -> None:
+        self._store.set(key, text)  # type: ignore[arg-type]
+
+    def take(self, key: str) -> bytes | None:
+        if not self._store.check([key]):
+            return None
+        value = self._store.get(key)
+        self._store.delete_key(key)
+        return value
+
+    def get_all(self, keys: Sequence[str]) -> list[str]:
+        """Returns the values of ``keys``, which all ranks have set in `attach`."""
+        return [value.decode() for value in self._store.multi_get(list(keys))]

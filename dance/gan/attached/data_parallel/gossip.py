@@ -14,7 +14,7 @@ from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.messages import Outcome
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
+from dance.gan.attached.links.wire import pack_packet, unpack_packet
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
 

@@ -26,7 +26,7 @@ from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.messages import Outcome
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
+from dance.gan.attached.links.wire import pack_packet, unpack_packet
 
 _MIN_PART_NUMEL = 2048  # of a parameter that is a part by itself
 _MIN_SHARD_NUMEL = 1 << 14  # a message for fewer weights costs more CPU time than it saves on the link

@@ -79,22 +79,17 @@ class ForwardPasses:
             is_split = len(groups) > 1 and self._has_batch_norm and _are_finite(all_inputs)
             if is_split and self.joining.is_on:
                 self.joining.record_split()
-            if (is_split or not self.joining.is_on) and not self._keeps_classes(calls):
+            try:
+                if is_split or not self.joining.is_on:
+                    self.joining.check_classes({site: call.inputs for site, call in calls.items()})
+            except ValueError as error:  # separate passes would erase the classes
+                for site in calls:
+                    self._failures.record(site, "forward pass", error)
                 return {}
         for group in groups:
             self._modes.freeze(next(iter(group.values())).call.modes)
             outputs.update(self._run_group(group))
         return outputs
-
-    def _keeps_classes(self, calls: Mapping[int, Call]) -> bool:
-        """Fails all ``calls`` if separate passes would erase the classes."""
-        try:
-            self.joining.check_classes({site: call.inputs for site, call in calls.items()})
-        except ValueError as error:
-            for site in calls:
-                self._failures.record(site, "forward pass", error)
-            return False
-        return True
 
     def _runs_alone(self, call: Call) -> bool:
         """BatchNorm refuses a single image after a global pooling."""

@@ -29,7 +29,7 @@ from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.rules import DEFAULT_GOSSIP_EVERY
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
+from dance.gan.attached.links.wire import pack_packet, unpack_packet
 from dance.gossip import GossipOptions
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import default_step_size

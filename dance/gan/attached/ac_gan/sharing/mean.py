@@ -31,7 +31,7 @@ from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import Options
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
+from dance.gan.attached.links.wire import pack_packet, unpack_packet
 
 
 class Mean:
