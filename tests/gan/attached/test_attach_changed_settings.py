@@ -184,20 +184,21 @@ def test_an_interrupted_step_does_not_save_its_scaled_rate(tmp_path):
     assert (gan.step, optimizer.param_groups[0]["lr"]) == (1, 1.0)
 
 
-def test_a_replaced_value_and_a_run_without_epochs_are_named(tmp_path, caplog):
+def test_saved_values_replace_the_scripts_and_a_run_without_epochs_is_named(tmp_path, caplog):
     for interval in (10, 20):
         g = nn.Linear(1, 1)
         g.register_buffer("temperature", torch.tensor(interval))
         d = nn.Linear(1, 1)
         optimizer = SGD(g.parameters())
         gan = attach(g, d, optimizer, SGD(d.parameters()), checkpoints=tmp_path)
-        gan.register_for_checkpointing(scaler=torch.amp.GradScaler("cpu", growth_interval=interval))
+        scaler = torch.amp.GradScaler("cpu", growth_interval=interval)
+        gan.register_for_checkpointing(scaler=scaler)
         for _ in range(gan.epoch, 1):
             for _ in gan.batches([0]):
                 optimizer.step()
         gan.close()
-    for phrase in ("growth_interval from 10 to 20", "temperature from 10 to 20", "trained nothing"):
-        assert caplog.text.count(phrase) == 1
+    assert (g.temperature, scaler.get_growth_interval()) == (10, 10)
+    assert caplog.text.count("trained nothing") == 1
 
 
 def lower_rate(rank, folder):
