@@ -1,16 +1,24 @@
-"""`StepWatch`: what happens before any optimizer of the process steps."""
+"""What precedes any optimizer step of the process: the checks of `StepWatch`, and the generator's losses."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import TypeAlias
 
+import torch
+from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from dance.gan.attached.base.role import Role
-from dance.gan.attached.diagnostics.habits import refuse_step_outside, refuse_third_optimizer
+from dance.base.patching import PatchSet
+from dance.distributed.pcie import are_finite
+from dance.gan.attached.base.role import LOG, USE_DATA_PARALLEL, Role
+from dance.gan.attached.diagnostics.habits import refuse_step_outside
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.loop import Loop
+
+LossFunction: TypeAlias = Callable[[int], Tensor | None]
 
 
 class StepWatch:
@@ -49,8 +57,8 @@ class StepWatch:
     def before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Checks, logs and saves when that is due. Torch calls this hook before any optimizer steps."""
         if optimizer not in self._role.models.optimizers:
-            if self._loop.in_body and self._joint_optimizers and self._has_unshared_parameters(optimizer):
-                refuse_third_optimizer(optimizer, is_served=self._role.choice.layout == "model-parallel")
+            if self._loop.in_body and self._joint_optimizers:
+                self._check_third_optimizer(optimizer)
             return
         if not self._loop.is_working and optimizer in self._joint_optimizers:
             self._check_step_outside(optimizer, has_closure=any(map(callable, (*args[1:], *kwargs.values()))))
@@ -69,10 +77,58 @@ class StepWatch:
             if self._steps_outside[optimizer] > self._allowed_steps:
                 refuse_step_outside(self._rescue())
 
-    def _has_unshared_parameters(self, optimizer: Optimizer) -> bool:
-        """Returns whether ``optimizer`` trains a parameter that this rank does not exchange with others."""
-        shared_ids = {id(parameter) for parameter in self._role.models.trained_parameters()}
-        for group in optimizer.param_groups:
-            if any(id(parameter) not in shared_ids for parameter in group["params"]):
-                return True
-        return False
+    def _check_third_optimizer(self, optimizer: Optimizer) -> None:
+        """Refuses an optimizer that trains a parameter which this rank does not exchange with others."""
+        shared = set(self._role.models.trained_parameters())
+        if all(shared.issuperset(group["params"]) for group in optimizer.param_groups):
+            return
+        remedy = f", and for a second generator or an encoder also {USE_DATA_PARALLEL}"
+        raise RuntimeError(
+            f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters "
+            "nobody shares. Pass attach lists of networks and of their "
+            f"optimizers{remedy if self._role.options.is_model_parallel else ''}"
+        )
+
+
+class GeneratorLosses:
+    """The losses of `AttachedGan.add_generator_loss`, which run where the generator is."""
+
+    def __init__(self, get_step: Callable[[], int], optimizer: Optimizer | None) -> None:
+        """``get_step`` returns the next update's step. In the data parallel layout there is no optimizer."""
+        self._get_step = get_step
+        self._optimizer = optimizer
+        self._functions: list[LossFunction] = []
+        self._patches = PatchSet()
+
+    def add(self, function: LossFunction) -> None:
+        if self._optimizer is None:
+            raise ValueError(
+                "attach: in the data parallel layout each site has the generator; compute this loss in the "
+                "training step, and leave out gan.add_generator_loss"
+            )
+        if not callable(function):
+            raise ValueError(
+                f"attach: gan.add_generator_loss got a {type(function).__name__}; before the loop, pass it a "
+                "function that takes the step and returns the loss"
+            )
+        if not self._functions:
+            self._patches.on_undo(register_optimizer_step_pre_hook(self._before_step).remove)
+        self._functions.append(function)
+
+    def close(self) -> None:
+        self._patches.undo()
+
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        """Is a global pre hook, which torch runs before the script's own, and so before their clipping."""
+        if optimizer is not self._optimizer:
+            return
+        for function in self._functions:
+            with torch.enable_grad():
+                loss = function(self._get_step())
+                if loss is None:
+                    continue
+                if not are_finite([loss]):
+                    LOG.warning("dance.gan: an added loss is NaN or infinite; the generator steps without it")
+                    continue
+                scale = getattr(optimizer, "grad_scale", None)  # which a fused optimizer has yet to remove
+                torch.autograd.backward(loss if scale is None else loss * scale)

@@ -11,69 +11,39 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
+
+from msgspec import structs
 
 from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
+from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.mailboxes import Uplink
 from dance.gan.attached.ac_gan.orders import Orders, OrderWriter
-from dance.gan.attached.ac_gan.protocol.messages import (
-    Answer,
-    Close,
-    Delivery,
-    EpochEnd,
-    EpochStart,
-    Excuse,
-    Farewell,
-    Hello,
-    Overtaken,
-    Reply,
-    StepReport,
-    Summary,
-    expect,
-)
-from dance.gan.attached.ac_gan.protocol.requests import (
-    Call,
-    CallResult,
-    Meeting,
-    Query,
-    Update,
-)
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.sharing.blended_norms import BlendedNorms
 from dance.gan.attached.ac_gan.sharing.mean import Mean
-from dance.gan.attached.ac_gan.stub.remote_generator import GeneratorState, RemoteGenerator
-from dance.gan.attached.ac_gan.tuning import make_first_tuning
-from dance.gan.attached.ac_gan.updates import UpdateQueue, take_result
-from dance.gan.attached.ac_gan.watches import ContainerWatch
+from dance.gan.attached.ac_gan.stub.remote_generator import RemoteGenerator
+from dance.gan.attached.ac_gan.stub.updates import UpdateQueue, take_result
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
-from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.model_set import State
+from dance.gan.attached.base.modes import ContainerWatch
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Notices, Role
-from dance.gan.attached.base.sampler import Draw, Sampler
-from dance.gan.attached.base.stats import RankStats
+from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.diagnostics.advice import tell_seed
 from dance.gan.attached.diagnostics.data_guard import DataGuard, make_guard
+from dance.gan.attached.diagnostics.habits import tell_seed
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.noise.sectors import Sectors
 
 _T = TypeVar("_T")
-
-
-class DNodeState(ModelState):
-    generator: GeneratorState
-    slices: Mapping[str, Any] | None  # of the `Sharing`
-    site_overflow: float
-    average: Mapping[str, Any]  # of the `Mean`
-    retired: object  # what a method of an earlier release has stored; it is dropped when training goes on
 
 
 class DNode(Role):
@@ -81,18 +51,17 @@ class DNode(Role):
 
     _generator_class = RemoteGenerator
     _orders: Orders[Any]  # of the current epoch
-    _delivery: Delivery  # the latest
+    _delivery: protocol.Delivery  # the latest
 
     def __init__(
         self, setup: RankSetup, links: Links, sharing: type[Sharing], sectors: Sectors | None = None
     ) -> None:
-        super().__init__(setup.discriminators, setup.progress, sectors)
+        super().__init__(setup.discriminators, setup.options, setup.progress, sectors)
         options = setup.options
         self.skips_steps = options.extra_steps > 0
         self.may_be_excused = options.patience_s is not None
         self.guard: DataGuard | None = make_guard(options, links.node)
-        self.is_direct = options.choice.pipeline is None
-        self._options = options
+        self.is_direct = options.pipeline is None
         self._constants = setup.constants
         self._discriminator = setup.discriminators
         self._cluster = setup.cluster
@@ -113,20 +82,20 @@ class DNode(Role):
         )
         self._writer = OrderWriter(self, self._generator)
         self._sharing = sharing(setup, links)
-        self._blended_norms = BlendedNorms(setup.discriminators, options.choice, self.sectors)
+        self._blended_norms = BlendedNorms(setup.discriminators, options, self.sectors)
         self._mean = Mean(setup.discriminators, options, links)
         self.norm = self._mean.norm
         self._hooks = [each.register_step_post_hook(self._meet_in_step) for each in self.models.optimizers]
-        self._tuning = make_first_tuning(options)
+        self._tuning = protocol.Tuning(options.first_lag, options.method.every)
         self._nodes: tuple[int, ...] = ()
         self._sites: Sequence[int] = ()
         self._main_has_data = False  # whether rank 0 is in this site's ring
-        self._waiting_state: DNodeState | None = None  # of a ring with rank 0, until that is formed
-        self._retired_state: object = None
+        self._waiting_state: State | None = None  # of a ring with rank 0, until that is formed
+        self._retired_state: object = None  # of a method of an earlier release, until training goes on
         self._notices = Notices()
         self._sampler: Sampler | None = None  # of the next epoch, if that orders its samples
-        self._hello: Hello | None = None  # of the latest epoch in which this site has taken part
-        self._start: EpochStart | None = None  # None between epochs, and at first in a new group
+        self._hello: protocol.Hello | None = None  # of the latest epoch in which this site has taken part
+        self._start: protocol.EpochStart | None = None  # None between epochs, and at first in a new group
         self._delivered_step = 0
         self._next_order_step = 0
         self._asked_step: int | None = None  # in which the latest call has waited for the other sites
@@ -207,7 +176,7 @@ class DNode(Role):
                 pass
         next_order_step = max(self._next_order_step, step + 2 + self._tuning.lag)
         calls = self._orders.make_calls(range(self._next_order_step, next_order_step), self._tuning.lag)
-        is_due = is_in_epoch and self._averages(step) and (step + 1) % (self._options.every or 1) == 0
+        is_due = is_in_epoch and self._averages(step) and (step + 1) % (self.options.every or 1) == 0
         summary = self._mean.summarize(step) if is_due else None
         has_lost_feedback = self._generator.gradients.num_lost > self._num_lost_feedback
         self._num_lost_feedback = self._generator.gradients.num_lost
@@ -215,7 +184,7 @@ class DNode(Role):
             self._sharing.repair()
         busy_s = time.monotonic() - self._links.wait_s
         with defer_interrupt():
-            report = StepReport(
+            report = protocol.StepReport(
                 end_step=self._orders.end_step,
                 live_calls=self._list_live_calls(),
                 busy_us=round(1e6 * (busy_s - self._last_busy_s)),
@@ -242,14 +211,14 @@ class DNode(Role):
 
     def _averages(self, step: int) -> bool:
         """The first step has yet to show whether the noise has sectors."""
-        if self._tuning.averages and not self._options.choice.may_average:
+        if self._tuning.averages and not (self.options.may_average or self.options.must_average):
             raise ValueError("attach: ranks differ in method; pass the same at all ranks")
         return self._tuning.averages and step > 0 and len(self._sites) > 1
 
     def _list_live_calls(self) -> list[int]:
         return self._generator.get_trainable_calls() + self._orders.list_call_numbers()
 
-    def _take_updates(self) -> list[Update]:
+    def _take_updates(self) -> list[protocol.Update]:
         """Adds the leftover after a batch that may be the last of its epoch."""
         updates = self._updates.take_updates()
         end_step = self._orders.end_step
@@ -261,19 +230,19 @@ class DNode(Role):
                 self._updates.has_leftover = True
         return updates
 
-    def _take(self, reply: Reply) -> None:
-        if isinstance(reply, Summary):
+    def _take(self, reply: protocol.Reply) -> None:
+        if isinstance(reply, protocol.Summary):
             self._mean.receive(reply)
             return
-        if isinstance(reply, Excuse):
+        if isinstance(reply, protocol.Excuse):
             self._start = None
             self._orders.drop_all()
             return
-        if isinstance(reply, EpochEnd):
+        if isinstance(reply, protocol.EpochEnd):
             self.run_epoch = self.progress.epoch + 1
             self._run_step = reply.step
             return
-        self._delivery = expect(Delivery, reply, MAIN_RANK)
+        self._delivery = protocol.expect(protocol.Delivery, reply, MAIN_RANK)
         if self._delivery.step > self._delivered_step + 1:
             self._postpone(self._delivery.step - self._delivered_step - 1)
         self._delivered_step = self._delivery.step
@@ -288,7 +257,7 @@ class DNode(Role):
         self._skipped_steps += steps
         self.progress.step += steps
 
-    def _adopt_settings(self, reply: EpochStart | Delivery) -> None:
+    def _adopt_settings(self, reply: protocol.EpochStart | protocol.Delivery) -> None:
         self._owes_report = True
         self._tuning = reply.tuning
         self._links.budgets_s[MAIN_RANK] = reply.tuning.value_s
@@ -298,31 +267,29 @@ class DNode(Role):
 
     # Within a step
 
-    def draw(self, sampler: Sampler, batch: object) -> Draw:
+    def draw(self, sampler: Sampler, batch: object) -> tuple[object, object]:
         if self.is_direct:
             return sampler.draw(batch)
         order = self._orders.get_current()
         assert order is not None
-        return Draw(
-            self._writer.inputs.recall(order.inputs),
-            self._generator.adopt(order.call, take_result(CallResult, self._delivery)),
-        )
+        inputs = self._writer.inputs.recall(order.inputs)
+        return inputs, self._generator.adopt(order.call, take_result(protocol.CallResult, self._delivery))
 
     def match(self, real: object, tolerance: Tolerance) -> object:
         return self._links.matcher.match(real, tolerance)
 
-    def ask(self, queries: Sequence[Query]) -> list[Answer]:
+    def ask(self, queries: Sequence[protocol.Query]) -> list[protocol.Answer]:
         """Sends the updates of this step so far, and waits for the answers to ``queries``."""
         for query in queries:
-            if isinstance(query, Call) and query.modes.is_grad_enabled and self._updates.is_in_loop:
+            if isinstance(query, protocol.Call) and query.modes.is_grad_enabled and self._updates.is_in_loop:
                 self._writer.count_labels(query)
         return self.run_with_retries(partial(self._ask, queries))
 
-    def _ask(self, queries: Sequence[Query]) -> list[Answer]:
+    def _ask(self, queries: Sequence[protocol.Query]) -> list[protocol.Answer]:
         """A step that a new group has interrupted ends without the others, and its feedback is lost."""
-        is_evaluation = any(isinstance(query, Call) and query.is_evaluation for query in queries)
+        is_evaluation = any(isinstance(query, protocol.Call) and query.is_evaluation for query in queries)
         is_in_turn = self._updates.is_in_loop and self._start is not None
-        if is_evaluation and is_in_turn and self._sees_own_steps and self._updates.has_updates:
+        if is_evaluation and is_in_turn and self._sees_own_steps and self._updates.updates:
             self._ask_in_turn(())
         if is_evaluation or not is_in_turn:
             return self._uplink.ask(self._updates.make_questions(queries, [], is_aside=True))
@@ -336,9 +303,9 @@ class DNode(Role):
     @property
     def _sees_own_steps(self) -> bool:
         """Whether each call uses the weights after all steps that the script has taken."""
-        return self.is_direct and self._options.is_lock_step
+        return self.is_direct and self.options.is_lock_step
 
-    def _ask_in_turn(self, queries: Sequence[Query]) -> list[Answer]:
+    def _ask_in_turn(self, queries: Sequence[protocol.Query]) -> list[protocol.Answer]:
         return self._uplink.ask(
             self._updates.make_questions(queries, self._list_live_calls(), is_aside=False)
         )
@@ -361,7 +328,7 @@ class DNode(Role):
         """
         if self._start is None:
             return False
-        [answer] = self._ask_in_turn([Meeting(is_idle)])
+        [answer] = self._ask_in_turn([protocol.Meeting(is_idle)])
         has_all_sites = take_result(bool, answer)
         if has_all_sites:
             self._sharing.exchange(self._tuning)
@@ -378,14 +345,14 @@ class DNode(Role):
     def use_sampler(self, sampler: Sampler | None) -> None:
         """The hooks of the generator's outermost module run at the site, and so need a call there."""
         has_hooks = self._module._forward_hooks or self._module._forward_pre_hooks
-        self._sampler = None if has_hooks or self._options.choice.pipeline is None else sampler
+        self._sampler = None if has_hooks or self.options.pipeline is None else sampler
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         self._writer.use_sampler(self._sampler)
         self.is_direct = self._sampler is None
         self._retired_state = None
         if not self.is_behind_run:
-            self._hello = Hello(
+            self._hello = protocol.Hello(
                 epoch=self.progress.epoch,
                 step=self.progress.step,
                 loader_length=length,
@@ -404,23 +371,23 @@ class DNode(Role):
         assert self._hello is not None
         if not self._awaits_start:
             self._uplink.send(
-                replace(self._hello, step=self.progress.step, has_main_in_ring=self._main_has_data)
+                structs.replace(self._hello, step=self.progress.step, has_main_in_ring=self._main_has_data)
             )
         self._awaits_start = True
-        while isinstance(reply := self._uplink.receive(), Summary):  # of the last epoch
+        while isinstance(reply := self._uplink.receive(), protocol.Summary):  # of the last epoch
             pass
         self._awaits_start = False
-        if isinstance(reply, Farewell):
+        if isinstance(reply, protocol.Farewell):
             LOG.warning("dance.gan: the script of rank 0 has ended, so this loop yields nothing more")
             self.run_epoch = sys.maxsize
             self._run_step = self.progress.step
             return
-        if isinstance(reply, Overtaken):
+        if isinstance(reply, protocol.Overtaken):
             self.run_epoch = reply.epoch
             self._run_step = reply.step
             self._skip_to(reply.step)
             return
-        self._start = expect(EpochStart, reply, MAIN_RANK)
+        self._start = protocol.expect(protocol.EpochStart, reply, MAIN_RANK)
         self._delivered_step = self._start.first_step - 1
         self._next_order_step = self._start.first_step
         self._until_step = self._start.plan.until_step
@@ -506,7 +473,7 @@ class DNode(Role):
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group. Samples and gossip on their way are dropped, and ordered again."""
         self._links.close()
-        check_main_is_present(roster, may_restart=self._options.outlives_hub)
+        check_main_is_present(roster, may_restart=self.options.outlives_hub)
         self._form_ring(roster, are_equal=not roster.statuses)
         if roster.statuses:
             run_status = find_run_status(roster)
@@ -529,12 +496,12 @@ class DNode(Role):
         """Whether this site's own discriminator suits it better than that of a peer in a run in progress."""
         return self.sectors.is_used or not self.has_joined
 
-    def restore_discriminator(self, state: ModelState) -> None:
+    def restore_discriminator(self, state: State) -> None:
         if self._prefers_saved_weights:
             self._discriminator.load_state_dict(state)
             self._sharing.load_state_dict(None)
 
-    def state_dict(self) -> DNodeState:
+    def state_dict(self) -> State:
         return {
             **super().state_dict(),
             "generator": self._generator.state_dict(),
@@ -544,26 +511,25 @@ class DNode(Role):
             "retired": self._retired_state,
         }
 
-    def load_state_dict(self, state: ModelState) -> None:
-        site_state = cast(DNodeState, state)
+    def load_state_dict(self, state: State) -> None:
         self.models.load_state_dict(state, load_weights=self._prefers_saved_weights)
-        self._generator.load_state_dict(site_state["generator"])
-        self._updates.overflow = site_state["site_overflow"]
-        self._retired_state = site_state["retired"]
+        self._generator.load_state_dict(state["generator"])
+        self._updates.overflow = state["site_overflow"]
+        self._retired_state = state["retired"]
         self._constants.has_own_values |= bool(self.sectors.weights)
-        if self.has_joined or not self._options.is_lock_step:  # the sites are in different rounds
+        if self.has_joined or not self.options.is_lock_step:  # the sites are in different rounds
             self._sharing.load_state_dict(None)
         elif self.is_main_a_site and not self._main_has_data:
-            self._waiting_state = site_state
+            self._waiting_state = state
         else:
-            self._load_sharing(site_state)
+            self._load_sharing(state)
 
-    def _load_sharing(self, state: DNodeState) -> None:
+    def _load_sharing(self, state: State) -> None:
         self._waiting_state = None
         self._sharing.load_state_dict(state["slices"])
         self._mean.load_state_dict(state["average"])
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
         stats = self._links.stats(self._nodes)
         return {**stats, "lag": self._tuning.lag, "gossip_every": self._tuning.gossip_every}
 
@@ -581,7 +547,7 @@ class DNode(Role):
         is_awaited = self._awaits_start or (self.has_joined and self._hello is None)
         if not failed and not is_awaited:
             with suppress(PeerError):
-                self._uplink.send(Close())
+                self._uplink.send(protocol.Close())
                 self._uplink.receive()
         self._links.close()
         self._cluster.close(finished=not failed and not is_awaited)

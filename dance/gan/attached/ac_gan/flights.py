@@ -1,14 +1,17 @@
-"""`Flights`: for each site, the replies of the G-Node that it has yet to answer with a report."""
+"""The replies that each site has yet to answer with a report, and how long the G-Node waits for those."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from dance.gan.attached.ac_gan.epoch_end import Demand
-from dance.gan.attached.ac_gan.protocol.messages import StepReport
+from dance.gan.attached.ac_gan.protocol import StepReport
+
+_SLOW_FACTOR = 1.25  # late feedback is stale, so sites that are only a little slower are waited for
+_GRACE_FACTOR = 1.5  # of a step, for a prompt site that was in time for the last update
 
 
 @dataclass(frozen=True)
@@ -33,13 +36,6 @@ class Lane:
     end_step: int | None = None  # as in its last report
     has_orders: bool = False  # whether it had batches left in that report, and had not left its loop
     is_open: bool = True  # until it is told that the epoch has ended
-
-    def describe_demand(self, *, has_length: bool, is_slow: bool) -> Demand:
-        ends = [flight.step + 1 for flight in self.flights if flight.has_samples and self.has_orders]
-        has_skipped = self.has_skipped if self.has_had_samples else None
-        return Demand(
-            self.end_step, has_length, is_slow, self.last_step + 1, max(ends, default=0), has_skipped
-        )
 
 
 class Flights:
@@ -107,3 +103,81 @@ class Flights:
         stride = max(self.period, lane.idle_batches + 1)  # the script may have changed its period
         missed_steps = max(self.step + len(lane.flights) - next_step, 0)
         return next_step + missed_steps // stride * stride
+
+    def find_end_step(
+        self,
+        first_step: int,
+        planned_end: int,
+        lengths: Mapping[int, int],
+        is_slow: Callable[[int], bool] | None,
+    ) -> int | None:
+        """Returns the step from which no site needs batches, or None while the end of one is unknown.
+
+        Sites that may skip steps come with ``is_slow``. The batches that a slow one has left at the
+        ``planned_end`` do not count. Samples on their way do, even if they have skipped beyond it. A site
+        that has skipped steps does not make up for them after a prompt one has ended: it would train alone.
+        """
+        lanes = {site: lane for site, lane in self.lanes.items() if lane.has_reported}
+        prompt_lanes = [lane for lane in lanes.values() if lane.has_had_samples and not lane.has_skipped]
+        has_prompt_end = any(lane.end_step is not None for lane in prompt_lanes)
+        ends = [first_step]
+        for site, lane in lanes.items():
+            limits = [] if lane.end_step is None else [lane.end_step]
+            if lane.has_had_samples and lane.has_skipped and has_prompt_end:
+                limits.append(lane.last_step + 1)
+            if is_slow is not None and lengths.get(site):
+                limits.append(planned_end)
+            elif is_slow is not None and lane.has_had_samples and is_slow(site):
+                limits.append(max(planned_end, lane.last_step + 1))
+            if not limits:
+                return None
+            ends.append(min(limits))
+            if is_slow is not None and lane.has_orders:
+                ends += [flight.step + 1 for flight in lane.flights if flight.has_samples]
+        return max(ends)
+
+
+class Standing(NamedTuple):
+    """A site that owes a report."""
+
+    missed_steps: int = 0  # in a row
+    step_s: float | None = None  # how long its steps would take if it were alone; None without samples
+
+
+class Decision(NamedTuple):
+    """Unless another report comes by ``deadline_s``, the G-Node goes on, and excuses these sites."""
+
+    deadline_s: float
+    excused_sites: tuple[int, ...] = ()
+
+
+def counts_as_slow(step_s: float, fastest_step_s: float) -> bool:
+    return step_s > _SLOW_FACTOR * fastest_step_s
+
+
+def decide(
+    sites: Mapping[int, Standing], arrivals_s: Mapping[int, float], extra_steps: int, patience_s: float | None
+) -> Decision:
+    """All times count from the last update, and ``arrivals_s`` has those of the reports so far.
+
+    The fastest site sets the pace. One that has missed ``extra_steps`` holds up the update, but for at most
+    ``patience_s`` after half of the sites have reported.
+    """
+    silent_sites = [site for site in sites if site not in arrivals_s]
+    if not silent_sites:
+        return Decision(0.0)
+    overdue_sites = tuple(site for site in silent_sites if sites[site].missed_steps >= extra_steps)
+    if overdue_sites:
+        quorum = math.ceil(len(sites) / 2)
+        if patience_s is None or len(arrivals_s) < quorum:
+            return Decision(math.inf)
+        return Decision(sorted(arrivals_s.values())[quorum - 1] + patience_s, overdue_sites)
+    times_s = {site: standing.step_s for site, standing in sites.items() if standing.step_s is not None}
+    if times_s.keys().isdisjoint(arrivals_s):  # there is no feedback yet
+        return Decision(math.inf)
+    fastest_s = min(times_s.values())
+    prompt_sites = [
+        site for site in silent_sites if not counts_as_slow(times_s.get(site, math.inf), fastest_s)
+    ]
+    factors = [1.0 if sites[site].missed_steps else _GRACE_FACTOR for site in prompt_sites]
+    return Decision(max(factors, default=0.0) * fastest_s)

@@ -7,41 +7,29 @@ for each update.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
+
+from msgspec import structs
 
 from dance.distributed.recovery import Roster
-from dance.gan.attached.ac_gan.d_node import DNode, DNodeState
+from dance.gan.attached.ac_gan import protocol
+from dance.gan.attached.ac_gan.d_node import DNode
 from dance.gan.attached.ac_gan.g_node import GNode
-from dance.gan.attached.ac_gan.generator import LookAheadState
 from dance.gan.attached.ac_gan.mailboxes import Uplink
-from dance.gan.attached.ac_gan.protocol.messages import (
-    Answer,
-    Delivery,
-    Question,
-    Reply,
-    SiteMessage,
-    StepReport,
-)
-from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.ac_gan.stub.hosted import HostedGenerator
-from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.model_set import State
 from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
 from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import RunStatus
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.common import trees
 
 _T = TypeVar("_T")
-
-
-class MainSiteState(DNodeState, LookAheadState):
-    """The saved state of a `MainSite`."""
 
 
 class _LocalUplink(Uplink):
@@ -62,21 +50,21 @@ class _LocalUplink(Uplink):
     def _open(self, roster: Roster, neighbours: Collection[int]) -> None:
         self._g_node.rebuild(roster)
 
-    def _transmit(self, messages: Sequence[SiteMessage]) -> None:
+    def _transmit(self, messages: list[protocol.SiteMessage]) -> None:
         for message in map(_copy_inputs, messages):
-            if isinstance(message, Question) and message.is_aside:
+            if isinstance(message, protocol.Question) and message.is_aside:
                 self._run(partial(self._mailboxes.answer_aside, MAIN_RANK, message))
             else:
                 self._mailboxes.queues[MAIN_RANK].append(message)
 
-    def ask(self, questions: Sequence[Question]) -> list[Answer]:
+    def ask(self, questions: Sequence[protocol.Question]) -> list[protocol.Answer]:
         """Also waits for updates without a query."""
         answers = super().ask(questions)
         if not answers and not questions[0].is_aside:
             self._run(partial(self._serve_while, self._mailboxes.queues[MAIN_RANK].__len__))
         return answers
 
-    def _fetch(self) -> list[Reply]:
+    def _fetch(self) -> list[protocol.Reply]:
         replies = self._mailboxes.main_replies
         if not replies:
             self._run(partial(self._serve_while, lambda: not replies))
@@ -98,13 +86,13 @@ class MainSite(DNode):
                 replace(setup, progress=replace(g_node.progress)), links, sharing, g_node.sectors
             )
             g_node.admit_main()
-        links.follow(self.progress)
+        links.progress = self.progress
         setup.cluster.hand_over(self, self.progress)
         self._g_node = g_node
         self._uplink = _LocalUplink(links, setup, g_node, self._run_g_node)
-        self.models = setup.generators + setup.discriminators
-        self.site_waits = self._g_node.site_waits
+        self.models = setup.models
         self.missed_steps = self._g_node.missed_steps
+        self.lasting_rules = g_node.lasting_rules
         self._is_serving = False
         [self._g_optimizer] = setup.generators.optimizers
         self._hooks.append(self._g_optimizer.register_step_post_hook(self._take_leftover))
@@ -152,23 +140,17 @@ class MainSite(DNode):
     def status(self) -> RunStatus:
         return self._g_node.status()
 
-    def save_rules(self) -> dict[str, object]:
-        return self._g_node.generator.save_rules()
-
-    def load_rules(self, state: Mapping[str, object]) -> None:
-        self._g_node.generator.load_rules(state)
-
-    def state_dict(self) -> MainSiteState:
+    def state_dict(self) -> State:
         return {**super().state_dict(), **self._g_node.generator.state_dict()}
 
-    def load_state_dict(self, state: ModelState) -> None:
+    def load_state_dict(self, state: State) -> None:
         super().load_state_dict(state)
-        self._g_node.generator.load_state_dict(cast(MainSiteState, state))
+        self._g_node.generator.load_state_dict(state)
 
     def describe_choices(self) -> list[str]:
         return self._g_node.describe_choices()
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
         return self._g_node.stats()
 
     def close(self, *, failed: bool) -> None:
@@ -177,18 +159,22 @@ class MainSite(DNode):
         self._g_node.close(failed=failed)
 
 
-def _copy_inputs(message: SiteMessage) -> SiteMessage:
-    if isinstance(message, StepReport):
-        calls = {step: replace(call, inputs=_copy(call.inputs)) for step, call in message.calls.items()}
-        return replace(message, calls=calls)
-    if isinstance(message, Question) and isinstance(call := message.query, Call):
-        message.requests[-1] = replace(call, inputs=_copy(call.inputs))
+def _copy_inputs(message: protocol.SiteMessage) -> protocol.SiteMessage:
+    if isinstance(message, protocol.StepReport):
+        calls = {
+            step: structs.replace(call, inputs=_copy(call.inputs)) for step, call in message.calls.items()
+        }
+        return structs.replace(message, calls=calls)
+    if isinstance(message, protocol.Question) and isinstance(call := message.query, protocol.Call):
+        message.requests[-1] = structs.replace(call, inputs=_copy(call.inputs))
     return message
 
 
-def _copy_samples(reply: Reply) -> Reply:
-    if isinstance(reply, Delivery | Answer) and isinstance(reply.result, CallResult):
-        return replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
+def _copy_samples(reply: protocol.Reply) -> protocol.Reply:
+    if isinstance(reply, protocol.Delivery | protocol.Answer) and isinstance(
+        reply.result, protocol.CallResult
+    ):
+        return structs.replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
     return reply
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -15,10 +15,10 @@ from torch.optim import Optimizer
 from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.base.codecs import Tolerance
 from dance.gan.attached.base.loaders import BatchSource
-from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.rules import Choice, Method, resolve_method, resolve_unshared
-from dance.gan.attached.base.sampler import Draw, Sampler
-from dance.gan.attached.base.stats import RankStats
+from dance.gan.attached.base.model_set import ModelSet, State
+from dance.gan.attached.base.rules import Method, Options, resolve_method
+from dance.gan.attached.base.sampler import Sampler
+from dance.gan.common.trees import find_tensors
 from dance.gan.noise.sectors import Sectors
 
 LOG = logging.getLogger("dance.gan")
@@ -41,6 +41,15 @@ class Notices:
         if topic not in self._topics:
             self._topics.add(topic)
             LOG.warning("dance.gan: %s", text)
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An object that a script can register for checkpointing. Its state may have any type."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
 
 
 class Guard(Protocol):
@@ -119,10 +128,11 @@ class Role:
     """At a site whose real data must not reach the generator's rank."""
     steps_after_loop = 1
     """How often an optimizer may step after an epoch's loop, on the gradients that it has left."""
-    choice = Choice(name="auto", layout="model-parallel", resolve=resolve_unshared)
-    """The arguments that select the method. The builder sets them."""
 
-    def __init__(self, models: ModelSet, progress: Progress, sectors: Sectors | None = None) -> None:
+    def __init__(
+        self, models: ModelSet, options: Options, progress: Progress, sectors: Sectors | None = None
+    ) -> None:
+        self.options = options
         self.models = models
         self.progress = progress
         self.add_site: Callable[[], Role] | None = None
@@ -131,10 +141,8 @@ class Role:
         """How much each site counts (``weights``, by rank), and its part of the noise distribution."""
         self.norm = AllSitesNorm([])
         """The BatchNorm layers that see all sites, whose offsets are in every checkpoint."""
-        self.site_waits: dict[int, float] = {}
-        """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
-        self.site_paces: dict[int, float] = {}
-        """With extra steps, the batches that each site has lately trained on per step."""
+        self.lasting_rules: dict[str, Stateful] = {}
+        """By their keys in `state_dict`, the parts that a run keeps even if it cannot resume exactly."""
         self.missed_steps = Counter[int]()
         """The steps in which a site was in the group, but its feedback was missing or not finite."""
         self.run_epoch = 0
@@ -172,8 +180,8 @@ class Role:
     @property
     def method(self) -> Method:
         """What the run does. It is final once the first batch has shown the noise."""
-        method = resolve_method(self.choice, self.sectors, has_offsets=self.has_discriminator_offsets)
-        if self.choice.has_replicas:
+        method = resolve_method(self.options, self.sectors, has_offsets=self.has_discriminator_offsets)
+        if self.options.has_replicas:
             method = replace(method, batch_norm="local", blending=False)
         return self.complete_method(method)
 
@@ -194,8 +202,14 @@ class Role:
         """Returns the source of this epoch's batches. A role that reads ahead puts its own in between."""
         return reader
 
-    def draw(self, sampler: Sampler, batch: object) -> Draw:
-        """Returns the generated samples for the current ``batch``."""
+    def note_batch_size(self, batch: object) -> None:
+        """Lets `AttachedGan.randn` recognize the dimension of the samples."""
+        tensor = next(find_tensors(batch), None)
+        if tensor is not None and tensor.dim() > 0:
+            self.sectors.shapes.batch_size = len(tensor)
+
+    def draw(self, sampler: Sampler, batch: object) -> tuple[object, object]:
+        """Returns the inputs and the generated samples for the current ``batch``."""
         return sampler.draw(batch)
 
     def match(self, real: object, tolerance: Tolerance) -> object:
@@ -223,10 +237,6 @@ class Role:
     def average_gradients(self, optimizer: Optimizer) -> None:
         """Gives one of the optimizers the mean gradient of all sites, if the method has such a mean."""
 
-    def count_step(self) -> None:
-        """Moves to the step of this rank's next batch."""
-        self.progress.step += 1
-
     def abandon_epoch(self) -> None:
         """Notes that the script takes no more batches from the iterator that it holds. `advance` follows."""
 
@@ -238,25 +248,19 @@ class Role:
         """
         return self.advance(is_done=True)
 
-    def restore_discriminator(self, state: ModelState) -> None:
+    def restore_discriminator(self, state: State) -> None:
         """Takes back a trained discriminator, if that is better than the one that a peer has sent."""
 
-    def save_rules(self) -> dict[str, object]:
-        """Returns the part of `state_dict` that a run keeps even if it cannot resume exactly."""
-        return {}
-
-    def load_rules(self, state: Mapping[str, object]) -> None:
-        """Loads that part."""
-
-    def state_dict(self) -> ModelState:
+    def state_dict(self) -> State:
         """Returns the state of the networks. Subclasses add the state of their communication."""
         return self.models.state_dict()
 
-    def load_state_dict(self, state: ModelState) -> None:
+    def load_state_dict(self, state: State) -> None:
         """Loads a state of the same role. A rank that has joined a run keeps its newer weights."""
         self.models.load_state_dict(state, load_weights=not self.has_joined)
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
+        """Returns this role's part of `AttachedGan.stats`, which explains the keys."""
         return {"bytes_sent": 0, "raw_bytes": 0, "wait_s": 0.0, "codecs": {}, "nodes": (MAIN_RANK,)}
 
     def close(self, *, failed: bool) -> None:

@@ -16,18 +16,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from dance.base.snapshot import unwrap_snapshot
 from dance.codecs.coding import decode, encode, encode_feedback
 from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.pcie import move_packet
 from dance.errors import PeerError
 from dance.gan.attached.base.codecs import MODEL
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel import messages
 from dance.gan.attached.data_parallel.messages import Outcome
-from dance.gan.attached.data_parallel.migration import convert_mean
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
-from dance.gan.attached.links.peer_links import Links, Part
-from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
+from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.links.wire import pack_packet, unpack_packet
 
 _MIN_PART_NUMEL = 2048  # of a parameter that is a part by itself
 _MIN_SHARD_NUMEL = 1 << 14  # a message for fewer weights costs more CPU time than it saves on the link
@@ -48,7 +47,6 @@ class Mean(Mixer):
     """
 
     is_mean = True
-    warns_of_skew = True
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         super().__init__(setup, links)
@@ -116,8 +114,8 @@ class Mean(Mixer):
         packet = self._encode(change, spans, peers) if spans else None
         data = None if packet is None else pack_packet(packet)
         saved_nbytes = 0 if data is None else self.vector.element_size() * _count(spans) - len(data)
-        parts = [Part(messages.to_values(_Shard(change.is_trained, data)))]
-        self.links.send(dict.fromkeys(peers, parts), saved_nbytes=saved_nbytes, is_gossip=True)
+        message = _Shard(change.is_trained, data)
+        self.links.send(dict.fromkeys(peers, message), saved_nbytes=saved_nbytes, is_gossip=True)
         return packet
 
     def _encode(self, change: Change, spans: Sequence[slice], peers: Sequence[int]) -> Packet:
@@ -135,11 +133,13 @@ class Mean(Mixer):
 
     def _receive(self, peer: int, shard: range, total: Tensor, factor: float = 1.0) -> list[bool]:
         """Adds the next message of ``peer`` to ``total``, and returns which parameters it has."""
-        message = messages.receive(self.links, peer, _Shard, has_weights=True)
+        message = self.links.receive(peer, _Shard, is_gossip=True)
         if len(message.is_trained) != len(self.sizes):
             raise PeerError(f"node {peer} sent an invalid message: it is of other networks")
         spans = self._list_spans(shard, message.is_trained)
-        packet = unpack_packet(message.packet, _count(spans), peer) if spans else None
+        if spans and message.packet is None:
+            raise PeerError(f"node {peer} sent an invalid message: it lacks its weights")
+        packet = None if message.packet is None else unpack_packet(message.packet, _count(spans), peer)
         self._add(total, packet, spans, factor)
         return message.is_trained
 
@@ -178,7 +178,6 @@ class Mean(Mixer):
 class HubMean(Mean):
     """The first rank owns all weights, so a site sends and receives them only once."""
 
-    warns_of_skew = False
     resumes_apart = True
 
     def cut(self, nodes: Sequence[int]) -> dict[int, range]:
@@ -203,3 +202,21 @@ def _join_small(sizes: Sequence[int]) -> tuple[list[int], list[int]]:
             follows_small = is_small
         parts.append(max(len(part_sizes) - 1, 0))
     return part_sizes, parts
+
+
+def convert_mean(state: Mapping[str, Any], part_sizes: Sequence[int]) -> Mapping[str, Any]:
+    """Converts the state of a release up to 0.13, in which `LocalSGD` averaged the networks.
+
+    Each part that had travelled had a residual; before 0.7 all had one.
+    """
+    if "local" not in state:
+        return state
+    feedback = unwrap_snapshot(state["local"])["feedback"]
+    residuals = {} if feedback is None else unwrap_snapshot(feedback)["residuals"]
+    residual = residuals.get("weights")
+    if residual is None:
+        residual = torch.zeros(sum(part_sizes), dtype=torch.float32, device="cpu")
+        for index, part in enumerate(torch.split(residual, list(part_sizes))):
+            part.copy_(residuals.get(f"weights_{index:05}", part))
+    is_moving = torch.ones(len(part_sizes), dtype=torch.float32, device="cpu")
+    return {"shared": {"is_moving": is_moving, **state["shared"]}, "residual": residual}

@@ -38,14 +38,12 @@ class Mixer(ABC):
 
     is_mean: ClassVar[bool]
     """Whether all ranks end a round with the same weights."""
-    warns_of_skew: ClassVar[bool] = False
-    """A baseline does not advise other methods."""
     resumes_apart: ClassVar[bool] = False
     """Whether a rank keeps its own weights in a resume that is not exact, as its next change."""
 
     def __init__(self, setup: RankSetup, links: Links) -> None:
         self.links = links
-        self.parameters = (setup.generators + setup.discriminators).trained_parameters()
+        self.parameters = setup.models.trained_parameters()
         self.sizes = [parameter.numel() for parameter in self.parameters]
         self.vector = weights.flatten(self.parameters)
         self.shared: list[Tensor] = []

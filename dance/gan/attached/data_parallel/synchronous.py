@@ -10,29 +10,27 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from dance.batch_norm import AllSitesNorm, NormState, find_layers_before_head
+from dance.batch_norm import AllSitesNorm, find_layers_before_head
+from dance.codecs import Like
 from dance.distributed.meters import GroupLink
-from dance.gan.attached.base.arguments import Options
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import MAIN_RANK, Role
-from dance.gan.attached.base.rules import Method
-from dance.gan.attached.base.stats import RankStats
+from dance.gan.attached.base.rules import Method, Options
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel.comparisons import ComparisonCheck, refuse_comparison
+from dance.gan.attached.data_parallel.comparisons import ComparisonCheck
 from dance.gan.attached.data_parallel.copied_objects import SharedModule, is_common_state
 from dance.gan.attached.data_parallel.unseen_steps import UnseenSteps
-from dance.gan.attached.diagnostics import advice
+from dance.gan.attached.diagnostics import habits
 from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
 from dance.synchronous.compression import parse_gradient_codec
-from dance.synchronous.lockstep import LockstepState
 from dance.synchronous.rounds import Round
 from dance.synchronous.training_state import Snapshot, TrainingState, list_params
 from dance.synchronous.watched import WatchedLockstep
@@ -50,13 +48,6 @@ class _PlayersLookAhead(LookAhead):
 
     def find_length(self, group: Mapping[str, object]) -> float:
         return min(compute_lag(group), 1.0)
-
-
-class DNodeState(ModelState):
-    """The saved state of a `SynchronousSite`."""
-
-    lockstep: LockstepState
-    norm: NormState
 
 
 @dataclass
@@ -90,21 +81,24 @@ class _CheckedState(TrainingState):
 
 
 class SynchronousSite(Role):
-    """A rank of the synchronous method. ``has_trained`` says that it has loaded a checkpoint."""
+    """A rank of the synchronous method.
+
+    It copies the state of a run in progress while the sites of that train, and enters it in `connect`.
+    """
 
     steps_after_loop = 0  # no mean would precede such a step
 
-    def __init__(self, setup: RankSetup, *, has_trained: bool) -> None:
+    def __init__(self, setup: RankSetup) -> None:
         generators = setup.generators
         discriminators = setup.discriminators
         options = setup.options
-        super().__init__(generators + discriminators, setup.progress)
+        super().__init__(generators + discriminators, setup.options, setup.progress)
         self._cluster = setup.cluster
-        self._codec = parse_gradient_codec(options.gradient_codec)
+        self._codec = parse_gradient_codec(cast(Like, options.gradient_codec))
         self._epoch = _Epoch()
         self._tail: Tail | None = None
         self._has_left = False  # the loop, by a break or an exception
-        self._has_trained = has_trained
+        self._has_trained = setup.constants.has_own_values
         self._is_closed = False
 
         self._state = _CheckedState(
@@ -121,24 +115,22 @@ class SynchronousSite(Role):
         self._exact_layers = _choose_exact_layers(self.models, discriminators, options)
         shared_modules = () if options.method.batch_norm in ("local", "none") else self.models.modules
         self.norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)
-        if options.choice.batch_norm == "auto":
+        if options.batch_norm == "auto":
             self.norm.spare_own_statistics(generators.modules)
         self._state.riders.append(self.norm)
         self._state.kept_equal = self.norm.tracked_layers
-        probed_modules = () if "probe" in options.choice.without else discriminators.modules
+        probed_modules = () if "probe" in options.without else discriminators.modules
         self._comparisons = ComparisonCheck(probed_modules)
         self._state.riders.append(self._comparisons)
-
-    def catch_up(self) -> None:
-        """Copies the state of a run in progress while its sites train, before this one enters it."""
         if self._cluster.recovery is not None:
             self._tail = catch_up(self._cluster.recovery.members, self._state)
 
-    def connect(self) -> None:
+    def connect(self) -> SynchronousSite:
         """Begins to train in the group that the ranks have formed."""
         self._lockstep.connect(self._cluster.recovery, self._cluster.group, self._tail)
         if self._lockstep.team.has_joined:
             self._follow_run()
+        return self
 
     @property
     def is_main_a_site(self) -> bool:
@@ -211,7 +203,7 @@ class SynchronousSite(Role):
         def make_table(round_: Round) -> Tensor:
             table = torch.zeros(len(round_.nodes), 2, dtype=torch.float32, device="cpu")
             table[round_.nodes.index(self._cluster.node)] = torch.tensor(
-                [length, advice.tell_seed()], device="cpu"
+                [length, habits.tell_seed()], device="cpu"
             )
             return table.flatten()
 
@@ -223,7 +215,7 @@ class SynchronousSite(Role):
         lengths, seeds = table.view(-1, 2).T.long().tolist()
         self._epoch.until_step = self.progress.step + max(lengths)
         if self._cluster.node == MAIN_RANK and self.progress.epoch == 0:
-            advice.warn_about_equal_seeds(dict(zip(self._lockstep.team.nodes, seeds, strict=False)))
+            habits.warn_about_equal_seeds(dict(zip(self._lockstep.team.nodes, seeds, strict=False)))
         return True
 
     def advance(self, is_done: bool) -> bool:
@@ -238,7 +230,13 @@ class SynchronousSite(Role):
         if not is_over and not self._has_left:
             if self._comparisons.will_collapse:
                 self._has_left = True
-                refuse_comparison()
+                raise ValueError(
+                    "attach: the discriminator compares samples, as minibatch deviation and packing do, and "
+                    "the sites' data differ. A real batch has one site's data, so the generator would "
+                    "collapse to those of one site. Give each sample a group of its own, as "
+                    "mbstd_group_size=1 does in StyleGAN2 and StyleGAN3, and pac=1 in CTGAN. "
+                    'without=["probe"] turns this check off'
+                )
             self._lockstep.begin_step()
         return is_over
 
@@ -289,35 +287,34 @@ class SynchronousSite(Role):
             sums = self._lockstep.add_up("the statistics of a BatchNorm", lambda _: parts)
         return values if sums is None else sums.double().view(2, -1).sum(0).to(values.device)
 
-    def state_dict(self) -> DNodeState:
+    def state_dict(self) -> State:
         return {
             **super().state_dict(),
             "lockstep": self._lockstep.state_dict(),
             "norm": self.norm.state_dict(),
         }
 
-    def load_state_dict(self, state: ModelState) -> None:
-        """Loads a `DNodeState`, or the networks of another method; nothing at a site that has joined."""
+    def load_state_dict(self, state: State) -> None:
+        """Loads its own state, or the networks of another method; nothing at a site that has joined."""
         if self.has_joined:
             return
         super().load_state_dict(state)
         if "lockstep" in state:
-            site_state = cast(DNodeState, state)
-            self._lockstep.load_state_dict(site_state["lockstep"])
-            self.norm.load_state_dict(site_state["norm"])
+            self._lockstep.load_state_dict(state["lockstep"])
+            self.norm.load_state_dict(state["norm"])
 
-    def stats(self) -> RankStats:
+    def stats(self) -> dict[str, Any]:
         reading = None if self._is_closed else GroupLink(self._cluster.group.message_group).read()
         team = self._lockstep.team
-        return RankStats(
-            mbps=None if reading is None else reading.rate_mbps,
-            bytes_sent=team.traffic.bytes_sent,
-            raw_bytes=team.traffic.raw_bytes,
-            wait_s=team.traffic.wait_s,
-            codecs=dict(self._lockstep.describe_codecs()),
-            nodes=team.nodes,
-            rounds=team.traffic.rounds,
-        )
+        return {
+            "mbps": None if reading is None else reading.rate_mbps,
+            "bytes_sent": team.traffic.bytes_sent,
+            "raw_bytes": team.traffic.raw_bytes,
+            "wait_s": team.traffic.wait_s,
+            "codecs": dict(self._lockstep.describe_codecs()),
+            "nodes": team.nodes,
+            "rounds": team.traffic.rounds,  # all-reduces, each of which waits for the other sites
+        }
 
     def close(self, *, failed: bool) -> None:
         self._is_closed = True
@@ -358,6 +355,6 @@ def _choose_exact_layers(models: ModelSet, discriminators: ModelSet, options: Op
     """Returns the BatchNorm layers that wait for the statistics of all sites."""
     if options.method.batch_norm == "exact":
         return models.list_batch_norms()
-    if options.choice.batch_norm != "auto":
+    if options.batch_norm != "auto":
         return []
     return [layer for module in discriminators.modules for layer in find_layers_before_head(module)]

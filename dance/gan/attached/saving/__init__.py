@@ -4,6 +4,6 @@
 script has since changed, which `script_settings` finds. `migration` converts what earlier releases saved.
 `outside` reads and writes such files without a run.
 
-`script_state` follows the loop. `schedules` finds the script's schedulers, and `schedule` moves one of them,
-with the help of `lr_schedulers`. `network_copies` finds a moving average, and `dp_sgd` the parts of Opacus.
+`script_state` follows the loop. `schedules` finds the script's schedulers, and `schedule` moves one of them.
+`network_copies` finds a moving average, and `dp_sgd` the parts of Opacus.
 """

@@ -5,8 +5,8 @@ At other times a rank saves only its networks and optimizers, so it needs no mes
 include the offsets of BatchNorm, and the script's state: hyperparameters, random generators, schedulers,
 copies of the networks, and registered objects.
 
-A checkpoint is loaded in four stages, as the things to load come to exist: the constructor of `Checkpoints`,
-`load_role`, `register` and `begin_epoch`.
+A checkpoint is loaded in four stages, as the things to load come to exist: `load_networks`, `load_role`,
+`register` and `begin_epoch`.
 """
 
 from __future__ import annotations
@@ -29,16 +29,15 @@ from dance.distributed.scaled_rates import restore_rates
 from dance.errors import DanceError
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.loaders import BatchCounts
-from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.modes import read_hyperparameters
 from dance.gan.attached.base.rng import get_random_state, set_random_state
-from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role, Stateful
 from dance.gan.attached.base.wrappers import check_wrapper
 from dance.gan.attached.cluster.groups import Cluster
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
-from dance.gan.attached.saving.lr_schedulers import find_schedulers
 from dance.gan.attached.saving.network_copies import NetworkCopies
-from dance.gan.attached.saving.resumption import Resumption, Stateful
+from dance.gan.attached.saving.resumption import Resumption
 from dance.gan.attached.saving.schedule import Schedule
 from dance.gan.attached.saving.schedules import Schedules
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
@@ -48,31 +47,26 @@ INTERVAL_S = 300.0  # between two saves within an epoch
 
 
 class Checkpoints:
-    """The checkpoints of one rank. The constructor loads the newest one into ``models``.
+    """The checkpoints of one rank.
 
     Args:
         files: The folder.
-        checkpoint: Its newest checkpoint, if it has one.
         models: The networks that this rank trains.
         all_models: All networks and optimizers of the script, whose settings are saved.
         constants: The constants among the buffers of this rank's discriminator.
         settings: The options of `attach` and the shapes of the tensors, by name.
         cluster: The group, unless this process runs alone.
-        are_same_settings: Compares the saved settings with the present ones.
     """
 
     def __init__(
         self,
         files: CheckpointFiles,
-        checkpoint: Checkpoint | None,
         models: ModelSet,
         all_models: ModelSet,
         constants: ConstantBuffers,
         settings: Mapping[str, object],
         cluster: Cluster | None,
-        are_same_settings: Callable[[Mapping[str, object], Mapping[str, object]], bool],
     ) -> None:
-        self._are_same_settings = are_same_settings
         self._cluster = cluster
         self._files = files
         self._models = models
@@ -98,10 +92,8 @@ class Checkpoints:
         for wrapper in models.wrappers.values():
             check_wrapper(wrapper)
         self._copies.search()
-        if checkpoint is not None:
-            self._load_networks(checkpoint)
 
-    def _load_networks(self, checkpoint: Checkpoint) -> None:
+    def load_networks(self, checkpoint: Checkpoint, *, has_replicas: bool) -> None:
         """Loads networks, optimizers and position. Raises ValueError if the layout or a shape has changed."""
         for name, value in self._settings.items():
             must_match = name in ("layout", "main_has_data") or "tensor" in name
@@ -118,7 +110,10 @@ class Checkpoints:
             self._constants.mark(checkpoint.constant_buffers)
         self._record_position(checkpoint.position)
         self._load_copies()  # for a script that has no epochs left, and only exports them
-        if self._are_same_settings(checkpoint.settings, self._settings):
+        saved_settings = dict(checkpoint.settings)
+        if has_replicas and saved_settings["batch_norm"] == "local":  # such a rank may have saved "auto" so
+            saved_settings["batch_norm"] = "auto"
+        if saved_settings == self._settings:
             self.exact_nodes = checkpoint.exact_nodes
 
     def _record_position(self, position: Position) -> None:
@@ -128,9 +123,9 @@ class Checkpoints:
         if cluster is not None and (cluster.node == MAIN_RANK or self._settings["layout"] == "data-parallel"):
             cluster.record_checkpoint(position.step)
 
-    def admit_main(self, models: ModelSet) -> None:
-        """Notes that rank 0 has become a site, and that this rank trains ``models`` from now on."""
-        self._models = models
+    def admit_main(self) -> None:
+        """Notes that rank 0 has become a site, and so trains all networks."""
+        self._models = self._all_models
         self._settings["main_has_data"] = True
 
     def load_role(self, role: Role, *, is_exact: bool) -> None:
@@ -144,8 +139,9 @@ class Checkpoints:
             role.load_state_dict(checkpoint.role)
         elif checkpoint.offsets is not None and role.norm.layers:
             role.norm.load_offsets(checkpoint.offsets)
-        if checkpoint.settings["batch_norm"] == role.choice.batch_norm and not is_exact:
-            role.load_rules(checkpoint.role)
+        if checkpoint.settings["batch_norm"] == role.options.batch_norm and not is_exact:
+            for key, rule in role.lasting_rules.items():
+                rule.load_state_dict(checkpoint.role.get(key))
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
@@ -154,26 +150,23 @@ class Checkpoints:
         """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
         if self._has_begun_training:
             raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
-        schedules = self.schedules.add(find_schedulers(objects), self.position)
-        self._record_settings(objects, schedules)
-        self._add_objects({name: target for name, target in objects.items() if name not in schedules})
+        schedules = self.schedules.add(objects, self.position)
+        self._record_settings(schedules)
+        for name, target in objects.items():
+            if name not in schedules:
+                pack(target.state_dict(), f"attach: the state of {name}")  # so that it raises now, if at all
+                self._objects[name] = target
+                if self._resumption is not None:
+                    self._resumption.load_object(name, target)
         if self._resumption is not None:
             self._resumption.load_schedules(schedules, self.position, are_registered=True)
 
-    def _record_settings(self, objects: Mapping[str, Stateful], schedules: Mapping[str, Schedule]) -> None:
-        for name, target in objects.items():
-            self._script.objects[name] = {"type": type(target).__name__, **list_settings(target.state_dict())}
-        for schedule in schedules.values():
+    def _record_settings(self, schedules: Mapping[str, Schedule]) -> None:
+        for name, schedule in schedules.items():
+            settings = list_settings(schedule.scheduler.state_dict())
+            self._script.objects[name] = {"type": type(schedule.scheduler).__name__, **settings}
             groups = reset_rates(read_hyperparameters(self._optimizers[schedule.index]))
             self._script.scheduled_groups.setdefault(schedule.index, list_settings(groups))
-
-    def _add_objects(self, objects: Mapping[str, Stateful]) -> None:
-        for name, target in objects.items():
-            # Serialize the state on trial, so that one that cannot be saved raises now, not after an epoch.
-            pack(target.state_dict(), f"attach: the state of {name}")
-            self._objects[name] = target
-            if self._resumption is not None:
-                self._resumption.load_object(name, target)
 
     def begin_epoch(self, found: Mapping[str, Schedule], position: Position) -> None:
         """Adds the schedulers that were ``found`` for this epoch, and before the first one ends the resume.
@@ -181,7 +174,7 @@ class Checkpoints:
         That includes the random state, which the script may have reset since `attach`. ``position`` is where
         the run continues.
         """
-        self._record_settings({name: schedule.scheduler for name, schedule in found.items()}, found)
+        self._record_settings(found)
         if self._has_begun_training:
             return
         self._has_begun_training = True
@@ -189,7 +182,7 @@ class Checkpoints:
         if self._resumption is not None:
             set_random_state(self._resumption.checkpoint.random, self._models.device)
             # Not earlier, so that a schedule is built from the same epoch length as in the first run.
-            self.batch_counts.load_state_dict(self._resumption.checkpoint.batch_counts)
+            self.batch_counts.corrections.update(self._resumption.checkpoint.batch_counts)
             self._resumption.finish(found, position)
             self._resumption = None
         elif position.step > 0 and self._objects:
@@ -252,7 +245,9 @@ class Checkpoints:
             self._files.write(self._add_script_state(make_checkpoint(), position))
         except (DanceError, ValueError) as error:
             if not self._has_failed:
-                self._warn_about_failure(position, error)
+                saved_step = self.position.step
+                fallback = f"that of step {saved_step} stays" if saved_step else "there is none yet"
+                LOG.warning(f"dance.gan: no checkpoints from step {position.step} on: {error}; {fallback}")
             self._has_failed = True
         else:
             if self._has_failed:
@@ -261,12 +256,6 @@ class Checkpoints:
             self._record_position(position)
         self._last_save_s = time.monotonic()
 
-    def _warn_about_failure(self, position: Position, error: Exception) -> None:
-        fallback = "there is none yet"
-        if self.position.step > 0:
-            fallback = f"that of step {self.position.step} stays"
-        LOG.warning(f"dance.gan: no checkpoints from step {position.step} on: {error}; {fallback}")
-
     def _make_checkpoint(self, role: Role, position: Position, is_exact: bool) -> Checkpoint:
         """Returns a checkpoint without the script's state.
 
@@ -274,13 +263,12 @@ class Checkpoints:
         """
         if any(parameter.isnan().any() for parameter in self._models.trained_parameters()):
             raise DanceError("the weights have NaN")
+        rules = {key: rule.state_dict() for key, rule in role.lasting_rules.items()}
         return Checkpoint(
             position=position,
             settings=self._settings,
             exact_nodes=list(role.stats()["nodes"]) if is_exact else [],
-            role=role.state_dict()
-            if is_exact
-            else cast(ModelState, {**self._models.state_dict(), **role.save_rules()}),
+            role=role.state_dict() if is_exact else self._models.state_dict() | rules,
             sectors=role.sectors.state_dict(),
             method=role.method.to_dict(),
             offsets=role.norm.state_dict() if role.norm.layers else None,
@@ -306,7 +294,7 @@ class Checkpoints:
             paces=paces,
             has_all_schedulers=True,
             script=self._script,
-            batch_counts=self.batch_counts.state_dict(),
+            batch_counts=self.batch_counts.corrections,
         )
 
     def save_on_sigterm(self, save_now: Callable[[], None]) -> None:

@@ -9,11 +9,12 @@ from functools import cache
 from typing import Any
 
 import torch
+from msgspec import structs
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from dance.codecs.packet import derive_seed
-from dance.gan.attached.ac_gan.protocol.requests import Call, CallResult
+from dance.gan.attached.ac_gan.protocol import Call, CallResult
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 
 _ATEN = torch.ops.aten
@@ -34,8 +35,8 @@ def keep_script_rng(calls: Iterable[Call], device: torch.device) -> Iterator[Non
 
 
 def run_with_private_rng(
-    run: Callable[[Call], CallResult | None], site: int, call: Call, device: torch.device
-) -> CallResult | None:
+    run: Callable[[Call], CallResult], site: int, call: Call, device: torch.device
+) -> CallResult:
     """Returns ``run(call)``, during which torch draws from a private generator on the CPU.
 
     Other generators cannot be replaced for one thread. Those that the call brings are set, and then restored.
@@ -51,8 +52,8 @@ def run_with_private_rng(
     try:
         set_random_state(lent_state, device)
         with _PrivateDraws(rng):
-            result = run(replace(call, random_state=None))
-        if result is None or call.random_state is None:
+            result = run(structs.replace(call, random_state=None))
+        if call.random_state is None:
             return result
         return replace(result, random_state={**get_random_state(device), "cpu": rng.get_state()})
     finally:
