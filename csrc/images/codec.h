@@ -1,4 +1,4 @@
-// Batches of images as bytes, on the CPU's threads. docs/image_codec.md has the format.
+// Batches of images as bytes, on the CPU's threads. spec/images.md has the format.
 //
 // Oracle: tests/support/image_oracle.py. Test: tests/gan/test_image_codec.py.
 #pragma once

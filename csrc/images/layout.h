@@ -1,4 +1,4 @@
-// How a batch of images divides into tiles, and what a pass over those tiles needs. docs/image_codec.md has the format.
+// How a batch of images divides into tiles, and what a pass over those tiles needs. spec/images.md has the format.
 //
 // A *block* is up to 8 x 8 pixels of one plane. A *tile* is up to 8 blocks that lie on top of each other: in
 // neighbouring slices of a volume, or else in neighbouring channels. A *code* is a rounded coefficient.
