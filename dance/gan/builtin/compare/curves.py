@@ -63,6 +63,8 @@ def draw_picture(methods: Mapping[str, Sequence[Finished]]) -> bytes:
         for axes, (cost, title) in zip(figure.subplots(1, 2, sharey=True), COSTS.items(), strict=True):
             curves = [curve for label, runs in methods.items() if (curve := average_seeds(label, runs, cost))]
             charts.plot_curves(curves, list(methods), title, "FID (lower is better)", axes)
+        axes.set_xscale("linear")
+        axes.set_xlim(left=0)
         labels = [escape_invisible(curve.label)[:40] for curve in curves]
         figure.legend(axes.lines, labels, loc="outside upper center", ncols=5, frameon=False)
         file = io.BytesIO()

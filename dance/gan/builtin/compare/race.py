@@ -10,43 +10,35 @@ from typing import Any
 
 from dance.gan.builtin.compare.methods import Method
 
-SECONDS = 40.0
+SECONDS = 45.0
 SETTINGS: dict[str, Any] = {
     "partition": "classes:3",
-    "links": "steps:0.16,0.04@5s,50ms; 0: 100mbit,1ms",
+    "links": "steps:0.16,0.04@5s,100ms; 0: 100mbit,1ms",
     "batch_size": 32,
     "latent": 8,
     "g_widths": [128],
     "d_widths": [128],
-    "r1": 0.0,
+    "r1": 2.0,
     "evaluate_images": 1000,
     "evaluate_accuracy": "off",
     "checkpoint_every": 0,
 }
+_EQUIPPED = {"codec": "auto", "sectors": True}
+_PUBLISHED = {"codec": "none"}
 
 
-def _enter(label: str, algorithm: str, rate: float, evaluate_at: tuple[int, ...], **settings: Any) -> Method:
+def _enter(label: str, rate: float, evaluate_at: list[int], settings: dict[str, Any]) -> Method:
+    algorithm = label.split()[0].lower()
     rates = {"g_learning_rate": rate, "d_learning_rate": rate}
-    return Method(label, {"algorithm": algorithm, **rates, "evaluate_at": list(evaluate_at), **settings})
+    return Method(label, {"algorithm": algorithm, "evaluate_at": evaluate_at, **rates, **settings})
 
 
-# FL-GAN is evaluated only after its own averages, since a pause would add one.
+# Each has its best rate, period and codec from trials with the seed 3. MD-GAN does best without swaps. FL-GAN
+# is evaluated only after its own averages, since a pause would add one.
 METHODS = (
-    _enter(
-        "AC-GAN", "ac-gan", 0.01, (10, 20, 40, 80, 140, 220, 320), codec="auto", sectors=True, topology="ring"
-    ),
-    _enter(
-        "MD-GAN", "md-gan", 0.01, (10, 20, 40, 80, 140), codec="auto", sectors=True, **{"mdgan.period": 0}
-    ),
-    _enter(
-        "FL-GAN",
-        "fl-gan",
-        0.01,
-        (20, 50, 100, 200, 350, 500),
-        codec="eden:bits=1",
-        sectors=True,
-        **{"flgan.period": 10},
-    ),
-    _enter("MD-GAN as published", "md-gan", 0.01, (4, 8, 14, 20), codec="none", **{"mdgan.period": 0}),
-    _enter("FL-GAN as published", "fl-gan", 0.01, (60, 120, 180, 240), codec="none", **{"flgan.period": 60}),
+    _enter("AC-GAN", 0.01, [20, 45, 75, 110, 160, 230], _EQUIPPED | {"topology": "ring"}),
+    _enter("MD-GAN", 0.01, [20, 45, 75], _EQUIPPED | {"mdgan.period": 0}),
+    _enter("FL-GAN", 0.02, [36, 96, 192, 360, 576], _EQUIPPED | {"flgan.period": 12, "codec": "eden:bits=1"}),
+    _enter("MD-GAN as published", 0.01, [6, 12, 20], _PUBLISHED | {"mdgan.period": 0}),
+    _enter("FL-GAN as published", 0.005, [40, 80, 120, 160], _PUBLISHED | {"flgan.period": 40}),
 )

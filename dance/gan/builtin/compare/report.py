@@ -149,8 +149,8 @@ def _build_ratios(methods: Methods) -> dict[str, list[str]]:
 
 def _name_winner(methods: Methods) -> str:
     fids = {label: values for label, runs in methods.items() if (values := _list_values(runs, "fid"))}
-    if not fids:
-        return "No run has an FID."
+    if len(fids) < 2:
+        return "Fewer than two methods have an FID."
     best, *others = sorted(fids, key=lambda label: fmean(fids[label]))
     close = [label for label in others if min(fids[label]) <= max(fids[best])]
     return f"{best} ends with the lowest FID" + (
