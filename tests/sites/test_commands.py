@@ -86,9 +86,9 @@ def logs() -> str:
 
 
 def newest(name: str) -> int:
-    return max(
-        (int(path.name[6:]) for path in Path(f"at-{name}").glob("checkpoints/round-????????")), default=0
-    )
+    """The round of a site's latest checkpoint, which is that of an expert or of `attach`."""
+    folders = Path(f"at-{name}", "checkpoints").rglob("*-" + "[0-9]" * 8)
+    return max((int(folder.name[-8:]) for folder in folders), default=0)
 
 
 @pytest.fixture

@@ -264,15 +264,16 @@ class Meeting:
         return self._failure
 
     def _watch(self) -> None:
-        """Gives signs of life, and passes on requests to stop. Without the hub no round would end."""
+        """Gives signs of life, and passes on requests to stop. Without a partner no round would end."""
+        partners = [node for node in self.nodes if node != HUB] if self.node == HUB else [HUB]
         while not self._is_closed.is_set():
             self.post(f"beat/{self.node}", f"{self.rounds_done} {secrets.token_hex(4)}".encode())
-            is_hub_lost = self.node != HUB and self.measure_silence_s(HUB) > SILENT_S
+            is_alone = all(self.measure_silence_s(node) > SILENT_S for node in partners)
             has_failed = self._read_failure() is not None
             should_stop = self._stop.is_requested or self.read("stop") is not None
             if self._is_closed.is_set():
                 return
-            if has_failed or (is_hub_lost and self._stop.is_requested):
+            if has_failed or (is_alone and self._stop.is_requested):
                 self._stop.abort()
             elif should_stop:
                 with self._lock:  # From now on `rounds_done` stays as it is.

@@ -127,9 +127,9 @@ class Pauses:
     def end_epoch(self) -> None:
         """Raises NonFiniteError at rank 0 if the training has diverged."""
         session = self._session
-        session.usage.halt()
         row = self._make_row()
         answers = self._gan.ask(None, lambda _: json.dumps(row), max_nbytes=_MAX_ROW_NBYTES)
+        session.usage.halt()  # Only now have the epoch's last messages arrived.
         self.is_over = self.rounds_done >= self._config.rounds or session.stop.is_requested
         if session.output is not None:
             rows = [convert(json.loads(text) | {"node": node}, Row) for node, text in answers.items()]

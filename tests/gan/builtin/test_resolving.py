@@ -55,10 +55,9 @@ def test_a_run_of_an_earlier_version_keeps_its_rates(tmp_path: Path) -> None:
         ({"codecs": {"image": "int8"}}, "ac-gan", "--codecs image"),
         ({"megabytes": 3.0}, "ac-gan", "--megabytes"),
         ({"d_nodes": 1}, "ac-gan", "--d-nodes 1"),
-        ({"codecs": {"average": "int8"}}, "fl-gan", "--codecs average"),
         ({"flgan": FlganConfig(epochs=2), "conditional": True}, "fl-gan", "--flgan.epochs"),
-        ({"mdgan": MdganConfig(batches=3), "stack": "on"}, "md-gan", "--mdgan.batches"),
-        ({"mdgan": MdganConfig(batches=3), "topology": "ring"}, "ac-gan", "--topology"),
+        ({"mdgan": MdganConfig(period=3), "stack": "on"}, "md-gan", "--mdgan.period"),
+        ({"mdgan": MdganConfig(period=3), "topology": "ring"}, "ac-gan", "--topology"),
         ({"epsilon": 2.0}, "moments", "--epsilon"),
     ],
 )
