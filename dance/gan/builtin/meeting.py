@@ -186,7 +186,7 @@ class Meeting:
         return self._notices.read(f"{self._launch_id}/{key}")
 
     def gather(self, values: Tensor) -> Tensor:
-        """Returns the int64 vectors of all nodes, a row each. A withdrawn node has that of the last one."""
+        """Returns the int64 vectors of all nodes, a row each. A withdrawn node may have the last one's."""
         key = f"gather/{self._num_gathers}"
         self._num_gathers += 1
         text = json.dumps(values.tolist()).encode()
@@ -197,7 +197,8 @@ class Meeting:
             )
         self.post(f"{key}/{self.node}", text)
         texts = self._collect(lambda node: self.read(f"{key}/{node}"), f"{self._launch_id}/{key}", keeps=True)
-        rows = [texts.get(node, texts[self.nodes[-1]]) for node in range(self.num_nodes)]
+        last_text = texts[self.nodes[-1]]
+        rows = [texts.get(node) or self.read(f"{key}/{node}") or last_text for node in range(self.num_nodes)]
         return torch.tensor(list(map(json.loads, rows)), dtype=torch.int64)
 
     def _collect(self, read: Callable[[int], bytes | None], key: str, *, keeps: bool) -> dict[int, bytes]:

@@ -24,6 +24,7 @@ from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.simulation import parse_computing
 from dance.gan.builtin.meeting import SILENT_S, Meeting
 from dance.gan.builtin.output.rows import REPORT, Row, make_row, write_sent
+from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
 from dance.gan.one_shot.container import File, decode_file, encode_file
 from dance.gan.one_shot.messages import Packets
@@ -238,6 +239,8 @@ class _StorePost(Post):
                 break
             if self._session.output is not None:
                 self._session.output.advance(min(map(self._meeting.get_rounds_done, live_nodes)))
+        for node in sorted(self._rows.keys() - files.keys()):
+            say(f"node {node} is lost; the others go on")
         self._rows = {
             node: convert({**file.metadata["row"], "node": node}, Row) for node, file in files.items()
         }

@@ -86,6 +86,7 @@ class HubJob(Job):
         config = replace(resolution.config, out=str(resolution.config.folder))
         validate(config)
         self._config = config
+        self._earlier_names: set[str] | None = None
         self._num_g_nodes = config.num_nodes - config.d_nodes
         if HUB in self.earlier:
             self._num_hub_ranks = self.earlier.count(HUB)
@@ -152,6 +153,12 @@ class HubJob(Job):
         config.folder.mkdir(parents=True, exist_ok=True)
         sites_json = json.dumps(plan.ranks, ensure_ascii=False) + "\n"
         write_atomic(config.folder / _SITES_FILE, sites_json.encode())
+        # When a site joins, all nodes start again. A run that has begun has a folder among the checkpoints.
+        saved_names = {path.name for path in config.folder.glob("checkpoints/*")}
+        if self._earlier_names is None:
+            self._earlier_names = saved_names
+        elif saved_names - self._earlier_names:
+            config = replace(config, resume=AUTO)
         return _prepare_command(config, folder)
 
     def _make_config(self, ranks: Sequence[str]) -> RunConfig:
