@@ -20,6 +20,7 @@ from dance.policy.base import Send
 from dance.topology import Topology
 
 NEVER = 10**9  # rounds
+_PAINTER_PERIOD = 10  # its heads have ten times the bytes of a round's images and feedback
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,11 +42,12 @@ def _ac_gan(config: RunConfig, _epoch: int) -> Recipe:
     adapts = "auto" in (config.codec, *config.codecs.values()) or config.extra_steps > 0
     takes_lag = adapts and config.acgan.feedback_weights == "mean"
     topology = config.graph() or (None if config.acgan.sectors or config.extra_steps else "hub")
+    period = config.acgan.period or (_PAINTER_PERIOD if config.paints else None)
     return Recipe(
         method="ac-gan",
         layout="model-parallel",
         pipeline="auto" if takes_lag else 0 if config.topology is None else None,  # None: the paper's order
-        every=NEVER if config.acgan.sectors else config.acgan.period,
+        every=NEVER if config.acgan.sectors else period,
         topology=topology,
     )
 

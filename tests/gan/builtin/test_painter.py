@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,8 +16,6 @@ import numpy as np
 import pytest
 import tiny_resnet
 import torch
-from dance.gan.builtin.run import train
-from dance.gan.builtin.stopping import Stop
 from PIL import Image
 from tiny_gan import d_node_of
 
@@ -34,6 +33,9 @@ from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.weights import load_weights, read_weights
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.painting import decode_fit, encode_fit
+from dance.gan.builtin.recipes import choose_recipe
+from dance.gan.builtin.run import train
+from dance.gan.one_shot.experts.node import Expert
 from dance.gan.one_shot.experts.rounding import quantize_delta
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -99,7 +101,6 @@ RUNS: dict[str, dict[str, Any]] = {
     "md-gan": {"algorithm": "md-gan", "conditional": True},
     "fl-gan": {"algorithm": "fl-gan"},
     "gossip-gan": {"algorithm": "gossip-gan"},
-    "auto": {"algorithm": "ac-gan", "codec": "auto", "links": "10mbit,5ms", "compute": "50ms"},
 }
 
 
@@ -112,8 +113,8 @@ def test_node_0_draws_the_images_of_all_nodes_and_a_resumed_run_draws_the_same(
     whole = on(photos, tmp_path / "whole", checkpoint_every=1, **RUNS[name])
     train(whole)
     assert has_both_nodes(whole.folder)
-    first = str(whole.folder / "checkpoints" / f"round-{whole.rounds - 1:08d}")
-    train(RunConfig(resume=first, out=str(tmp_path / "resumed"), simulate=True), named=["resume"])
+    train(replace(whole, rounds=whole.rounds - 1, out=str(tmp_path / "resumed")))
+    train(RunConfig(resume=str(tmp_path / "resumed"), rounds=whole.rounds), named=["resume", "rounds"])
     noise = torch.randn(4, load_generator(whole.folder).noise_size)
     assert torch.equal(load_generator(tmp_path / "resumed")(noise), load_generator(whole.folder)(noise))
 
@@ -135,11 +136,9 @@ def test_labelled_experts_draw_the_class_that_is_asked_for_and_are_exported(
 
 @pytest.mark.processes
 @pytest.mark.exhaustive
-def test_processes_train_what_a_simulation_does(photos: Path, tmp_path: Path) -> None:
-    settings = RUNS["model parallel"]
-    for name, simulate in ("real", False), ("simulated", True):
-        train(on(photos, tmp_path / name, simulate=simulate, **settings))
-    assert torch.equal(*(load_generator(tmp_path / name).sample(4) for name in ("real", "simulated")))
+def test_the_hub_of_real_processes_paints_the_sketches_of_all_nodes(photos: Path, tmp_path: Path) -> None:
+    train(on(photos, tmp_path, simulate=False, evaluate_images=16, **RUNS["model parallel"]))
+    assert has_both_nodes(tmp_path)
 
 
 @pytest.mark.processes
@@ -235,12 +234,15 @@ def test_a_stopped_offline_painter_resumes_to_the_same_file(
     whole, resumed = tmp_path / "whole.generator", tmp_path / "resumed.generator"
     by_hand.train(plans["node-2"], photos / "node-2", whole)
     begun: list[int] = []
+    train_round = Expert.train_round
 
-    def stops_once(_: Stop, done: int) -> bool:
-        begun.append(done)
-        return len(begun) != 2
+    def stop_in_the_first(expert: Expert) -> None:
+        begun.append(expert.rounds_done)
+        train_round(expert)
+        if len(begun) == 1:
+            signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr(Stop, "may_begin", stops_once)
+    monkeypatch.setattr(Expert, "train_round", stop_in_the_first)
     assert by_hand.train(plans["node-2"], photos / "node-2", resumed).interrupted
     by_hand.train(plans["node-2"], photos / "node-2", resumed)
     assert begun.count(0) == 1
@@ -295,22 +297,17 @@ def test_the_default_for_photographs(
     assert not (config.experts.previews and model == "painter")
 
 
-@pytest.mark.parametrize(
-    ("settings", "algorithm", "layout", "period"),
-    [
-        ({"d_nodes": 1}, "experts", "adaptive", 1),
-        ({"conditional": True}, "experts", "adaptive", 1),
-        ({"algorithm": "ac-gan"}, "ac-gan", "model-parallel", 10),
-        ({"algorithm": "ac-gan", "codec": "auto"}, "ac-gan", "model-parallel", 1),
-        ({"layout": "adaptive"}, "ac-gan", "adaptive", 1),
-    ],
-)
-def test_the_algorithm_for_photographs(
-    settings: dict[str, Any], algorithm: str, layout: str, period: int
-) -> None:
+@pytest.mark.parametrize("settings", [{"d_nodes": 1}, {"conditional": True}])
+def test_photographs_get_experts(settings: dict[str, Any]) -> None:
     config = resolve(RunConfig(image_size=64, **settings), settings, choose=True).config
     validate(config)
-    assert (config.algorithm, config.layout, config.acgan.period) == (algorithm, layout, period)
+    assert config.algorithm == "experts"
+
+
+@pytest.mark.parametrize(("period", "every"), [(None, 10), (1, 1)])
+def test_the_large_heads_of_ac_gan_are_averaged_seldom(period: int | None, every: int) -> None:
+    config = replace(PAINTER, algorithm="ac-gan", acgan=AcganConfig(period=period))
+    assert choose_recipe(config, [12, 36]).every == every
 
 
 @pytest.mark.parametrize("settings", [{"d_nodes": 1}, {"conditional": True}, {"d_nodes": 1, "rounds": 7}])

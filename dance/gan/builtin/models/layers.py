@@ -1,7 +1,8 @@
 """The building blocks of the networks: sizes, normalized layers, conditioning and self-attention.
 
 Spectral normalization (Miyato et al. 2018) here repeats the power iteration from a fixed start in every
-forward pass, where the paper keeps a vector, so that a layer is a function of its parameters alone.
+forward pass, where the paper keeps a vector, so that a layer is a function of its parameters alone. No
+built-in network has other state, which would silently differ between nodes.
 
 A conditional generator gets the one-hot label beside its noise (Mirza and Osindero 2014), and is paired with
 a projection discriminator (Miyato and Koyama 2018, eq. 5). In a mixture, several generators share all layers
