@@ -78,15 +78,23 @@ def decode_fit(packets: Mapping[str, Tensor], shape: NetShape) -> Fit:
 
 
 class Painting(nn.Module):
-    """Maps `PainterNode.draw_inputs` to paintings of that node's sketches. ``fits`` may be filled later."""
+    """Maps `PainterNode.draw_inputs` to paintings of that node's sketches. ``fits`` may be filled later.
+
+    A hub joins the nodes' batches. Each gets its own pass, so that BatchNorm has one node's statistics.
+    """
 
     def __init__(self, painter: nn.Module, fits: Mapping[int, Fit]) -> None:
         super().__init__()
         self.painter = cast(Generator, painter)
-        self._fits = fits
+        self._find_fit = fits.__getitem__  # `attach` would refuse a dict that changes at a site
 
     def forward(self, noise: Tensor, nodes: Tensor, *labels: Tensor) -> Tensor:
-        sketches = _sketch(self.painter.shape, self._fits[int(nodes[0])], noise, labels)
+        numbers, counts = (each.tolist() for each in nodes.cpu().unique_consecutive(return_counts=True))
+        batches = zip(*(torch.split(tensor, counts) for tensor in (noise, *labels)), strict=True)
+        return torch.cat([self._paint(node, *batch) for node, batch in zip(numbers, batches, strict=True)])
+
+    def _paint(self, node: int, noise: Tensor, *labels: Tensor) -> Tensor:
+        sketches = _sketch(self.painter.shape, self._find_fit(node), noise, labels)
         with _mixed_precision():
             images: Tensor = self.painter(noise, sketches, *labels)
         return images

@@ -35,6 +35,7 @@ from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.painting import decode_fit, encode_fit
 from dance.gan.builtin.recipes import choose_recipe
 from dance.gan.builtin.run import train
+from dance.gan.builtin.step import GNode
 from dance.gan.one_shot.experts.node import Expert
 from dance.gan.one_shot.experts.rounding import quantize_delta
 
@@ -261,6 +262,17 @@ def test_any_size_is_painted_and_judged(image: tuple[int, int, int]) -> None:
     assert d.compute_feedback(painted, inputs).abs().amax() > 0
     arrived = decode_fit(encode_fit(d.fit), shape)
     torch.testing.assert_close(arrived, dict(d.fit))
+
+
+def test_joined_batches_are_painted_as_each_alone() -> None:
+    g = GNode(PAINTER, (3, 28, 28))
+    orders = []
+    for node in 1, 2:
+        d: Any = d_node_of(PAINTER, torch.rand(10, 3, 28, 28) - node / 2, node)
+        g.fits[node] = d.fit
+        orders.append(d.draw_inputs(0))
+    joined = g.generate(tuple(map(torch.cat, zip(*orders, strict=True))))
+    assert torch.equal(joined, torch.cat([g.generate(order) for order in orders]))
 
 
 def test_a_head_is_divided_by_its_largest_singular_value() -> None:
