@@ -90,7 +90,7 @@ class Post(ABC):
         """Charges the block's time to a simulated clock, or else its `share` of `--compute`."""
         yield
 
-    def metrics(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, Any]:
         """Returns the simulated time, for metrics.jsonl."""
         return {}
 
@@ -169,7 +169,7 @@ class _SimulatedPost(Post):
         yield
         self._exchange.compute(node, time.perf_counter() - start_s, share)
 
-    def metrics(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, Any]:
         return {"virtual_s": max(map(self._exchange.elapsed_s, self._session.nodes))}
 
     def describe(self, node: int) -> dict[str, Any]:
