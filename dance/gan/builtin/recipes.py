@@ -117,6 +117,11 @@ def choose_codec(config: RunConfig, recipe: Recipe) -> Setting:
     return policy if setting == "auto" else setting
 
 
+def matches_images(config: RunConfig) -> bool:
+    """Returns whether samples may travel so coarsely that real images need `AttachedGan.match`."""
+    return config.codec_of("image") not in ("none", "int8")
+
+
 def weigh_sites(config: RunConfig, parts: Sequence[NodeData]) -> list[float]:
     """Returns the ``weight`` of each D-Node.
 

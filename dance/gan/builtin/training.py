@@ -23,7 +23,7 @@ from dance.gan.builtin.optimizers import make_optimizer
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.painting import PainterNode, decode_fit, encode_fit
 from dance.gan.builtin.pauses import Pauses
-from dance.gan.builtin.recipes import choose_codec, choose_recipe, weigh_sites
+from dance.gan.builtin.recipes import choose_codec, choose_recipe, matches_images, weigh_sites
 from dance.gan.builtin.session import Session
 from dance.gan.builtin.step import GNode, build_d_node
 from dance.gan.common.torch_defaults import seeded
@@ -188,7 +188,12 @@ class _Rank:
             round_index = first_round + gan.step
             fakes, form = (output, None) if isinstance(output, Tensor) else output
             with self.decision.watch(round_index, g_node.generator, d_node.discriminator):
-                d_node.train(round_index, fakes, gan.inputs, gan.match if is_served else None)
+                d_node.train(
+                    round_index,
+                    fakes,
+                    gan.inputs,
+                    gan.match if is_served and matches_images(config) else None,
+                )
                 guard.check()
                 g_node.begin_round(round_index)
                 g_node.optimizer.zero_grad()

@@ -31,6 +31,7 @@ from dance.gan.attached.links.peer_links import WEIGHTS_SHARE
 from dance.gan.attached.links.policy import Adaptive
 from dance.gan.builtin.config import HUB, RunConfig
 from dance.gan.builtin.config.simulation import parse_computing
+from dance.gan.builtin.d_node import Match
 from dance.policy.base import Send, ask
 
 Edge = tuple[int, int]  # the source and the target
@@ -107,7 +108,6 @@ class Network:
             received[edge] = decode_to(encoding, leaf.tensor.device)
             if kind == "sample":
                 self._matchers[target].record([received[edge]], [encoding])
-                self._matchers[target].adopt([received[edge]])
         return received
 
     def post_order(self, site: int, inputs: Sequence[Tensor], logits: Tensor) -> None:
@@ -136,9 +136,11 @@ class Network:
         self.exchange.advance_clocks(self._posted)
         self._posted = []
 
-    def match(self, site: int, real: Tensor) -> Tensor:
-        """Does what `AttachedGan.match` does at ``site``."""
-        return cast(Tensor, self._matchers[site].match(real, Tolerance()))
+    def match(self, site: int, samples: Tensor) -> Match:
+        """Returns `AttachedGan.match` of a site that has received ``samples``."""
+        matcher = self._matchers[site]
+        matcher.adopt([samples])
+        return lambda real: cast(Tensor, matcher.match(real, Tolerance()))
 
     def choose_codec(
         self, kind: str, numel: int, source: int, targets: Sequence[int], every: int | None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +18,7 @@ from dance.gan.builtin.hub import Verdict, Weighting
 from dance.gan.builtin.models.build import is_custom
 from dance.gan.builtin.models.copies import batch_norms
 from dance.gan.builtin.models.losses import choose_loss
-from dance.gan.builtin.recipes import NEVER, Recipe
+from dance.gan.builtin.recipes import NEVER, Recipe, matches_images
 from dance.gan.builtin.simulate.network import Network
 from dance.gan.builtin.simulate.nodes import Node, Site
 from dance.gan.builtin.simulate.sharing import (
@@ -96,6 +95,7 @@ class ModelParallel(Layout):
         network = self.network
         step = round_index - self.first_round
         gossips = isinstance(self.sharing, Gossip)
+        matches = matches_images(self.config)
 
         # 1. The hub sends each site a batch of samples.
         inputs = {node: self.draw_inputs(node, round_index) for node in self.sites}
@@ -110,8 +110,9 @@ class ModelParallel(Layout):
         verdicts = {}
         for node, site in self.sites.items():
             with network.computing(node, UPDATE):
-                site.d_node.train(round_index, fakes[HUB, node], inputs[node], partial(network.match, node))
-                site.d_node.optimizer.zero_grad()  # The next site reuses that memory.
+                match = network.match(node, fakes[HUB, node]) if matches else None
+                site.d_node.train(round_index, fakes[HUB, node], inputs[node], match)
+                site.d_node.discriminator.zero_grad()  # The next site reuses that memory.
             if not awaits_gossip:
                 verdicts[node] = self._judge(node, fakes[HUB, node], inputs[node])
 
@@ -140,11 +141,11 @@ class ModelParallel(Layout):
         return self.config.acgan.feedback_weights != "mean"
 
     def _generate(self, inputs: Mapping[int, Inputs]) -> dict[int, Tensor]:
-        """Samples that depend only on their own inputs share one pass, which is faster."""
+        """All batches share one pass, unless a user's network may compare them without BatchNorm."""
         g_node = self.main.g_node
         if self._is_weighted:  # all sites have ordered the same batch
             return dict.fromkeys(inputs, g_node.generate(inputs[min(inputs)]))
-        if is_custom(self.config, "generator") or self.config.paints or batch_norms(g_node.network):
+        if is_custom(self.config, "generator") and not batch_norms(g_node.network):
             return {node: g_node.generate(own, node) for node, own in inputs.items()}
         images = g_node.generate(tuple(map(torch.cat, zip(*inputs.values(), strict=True))))
         return dict(zip(inputs, images.chunk(len(inputs)), strict=True))
@@ -196,7 +197,7 @@ class DataParallel(Layout):
                 d_node.train(round_index, fakes, inputs)
                 torch.autograd.backward(fakes, d_node.compute_feedback(fakes, inputs))
                 g_node.step()
-                d_node.optimizer.zero_grad()  # The next site reuses that memory.
+                d_node.discriminator.zero_grad()  # The next site reuses that memory.
         if (round_index + 1 - self.first_round) % self.sharing.every == 0:
             self._exchange(round_index + 1)
 
