@@ -49,9 +49,9 @@ OFFLINE_PLAN_FIELDS = (
 OWN_SETTINGS: Mapping[Algorithm, tuple[str, ...]] = {
     "experts": ("experts",),
     "ac-gan": ("acgan", "layout", "topology", "g_nodes", "extra_steps", "sectors", "stack"),
-    "md-gan": ("mdgan", "sectors", "stack"),
-    "fl-gan": ("flgan", "sectors"),
-    "gossip-gan": ("gossipgan", "topology"),
+    "md-gan": ("mdgan", "extra_steps", "sectors", "stack"),
+    "fl-gan": ("flgan", "extra_steps", "sectors"),
+    "gossip-gan": ("gossipgan", "extra_steps", "topology"),
     "moments": ("epsilon", "delta", "secure_sums", "public_test"),
     "standalone": (),
     "gaussians": (),
