@@ -186,7 +186,7 @@ class Meeting:
         return self._notices.read(f"{self._launch_id}/{key}")
 
     def gather(self, values: Tensor) -> Tensor:
-        """Returns the int64 vectors of all nodes, a row each. A withdrawn node has that of the last one."""
+        """Returns the int64 vectors of all nodes, a row each. A withdrawn node may have the last one's."""
         key = f"gather/{self._num_gathers}"
         self._num_gathers += 1
         text = json.dumps(values.tolist()).encode()
@@ -197,7 +197,8 @@ class Meeting:
             )
         self.post(f"{key}/{self.node}", text)
         texts = self._collect(lambda node: self.read(f"{key}/{node}"), f"{self._launch_id}/{key}", keeps=True)
-        rows = [texts.get(node, texts[self.nodes[-1]]) for node in range(self.num_nodes)]
+        last_text = texts[self.nodes[-1]]
+        rows = [texts.get(node) or self.read(f"{key}/{node}") or last_text for node in range(self.num_nodes)]
         return torch.tensor(list(map(json.loads, rows)), dtype=torch.int64)
 
     def _collect(self, read: Callable[[int], bytes | None], key: str, *, keeps: bool) -> dict[int, bytes]:
@@ -264,15 +265,16 @@ class Meeting:
         return self._failure
 
     def _watch(self) -> None:
-        """Gives signs of life, and passes on requests to stop. Without the hub no round would end."""
+        """Gives signs of life, and passes on requests to stop. Without a partner no round would end."""
+        partners = [node for node in self.nodes if node != HUB] if self.node == HUB else [HUB]
         while not self._is_closed.is_set():
             self.post(f"beat/{self.node}", f"{self.rounds_done} {secrets.token_hex(4)}".encode())
-            is_hub_lost = self.node != HUB and self.measure_silence_s(HUB) > SILENT_S
+            is_alone = all(self.measure_silence_s(node) > SILENT_S for node in partners)
             has_failed = self._read_failure() is not None
             should_stop = self._stop.is_requested or self.read("stop") is not None
             if self._is_closed.is_set():
                 return
-            if has_failed or (is_hub_lost and self._stop.is_requested):
+            if has_failed or (is_alone and self._stop.is_requested):
                 self._stop.abort()
             elif should_stop:
                 with self._lock:  # From now on `rounds_done` stays as it is.

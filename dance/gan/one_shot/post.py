@@ -24,6 +24,7 @@ from dance.gan.builtin.config import HUB
 from dance.gan.builtin.config.simulation import parse_computing
 from dance.gan.builtin.meeting import SILENT_S, Meeting
 from dance.gan.builtin.output.rows import REPORT, Row, make_row, write_sent
+from dance.gan.builtin.process import say
 from dance.gan.builtin.session import Session
 from dance.gan.one_shot.container import File, decode_file, encode_file
 from dance.gan.one_shot.messages import Packets
@@ -89,7 +90,7 @@ class Post(ABC):
         """Charges the block's time to a simulated clock, or else its `share` of `--compute`."""
         yield
 
-    def metrics(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, Any]:
         """Returns the simulated time, for metrics.jsonl."""
         return {}
 
@@ -168,7 +169,7 @@ class _SimulatedPost(Post):
         yield
         self._exchange.compute(node, time.perf_counter() - start_s, share)
 
-    def metrics(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, Any]:
         return {"virtual_s": max(map(self._exchange.elapsed_s, self._session.nodes))}
 
     def describe(self, node: int) -> dict[str, Any]:
@@ -238,6 +239,8 @@ class _StorePost(Post):
                 break
             if self._session.output is not None:
                 self._session.output.advance(min(map(self._meeting.get_rounds_done, live_nodes)))
+        for node in sorted(self._rows.keys() - files.keys()):
+            say(f"node {node} is lost; the others go on")
         self._rows = {
             node: convert({**file.metadata["row"], "node": node}, Row) for node, file in files.items()
         }
