@@ -239,6 +239,7 @@ def _list_acgan_rules(config: RunConfig) -> Iterator[_Rule]:
 def _list_simulation_rules(config: RunConfig) -> Iterator[_Rule]:
     if config.simulate:
         yield "outlier", config.outlier, f"{config.outlier} is for runs without --simulate; drop one"
+        yield "extra_steps", config.extra_steps, "simulated nodes wait for each other; drop it, or --simulate"
         return
     names = ["evaluate_megabytes"]
     if config.num_nodes > 1:  # a single node is in one process anyway
