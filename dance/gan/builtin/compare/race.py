@@ -1,7 +1,7 @@
 """The paper's experiment in five minutes: AC-GAN against its baselines, over slow links that change.
 
-Each site has other digits. Both networks together are as large as eight batches of images, as with DCGAN on
-64 images of 64 pixels, and the links are slow enough to set the pace on two cores.
+Each site has other digits. Both networks together are about as large as eight batches of images, as with
+DCGAN on 64 images of 64 pixels. The links are so slow that all five methods can share two cores.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def _enter(label: str, rate: float, evaluate_at: list[int], settings: dict[str, 
     return Method(label, {"algorithm": algorithm, "evaluate_at": evaluate_at, **rates, **settings})
 
 
-# Each has its best rate, period and codec from trials with the seed 3. MD-GAN does best without swaps. FL-GAN
+# Rates, periods and codecs are the best of simulated trials with the seed 3; swaps only harmed MD-GAN. FL-GAN
 # is evaluated only after its own averages, since a pause would add one.
 METHODS = (
     _enter("AC-GAN", 0.01, [20, 45, 75, 110, 160, 230], _EQUIPPED | {"topology": "ring"}),
