@@ -404,7 +404,7 @@ class RunConfig:
         try:
             for name, value in settings.items():
                 default = defaults.get(name)
-                if is_dataclass(default):
+                if is_dataclass(default) and not isinstance(default, type):
                     settings[name] = type(default)(**value)
                 elif isinstance(value, list):
                     settings[name] = tuple(value)
