@@ -264,7 +264,7 @@ ATTACH = r"dance\.gan\.attach"
         ({"generator": nn.Linear(LATENT, 81)}, {}, r"gives \(4, 81\).*--image-size"),
         ({"generator": nn.Linear(LATENT, 64).double()}, {}, r"float64; call \.float\(\)"),
         ({"generator": nn.Linear(LATENT, 64).requires_grad_(False)}, {}, "no parameters to train"),
-        ({"generator": nn.Identity}, {}, r"gives \(4, 6\)"),
+        ({"generator": nn.Identity}, {}, "no parameters to train"),
         ({"generator": Counting}, {}, "give a built module"),
         ({"generator": lambda shape: None}, {}, "return an nn.Module"),
         ({"generator": "mlp"}, {}, "give a module"),
