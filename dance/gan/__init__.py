@@ -4,7 +4,7 @@
     learning   `learn` and `dance learn`: a site's own network, from the samples of `fit`
     clearing   `check` and `clear`: the tests of drawn samples before their publication
     attached   `attach`: AC-GAN and other methods in your own script
-    builtin    `run` and `dance train`: a program on `attach`, with the published algorithms and their networks
+    builtin    `run` and `dance train`: a program on `attach`, with published algorithms and networks
     one_shot   its methods that send a few messages once: experts, Gaussians, private sums, offline runs
 
 All share `scores`, `common`, `noise` and `skew`.
@@ -37,9 +37,9 @@ if TYPE_CHECKING:
         Loss,
         MdganConfig,
     )
-    from dance.gan.builtin.run import run
     from dance.gan.builtin.output.judging import evaluate
     from dance.gan.builtin.output.reports import Result
+    from dance.gan.builtin.run import run
     from dance.gan.clearing.applying import clear
     from dance.gan.clearing.checking import check
     from dance.gan.clearing.config import CheckConfig

@@ -213,10 +213,7 @@ def test_a_site_takes_the_settings_and_keeps_its_paths() -> None:
 @pytest.mark.parametrize(
     "sent",
     [
-        *(
-            {name: "elsewhere"}
-            for name in ("data", "out", "resume", "links", "partition", "unknown")
-        ),
+        *({name: "elsewhere"} for name in ("data", "out", "resume", "links", "partition", "unknown")),
         *(
             {name: "module:function"}
             for name in ("model", "generator", "discriminator", "rounds", "algorithm")

@@ -16,10 +16,10 @@ from processes import run_ranks
 from torch import nn
 
 from dance.data import load
+from dance.distributed.settings_check import GroupGather
 from dance.errors import DanceError
 from dance.gan import RunConfig, run
 from dance.gan.builtin.data.node_data import Folders, divide_into_parts, run_data
-from dance.gan.builtin.launch.rank import _all_gather
 from dance.gan.builtin.launch.sharing import read_data_file, write_data_file
 from dance.gan.builtin.models import Models, NetShape
 
@@ -127,7 +127,7 @@ def _seen(rank: int, root: str) -> Any:
     # A machine for each rank, at which the path means something else.
     config = replace(CONFIG, data=f"{root}/machine-{rank}", simulate=False)
     try:
-        found = run_data(config, None, _all_gather)
+        found = run_data(config, None, GroupGather(None, torch.device("cpu")))
     except (DanceError, ValueError) as error:
         return str(error)
     return [

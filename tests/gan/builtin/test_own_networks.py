@@ -14,7 +14,6 @@ import numpy as np
 import own_networks
 import pytest
 import torch
-from dance.gan.builtin.run import train
 from own_networks import LATENT, Discriminator, Generator
 from safetensors.torch import load_file
 from short_runs import RUNS
@@ -29,6 +28,7 @@ from dance.gan.builtin.models.checks import check_models
 from dance.gan.builtin.models.copies import for_inference
 from dance.gan.builtin.models.custom import registered
 from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.run import train
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 
