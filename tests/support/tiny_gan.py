@@ -39,7 +39,7 @@ def name_nodes(images: Iterable[Tensor]) -> dict[str, TensorDataset]:
 
 
 def as_rank(rank: int, config: RunConfig) -> AbstractContextManager[object]:
-    """Sets a launcher's variables for a rank of `run_ranks`. The address is not used, since it has a group."""
+    """Sets a launcher's variables for a rank of `run_ranks`. Its group makes the address unused."""
     variables = {"RANK": rank, "WORLD_SIZE": config.num_nodes, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
     return mock.patch.dict(os.environ, {name: str(value) for name, value in variables.items()})
 

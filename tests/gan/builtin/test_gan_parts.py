@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from dance.gan.builtin.launch.rank import _all_gather
 from PIL import Image
 from processes import run_ranks
 from torch import nn

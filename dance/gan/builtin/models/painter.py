@@ -2,7 +2,7 @@
 
 Each node fits the Gaussians to its own images. The painter (`Generator`) enlarges a sketch and adds detail.
 The discriminator is a small head on each feature map of a frozen ResNet-18 (Sauer et al. 2021, Projected
-GANs). `dance.gan.builtin.steps.painting` trains them.
+GANs). `dance.gan.builtin.painting` trains them.
 """
 
 from __future__ import annotations
