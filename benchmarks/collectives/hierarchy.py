@@ -35,7 +35,7 @@ import dance
 import dance.distributed as dd
 from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.trial import LOOPBACK, bed_of
-from dance.distributed.model_tensors import digest
+from dance.distributed.groups.model_tensors import digest
 from dance.local_sgd import LocalSGD
 
 MODULE = "benchmarks.collectives.hierarchy"

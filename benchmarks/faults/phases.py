@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from dance.distributed.gloo.messages import Outgoing
-from dance.distributed.gloo.sender import Sender
 from dance.distributed.recovery import Recovery
+from dance.distributed.transports.gloo.messages import Outgoing
+from dance.distributed.transports.gloo.sender import Sender
 from dance.synchronous import catch_up, state_transfer, team
 from dance.synchronous.lockstep import Lockstep
 from dance.synchronous.pipe import Pipe

@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 import dance
 from dance.codecs import _native
-from dance.distributed.call_stats import CallStats
+from dance.distributed.engine.call_stats import CallStats
 
 _PACKAGE = str(Path(dance.__file__).parent) + "/"
 _LARGE_NUMEL = 1 << 16

@@ -23,7 +23,7 @@ import dance.ddp
 from benchmarks.gpu_counts.count import Count
 from benchmarks.gpu_counts.dry_run import DryRun, Tally
 from dance.bench.llama import CODEC, LLAMA_1B
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 from dance.lowrank import peers
 from dance.synchronous import riders
 

@@ -18,8 +18,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from benchmarks.gpu_counts.count import Count
-from dance.distributed.group import get_group_and_state
-from dance.distributed.pieces import GPU_SPAN_NUMEL
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.engine.pieces import GPU_SPAN_NUMEL
 from dance.local_sgd import LocalSGD
 
 _GPU = torch.device("cuda", 0)

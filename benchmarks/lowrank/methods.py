@@ -11,7 +11,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
 import dance
-from dance.distributed.connections import watch_connections
+from dance.distributed.groups.connections import watch_connections
 from dance.local_sgd import LocalSGD, OuterSGD
 
 ALONE = "one rank"  # with the look-ahead

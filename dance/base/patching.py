@@ -55,7 +55,7 @@ These stay:
 - A default group without connections, and the backend ``dance_gan`` (``gan.attach`` under torchrun): torch
   needs a default group, over which libraries must not gather.
 - A DDP module's ``no_sync()`` (``dance.attach`` with ``members``): its ranks may be gone.
-- A second process group of the same ranks, over gloo (``distributed/twins.py``) (``lowrank`` with ``wait``,
+- A second process group of the same ranks, over gloo (``groups/twins.py``) (``lowrank`` with ``wait``,
   under DDP or beside NCCL, and ``extra_steps``): late messages must not hold up the script's collectives or
   its GPU; the group ends with the default group.
 - Models and loaders as a trainer has prepared them (``integrations/``): the script holds them, and shards

@@ -15,7 +15,7 @@ from dance.batch_norm.finding import refuse_scripted_norms
 from dance.ddp.algorithm import UNCOMPRESSED
 from dance.ddp.overlap import submit_bucket
 from dance.distributed import Work
-from dance.distributed.request import Bundle, Request
+from dance.distributed.engine.request import Bundle, Request
 
 BatchNormSetting: TypeAlias = Literal["local", "all-nodes", "all-ranks"]
 

@@ -27,8 +27,8 @@ from dance.ddp.low_rank import announce_bucket
 from dance.ddp.parameters import find_ddp_module
 from dance.ddp.reduction import reduce_batch
 from dance.ddp.state import CompressionState
-from dance.distributed.bypass import bypass
-from dance.distributed.group import get_state
+from dance.distributed.engine.bypass import bypass
+from dance.distributed.engine.group import get_state
 from dance.lowrank.look_ahead import LookAhead, Optimizers
 from dance.lowrank.peers import connect_ahead
 

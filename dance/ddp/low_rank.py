@@ -7,7 +7,7 @@ from bisect import bisect
 import torch
 
 from dance.ddp.state import CompressionState
-from dance.distributed.group import get_state
+from dance.distributed.engine.group import get_state
 from dance.lowrank.budget import Budget
 
 # Messages of a step. More of them overlap better with the backward pass, and fewer fill a GPU better.

@@ -20,8 +20,8 @@ from torch import Tensor
 from torch.futures import Future
 
 from dance.ddp.buckets import Bucket
-from dance.distributed.bypass import bypass
-from dance.distributed.torch_internals import get_store
+from dance.distributed.engine.bypass import bypass
+from dance.distributed.groups.torch_internals import get_store
 from dance.lowrank.masks import has_script_hook, is_masked
 
 _MODULE_NUMBERS: WeakKeyDictionary[dist.ProcessGroup, Iterator[int]] = WeakKeyDictionary()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import torch
 
-from dance.distributed.staging import working_device
+from dance.distributed.devices.staging import working_device
 
 _DEGENERATE = 1e-14  # of the norm of a float64 row: a smaller remainder after projection is rounding error
 

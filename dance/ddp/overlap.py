@@ -13,16 +13,16 @@ from collections.abc import Sequence
 import torch.distributed as dist
 
 from dance.distributed import Work
-from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.connections import estimate_path
-from dance.distributed.execution import Body, Execution, submit
-from dance.distributed.gloo.transport import Gloo
-from dance.distributed.group import get_group_and_state
-from dance.distributed.hierarchy import Sites, get_hierarchy
-from dance.distributed.pieces import FlatBuffer
-from dance.distributed.request import Request
-from dance.distributed.staging import is_staged
-from dance.distributed.transport import Transport
+from dance.distributed.devices.staging import is_staged
+from dance.distributed.engine.buffers import EncodeBuffer
+from dance.distributed.engine.execution import Body, Execution, submit
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.engine.pieces import FlatBuffer
+from dance.distributed.engine.request import Request
+from dance.distributed.groups.connections import estimate_path
+from dance.distributed.transports.gloo.transport import Gloo
+from dance.distributed.transports.hierarchy import Sites, get_hierarchy
+from dance.distributed.transports.transport import Transport
 from dance.plan import CHUNK_NUMEL
 
 _TWO_HOP_ROUND_TRIPS = 1.5  # of an all-reduce among more than two ranks

@@ -35,9 +35,9 @@ from dance.codecs.packet import derive_seed
 from dance.ddp.migration import convert_low_rank
 from dance.ddp.orthonormal import make_orthonormal
 from dance.ddp.powersgd_settings import PowerSGD
-from dance.distributed.request import Request, make_bundle
-from dance.distributed.spikes import Spikes
-from dance.distributed.streams import Download
+from dance.distributed.devices.streams import Download
+from dance.distributed.engine.request import Request, make_bundle
+from dance.distributed.engine.spikes import Spikes
 from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.peers import Peers
@@ -99,7 +99,7 @@ class LowRank:
     A step is any number of `start`, such as one per bucket, and one `finish`. All ranks call them in the same
     order, and get the same bits. If a gradient is not finite at any rank, the mean of that matrix is NaN at
     all ranks, and its residual and factors do not change; nor do they if the mean is a spike
-    (`dance.distributed.spikes.Spikes`).
+    (`dance.distributed.engine.spikes.Spikes`).
     """
 
     def __init__(self, settings: PowerSGD) -> None:

@@ -25,8 +25,8 @@ from dance.ddp.overlap import submit_bucket
 from dance.ddp.powersgd import Matrices
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.state import CompressionState
-from dance.distributed.request import Bundle, Request
-from dance.distributed.residuals import Residual, add_keeping_rounding_error, is_used_up
+from dance.distributed.engine.request import Bundle, Request
+from dance.distributed.engine.residuals import Residual, add_keeping_rounding_error, is_used_up
 from dance.lowrank.settings import LowRankCodec
 from dance.policy import Policy
 

@@ -18,7 +18,7 @@ from dance.batch_norm import NormState
 from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback_snapshot import drop_arrays
 from dance.ddp.powersgd import LowRankSnapshot
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 from dance.gradients.mean import MeanSnapshot
 from dance.gradients.migration import convert_replicated
 

@@ -33,10 +33,10 @@ from dance.ddp.parameters import Rules, make_budget, named_parameters
 from dance.ddp.powersgd import LowRank
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.snapshot import adopt_snapshot, check_model, reshard, unpack_snapshot
-from dance.distributed.group import get_group_and_state
-from dance.distributed.hierarchy import GroupLike, hierarchies, parse_sites
-from dance.distributed.settings_check import uses_nccl
-from dance.distributed.twins import get_twin
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.groups.settings_check import uses_nccl
+from dance.distributed.groups.twins import get_twin
+from dance.distributed.transports.hierarchy import GroupLike, hierarchies, parse_sites
 from dance.gradients.group_mean import GroupMean
 from dance.lowrank.look_ahead import Length, Optimizers
 from dance.lowrank.peers import Peers

@@ -3,38 +3,14 @@
     import dance.distributed as dd
     dd.all_reduce(gradient, codec="int8")
 
-ARCHITECTURE.md follows that call through these modules:
+ARCHITECTURE.md follows that call through this package:
 
-    collectives   `all_reduce` checks its arguments and makes a `Request`
-    repeats       or executes the call from the decisions of an earlier one
-    request       the call as data
-    execution     chooses the codecs, makes the buffers, and ends with statistics in a `Work`
-    route         chooses the transport
-    buffers       supply the spans to encode, and take the sums
-    transport     the interface of `direct` (torch's own collectives), `gloo` (packets) and `nccl` (payloads)
-
-`gathers` and `pairwise` have the other public collectives, and `group` the state of a process group. `nccl`,
-`two_level` and `policies` are imported by the first call that needs them.
-Training methods pass a `Request` to `execution.submit`, or start an `Execution` with buffers of their own.
-
-The other modules, by subject:
-
-    arguments, codec_choice                a call's checks and codecs
-    pieces, residuals, temporaries         tensors and residuals as vectors, and reused memory
-    sliced, headroom, hierarchy            two wrappers of transports, and the sites of a group
-    overflow, spikes                       overflows of float16, and the detection of spikes
-    work, threads, unawaited, timeouts     asynchronous calls, their threads, and their failures
-    streams, device_packets, pcie          side streams, and copies between GPU and host
-    nccl_messages, staging                 the messages of NCCL, and accelerators other than CUDA
-    stats, call_stats, totals, profiling   the statistics of calls, and their entries in torch's profiler
-    meters, connections, sockets           the meters of links, and the TCP connections under them
-    lifetime, backends, freeing, twins     the creation and the end of gloo groups
-    torch_internals, bypass                torch's private parts, and calls that `compress_all` leaves alone
-    exchange, members, recovery            messages between nodes, the live nodes, and repairs after a loss
-    store_logging, tracebacks              short errors of the store, and the node's name in tracebacks
-    settings_check, model_tensors          settings and tensors that all ranks must share at the start
-    optimizer_states, scaled_rates         optimizers in checkpoints, without one step's scaling
-    trainer_group                          keeps Accelerate from waiting for the default group
+    collectives, gathers, pairwise  the public collectives; `arguments` has their checks
+    work, stats                     the handle of an asynchronous call, and the public statistics
+    engine                          executes a call
+    transports                      move its data
+    groups, devices                 process groups, and copies between GPU and host
+    exchange, members, recovery     messages between nodes, the live nodes, and repairs after a loss
 
 CONTRIBUTING.md says what a new collective needs.
 
@@ -63,12 +39,12 @@ from dance.errors import needed_by
 with needed_by(__name__):
     import torch.distributed
 
-    from dance.distributed.call_stats import CallStats
     from dance.distributed.collectives import (
         all_reduce,
         all_reduce_coalesced,
         reduce_scatter_tensor,
     )
+    from dance.distributed.engine.call_stats import CallStats
     from dance.distributed.gathers import all_gather, all_gather_into_tensor, broadcast
     from dance.distributed.pairwise import all_to_all_single, neighbor_exchange
     from dance.distributed.stats import links, policy, probe, report, stats

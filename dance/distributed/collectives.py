@@ -11,10 +11,10 @@ import torch.distributed as dist
 from dance.base.eager import run_eagerly
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_op, check_tensors
-from dance.distributed.group import get_state
-from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.repeats import Call
-from dance.distributed.request import MIN_BYTES, CodecLike, make_bundle
+from dance.distributed.engine.group import get_state
+from dance.distributed.engine.repeats import Call
+from dance.distributed.engine.request import MIN_BYTES, CodecLike, make_bundle
+from dance.distributed.transports.hierarchy import GroupLike, process_group
 from dance.distributed.work import Work
 
 ReduceOp = dist.ReduceOp

@@ -9,12 +9,12 @@ import torch
 import torch.distributed as dist
 
 from dance.base.write_text import format_bytes, format_seconds
-from dance.distributed.bypass import bypass
-from dance.distributed.connections import link_stats
-from dance.distributed.execution import submit
-from dance.distributed.group import NO_GLOO, get_group_and_state, get_state
-from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import NONE, Request, make_bundle
+from dance.distributed.engine.bypass import bypass
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.group import NO_GLOO, get_group_and_state, get_state
+from dance.distributed.engine.request import NONE, Request, make_bundle
+from dance.distributed.groups.connections import link_stats
+from dance.distributed.transports.hierarchy import GroupLike, process_group
 
 if TYPE_CHECKING:
     from dance.bandwidth import LinkMeter
@@ -51,7 +51,7 @@ def report(group: GroupLike = None) -> str:
     Example:
         >>> text = dd.report()
     """
-    from dance.distributed.meters import read_meters
+    from dance.distributed.groups.meters import read_meters
 
     torch_group, state = get_group_and_state(process_group(group))
     totals = stats(group)
@@ -98,7 +98,7 @@ def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
     Its `explain` says which codec it would choose for a `Send` and why; its log has past choices. To resume,
     call `state_dict` and `load_state_dict` at all ranks.
     """
-    from dance.distributed.policies import get_auto
+    from dance.distributed.engine.policies import get_auto
 
     state = get_state(process_group(group))
     return get_auto(state, feedback=feedback)
@@ -111,7 +111,7 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
     by them. A link over which nothing has arrived yet is missing. In a group without gloo, whose messages are
     not measured, it raises ValueError, unless "lowrank" or local SGD has timed whole calls.
     """
-    from dance.distributed.meters import read_meters
+    from dance.distributed.groups.meters import read_meters
 
     torch_group, state = get_group_and_state(process_group(group))
     meters = read_meters(torch_group)

@@ -11,8 +11,8 @@ from typing import Any, Protocol
 import torch
 
 from dance.codecs import Codec
-from dance.distributed.call_stats import CallStats
-from dance.distributed.streams import Enqueued
+from dance.distributed.devices.streams import Enqueued
+from dance.distributed.engine.call_stats import CallStats
 from dance.errors import DanceError, PeerError
 
 

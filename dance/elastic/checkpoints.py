@@ -21,10 +21,9 @@ from dance.base.files import explain_write_errors, make_folder
 from dance.base.packing import pack, unpack
 from dance.base.snapshot import AllRanks, HasRankState, rank_and_world, unwrap_snapshot
 from dance.base.store import gather_checkpoint_parts, hash_bytes
-from dance.distributed.group import get_group_and_state
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.groups.settings_check import GroupGather, gather_settings
 from dance.distributed.members import find_world
-from dance.distributed.optimizer_states import load_state, save_state
-from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.elastic.files import STORE, Manifest, StateFile, fetch_states, read_manifests, write_states
 from dance.elastic.gaps import choose_manifest, compute_priority, is_complete, lacks_shards, warn_of_gaps
 from dance.elastic.shards import (
@@ -34,6 +33,7 @@ from dance.elastic.shards import (
     restore_container_types,
 )
 from dance.errors import DanceError
+from dance.state.optimizer_states import load_state, save_state
 
 _RANDOM = "random"  # the name of the part with torch's global random state
 

@@ -14,9 +14,9 @@ import dance.distributed as dd
 from dance.base.patching import PatchSet
 from dance.base.snapshot import wrap_snapshot
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.execution import submit
-from dance.distributed.request import Request
-from dance.distributed.totals import Totals
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.request import Request
+from dance.distributed.engine.totals import Totals
 from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.fsdp.snapshot import Sharding

@@ -13,8 +13,8 @@ import dance.distributed as dd
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.sparse import SPARSE
-from dance.distributed.request import MIN_BYTES
-from dance.distributed.settings_check import describe_codec
+from dance.distributed.engine.request import MIN_BYTES
+from dance.distributed.groups.settings_check import describe_codec
 from dance.errors import UnavailableError
 from dance.fsdp.compression import CompressedWork, Compression
 from dance.fsdp.message import GradientMessage

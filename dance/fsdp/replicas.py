@@ -15,11 +15,11 @@ import torch.distributed as dist
 
 from dance.base.patching import PatchSet
 from dance.codecs.feedback_snapshot import Place
-from dance.distributed.bypass import bypass
-from dance.distributed.direct import torch_reduce_scatter
-from dance.distributed.execution import submit
-from dance.distributed.pieces import find_headroom
-from dance.distributed.request import CodecLike, Request, make_bundle
+from dance.distributed.engine.bypass import bypass
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.pieces import find_headroom
+from dance.distributed.engine.request import CodecLike, Request, make_bundle
+from dance.distributed.transports.direct import torch_reduce_scatter
 from dance.distributed.work import Work
 from dance.fsdp.message import GradientMessage
 

@@ -18,7 +18,7 @@ from dance.codecs.feedback_snapshot import (
     reshard,
     widen_shard,
 )
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 from dance.fsdp.message import GradientMessage
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.gradients.mean import MeanSnapshot

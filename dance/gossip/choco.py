@@ -24,11 +24,11 @@ from dance.base.snapshot import (
 )
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
-from dance.distributed.device_packets import coding_device
+from dance.distributed.devices.device_packets import coding_device
 from dance.distributed.exchange import ProcessGroupExchange
+from dance.distributed.groups.model_tensors import ModelTensors, Parameters
+from dance.distributed.groups.settings_check import GroupGather, check_same, gather_settings
 from dance.distributed.members import Members
-from dance.distributed.model_tensors import ModelTensors, Parameters
-from dance.distributed.settings_check import GroupGather, check_same, gather_settings
 from dance.gossip.node import GossipNode
 from dance.gossip.replica import GossipReplica, agree_on_halving, can_survive_losses, make_replica
 from dance.gossip.step_size import GossipOptions

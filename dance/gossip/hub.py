@@ -22,7 +22,7 @@ import torch
 from dance.codecs import codec as to_codec
 from dance.codecs.coding import mix
 from dance.codecs.packet import Packet
-from dance.distributed.pieces import divide_exactly
+from dance.distributed.engine.pieces import divide_exactly
 from dance.gossip.node import NodeBase
 from dance.gossip.step_size import GossipOptions, default_step_size
 from dance.gossip.vectors import (

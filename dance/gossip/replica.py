@@ -25,14 +25,14 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs.packet import Packet
+from dance.distributed.devices.pcie import are_finite
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
+from dance.distributed.groups.model_tensors import ModelTensors
+from dance.distributed.groups.settings_check import gather_directly
+from dance.distributed.groups.sockets import NETWORK
+from dance.distributed.groups.torch_internals import PrefixStore, TCPStore, default_group, get_store
 from dance.distributed.members import Members, OutlierError, SpareStores, outliers, size_of
-from dance.distributed.model_tensors import ModelTensors
-from dance.distributed.pcie import are_finite
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
-from dance.distributed.settings_check import gather_directly
-from dance.distributed.sockets import NETWORK
-from dance.distributed.torch_internals import PrefixStore, TCPStore, default_group, get_store
 from dance.errors import NonFiniteError, PeerError
 from dance.gossip.node import GossipNode
 from dance.gossip.repair import KEPT_PACKETS, EdgeCounters, GossipStatus, Repair, list_neighbors

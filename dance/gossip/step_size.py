@@ -18,7 +18,7 @@ import torch
 
 from dance.codecs import Like
 from dance.codecs import codec as to_codec
-from dance.distributed.pcie import read_scalars
+from dance.distributed.devices.pcie import read_scalars
 from dance.topology import Topology
 
 AGREE_EVERY = 8  # rounds between two exchanges of divergence alarms: one byte each way

@@ -11,8 +11,8 @@ import torch
 from dance.codecs import Codec
 from dance.codecs.coding import decode, encode_difference, mix
 from dance.codecs.packet import Packet, derive_seed
-from dance.distributed.device_packets import find_kernel_problem
-from dance.distributed.pcie import move_packet, read_scalars
+from dance.distributed.devices.device_packets import find_kernel_problem
+from dance.distributed.devices.pcie import move_packet, read_scalars
 from dance.errors import NonFiniteError
 from dance.gossip.step_size import GossipOptions
 from dance.topology import Matrix

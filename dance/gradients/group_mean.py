@@ -12,11 +12,11 @@ import torch.distributed as dist
 
 from dance.base import slurm
 from dance.base.snapshot import HasRankState
-from dance.distributed.connections import link_stats
-from dance.distributed.meters import GroupLink
-from dance.distributed.settings_check import check_same, common_seed, describe_codec
-from dance.distributed.streams import Stopwatch
-from dance.distributed.totals import Totals
+from dance.distributed.devices.streams import Stopwatch
+from dance.distributed.engine.totals import Totals
+from dance.distributed.groups.connections import link_stats
+from dance.distributed.groups.meters import GroupLink
+from dance.distributed.groups.settings_check import check_same, common_seed, describe_codec
 from dance.distributed.work import Work
 from dance.gradients.mean import GradientMean
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead

@@ -16,10 +16,10 @@ from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot
-from dance.distributed.buffers import make_placeholder
-from dance.distributed.call_stats import NonFiniteCalls
-from dance.distributed.device_packets import coding_device
-from dance.distributed.staging import copy_to_host
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.devices.staging import copy_to_host
+from dance.distributed.engine.buffers import make_placeholder
+from dance.distributed.engine.call_stats import NonFiniteCalls
 from dance.lowrank.budget import Budget
 from dance.lowrank.discards import DiscardSnapshot, DiscardWatch
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot

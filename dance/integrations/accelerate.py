@@ -23,7 +23,7 @@ from accelerate.utils import load
 from safetensors.torch import load_file
 
 from dance.base.patching import PatchSet, SharedPatch
-from dance.distributed.torch_internals import all_ddp_modules
+from dance.distributed.groups.torch_internals import all_ddp_modules
 from dance.errors import NonFiniteError
 from dance.integrations import accelerate_members, checkpoints, report, sharded
 from dance.integrations.accelerate_steps import StepTracker

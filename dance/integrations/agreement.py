@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dance.distributed.torch_internals import PrefixStore, Store
+from dance.distributed.groups.torch_internals import PrefixStore, Store
 
 PATIENCE_S = 10.0  # how long a rank waits for others that should be as far as it is
 ANSWER_S = 20.0  # how long it waits for the others' threads

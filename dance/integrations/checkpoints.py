@@ -16,7 +16,7 @@ from torch.amp.grad_scaler import GradScaler
 
 from dance.base.files import write_atomic
 from dance.base.snapshot import rank_and_world, unwrap_snapshot
-from dance.distributed.model_tensors import get_local_values
+from dance.distributed.groups.model_tensors import get_local_values
 from dance.integrations import sharded
 from dance.integrations.division import find_first_answer
 from dance.integrations.patching import warn

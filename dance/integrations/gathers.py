@@ -14,7 +14,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.utils import recursively_apply
 
-from dance.distributed.bypass import bypass
+from dance.distributed.engine.bypass import bypass
 from dance.integrations.patching import Flag, find_caller
 from dance.integrations.run import Run
 

@@ -11,9 +11,9 @@ from accelerate.state import AcceleratorState, PartialState, is_initialized
 from accelerate.utils import DistributedType
 
 from dance.base.patching import PatchSet
-from dance.distributed import trainer_group
+from dance.distributed.groups import trainer_group
+from dance.distributed.groups.torch_internals import Store, get_store
 from dance.distributed.members import Members, find_world
-from dance.distributed.torch_internals import Store, get_store
 from dance.integrations.patching import warn
 
 # Keeps the stores of destroyed default groups alive, because the nodes may still meet at their server.

@@ -13,8 +13,8 @@ from dance.base.snapshot import rank_and_world
 from dance.base.transcript import announce
 from dance.base.write_text import format_bytes
 from dance.ddp import CompressionState
-from dance.distributed.connections import link_stats
-from dance.distributed.settings_check import describe_codec
+from dance.distributed.groups.connections import link_stats
+from dance.distributed.groups.settings_check import describe_codec
 from dance.fsdp import Compression
 from dance.integrations.options import RECOMMENDED
 from dance.integrations.patching import warn

@@ -16,11 +16,11 @@ import dance.ddp
 import dance.fsdp
 from dance.base.snapshot import rank_and_world
 from dance.ddp.parameters import find_ddp_module
+from dance.distributed.groups.model_tensors import ModelTensors
+from dance.distributed.groups.settings_check import GroupGather, gather_settings
+from dance.distributed.groups.timeouts import LostPeerError, describe_failure
+from dance.distributed.groups.torch_internals import PrefixStore, Store, get_store
 from dance.distributed.members import Members
-from dance.distributed.model_tensors import ModelTensors
-from dance.distributed.settings_check import GroupGather, gather_settings
-from dance.distributed.timeouts import LostPeerError, describe_failure
-from dance.distributed.torch_internals import PrefixStore, Store, get_store
 from dance.integrations import report, sharded
 from dance.integrations.agreement import Interruptions, Meetings
 from dance.integrations.attachment import Attachment

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 import torch
 import torch.distributed as dist
 
-from dance.distributed.bypass import bypass
+from dance.distributed.engine.bypass import bypass
 from dance.fsdp.message import find_gradient_messages
 from dance.fsdp.replicas import get_replica_group
 from dance.fsdp.sites import separate_replicas

@@ -14,7 +14,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.training_args import ParallelMode
 
 from dance.base.patching import PatchSet
-from dance.distributed.bypass import bypass
+from dance.distributed.engine.bypass import bypass
 from dance.integrations import checkpoints, report, sharded
 from dance.integrations.callbacks import DanceCallback, MembersCallback, collect_parts, is_sharded_by_program
 from dance.integrations.gathers import Gathers

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.sparse import SPARSE
-from dance.distributed.request import CodecLike
+from dance.distributed.engine.request import CodecLike
 
 MAX_INTERVAL = 1024
 """The longest interval that is chosen automatically, unless a budget requires a longer one."""

@@ -20,10 +20,10 @@ from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.sparse import SPARSE
 from dance.codecs.speed import CodecSpeeds
-from dance.distributed.device_packets import coding_device
-from dance.distributed.group import get_group_and_state
-from dance.distributed.settings_check import gather_nbytes
-from dance.distributed.streams import keep_pace
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.devices.streams import keep_pace
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.groups.settings_check import gather_nbytes
 from dance.local_sgd.choice import Choice
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message

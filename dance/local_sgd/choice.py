@@ -25,7 +25,7 @@ from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.speed import CodecSpeed
-from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
+from dance.distributed.transports.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 from dance.local_sgd.arguments import MAX_INTERVAL
 from dance.plan import adds_again, for_two_hops, plan
 from dance.policy.normal import relative_error

@@ -15,10 +15,10 @@ from torch.nn.functional import one_hot
 
 import dance
 from dance.codecs import Codec
-from dance.distributed.bypass import bypass
-from dance.distributed.execution import submit
-from dance.distributed.request import Request, make_bundle
-from dance.distributed.staging import working_device
+from dance.distributed.devices.staging import working_device
+from dance.distributed.engine.bypass import bypass
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.request import Request, make_bundle
 
 _RIDGE = 1e-3  # added to the eigenvalues of the correlations, whose mean is 1
 

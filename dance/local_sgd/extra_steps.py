@@ -19,11 +19,11 @@ import torch.distributed as dist
 
 import dance.distributed as dd
 from dance.codecs import Codec
-from dance.distributed.group import get_group_and_state
-from dance.distributed.settings_check import gather_nbytes, has_gloo, has_nccl
-from dance.distributed.staging import working_device
-from dance.distributed.streams import keep_pace, upload
-from dance.distributed.twins import get_twin
+from dance.distributed.devices.staging import working_device
+from dance.distributed.devices.streams import keep_pace, upload
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.groups.settings_check import gather_nbytes, has_gloo, has_nccl
+from dance.distributed.groups.twins import get_twin
 from dance.local_sgd.message import Message
 from dance.local_sgd.rounds import Progress, Rounds
 from dance.local_sgd.schedule import Schedule

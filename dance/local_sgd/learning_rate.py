@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary, ref
 
 from torch.optim import Optimizer
 
-from dance.distributed.scaled_rates import RESTORERS
+from dance.state.scaled_rates import RESTORERS
 from dance.step_hooks import register_inner_post_hook, register_inner_pre_hook
 
 # These add weight decay to the gradient, unless a group says otherwise. Others subtract lr * decay.

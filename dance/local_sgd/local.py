@@ -24,11 +24,11 @@ from dance.base.snapshot import HasRankState
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.hierarchy import GroupLike, parse_sites
+from dance.distributed.groups.model_tensors import Parameters
+from dance.distributed.groups.settings_check import describe_codec
 from dance.distributed.members import Members
-from dance.distributed.model_tensors import Parameters
 from dance.distributed.recovery import Recovery
-from dance.distributed.settings_check import describe_codec
+from dance.distributed.transports.hierarchy import GroupLike, parse_sites
 from dance.errors import PeerError
 from dance.local_sgd import arguments, pickles, replica, snapshot
 from dance.local_sgd.auto import TunedRounds, make_tuner

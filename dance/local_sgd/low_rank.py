@@ -16,8 +16,8 @@ from itertools import pairwise
 
 import torch
 
-from dance.distributed.buffers import EncodeBuffer, make_placeholder
-from dance.distributed.streams import upload
+from dance.distributed.devices.streams import upload
+from dance.distributed.engine.buffers import EncodeBuffer, make_placeholder
 from dance.local_sgd.update import DerivedBuffer, Segment
 from dance.local_sgd.vectors import Spans, split_spans
 from dance.plan import CHUNK_NUMEL, Span

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dance.codecs import codec as to_codec
-from dance.distributed.model_tensors import ModelTensors
+from dance.distributed.groups.model_tensors import ModelTensors
 from dance.local_sgd.model import TrackedModel, strip_wrappers
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.tuner_state import load_choice

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import torch
 
 from dance.base.patching import PatchSet
-from dance.distributed.model_tensors import (
+from dance.distributed.groups.model_tensors import (
     ModelTensors,
     Parameters,
     digest,

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import torch
 
-from dance.distributed.buffers import EXACT, EncodeBuffer
+from dance.distributed.engine.buffers import EXACT, EncodeBuffer
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import Tensors, TrackedModel
 from dance.local_sgd.vectors import Vector, make_full_spans

@@ -21,7 +21,7 @@ import torch
 
 from dance.codecs import Codec
 from dance.codecs.sparse import Dgc, TopK
-from dance.distributed.model_tensors import group_by_size
+from dance.distributed.groups.model_tensors import group_by_size
 
 GROUP_NBYTES = 1 << 18  # bytes of tensors in one foreach call; intermediate results take as much memory
 _DECAY = 0.95

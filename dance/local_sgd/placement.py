@@ -8,7 +8,9 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from dance.distributed.hierarchy import (
+from dance.distributed.groups.meters import GroupLink
+from dance.distributed.groups.settings_check import GroupGather
+from dance.distributed.transports.hierarchy import (
     GroupLike,
     Hierarchy,
     SitesOver,
@@ -16,8 +18,6 @@ from dance.distributed.hierarchy import (
     parse_sites,
     process_group,
 )
-from dance.distributed.meters import GroupLink
-from dance.distributed.settings_check import GroupGather
 from dance.local_sgd.model import TrackedModel
 
 

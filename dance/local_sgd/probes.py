@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 
 import torch
 
-from dance.distributed.model_tensors import get_real_values
-from dance.distributed.streams import Download
+from dance.distributed.devices.streams import Download
+from dance.distributed.groups.model_tensors import get_real_values
 
 _NUM_PROBES = 64
 

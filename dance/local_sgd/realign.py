@@ -18,11 +18,17 @@ import torch.distributed as dist
 
 from dance.base.snapshot import unwrap_snapshot
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.bypass import bypass
-from dance.distributed.group import get_group_and_state
-from dance.distributed.model_tensors import check_layouts, digest, find_differing, get_real_values, is_frozen
-from dance.distributed.pieces import Pieces
-from dance.distributed.settings_check import GroupGather, describe_differences, gather_settings
+from dance.distributed.engine.bypass import bypass
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.engine.pieces import Pieces
+from dance.distributed.groups.model_tensors import (
+    check_layouts,
+    digest,
+    find_differing,
+    get_real_values,
+    is_frozen,
+)
+from dance.distributed.groups.settings_check import GroupGather, describe_differences, gather_settings
 from dance.local_sgd.masks import find_newly_pruned
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
 from dance.local_sgd.schedule import Schedule

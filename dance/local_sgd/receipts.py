@@ -8,10 +8,10 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
-from dance.distributed.bypass import bypass
-from dance.distributed.direct import gather_at_once
-from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
-from dance.distributed.group import get_state
+from dance.distributed.engine.bypass import bypass
+from dance.distributed.engine.group import get_state
+from dance.distributed.transports.direct import gather_at_once
+from dance.distributed.transports.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 
 
 class Receipts:

@@ -20,12 +20,12 @@ from typing import Any, TypedDict, cast
 import torch
 
 from dance.base.snapshot import rank_and_world, unwrap_snapshot
-from dance.distributed.group import get_group_and_state
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.groups.model_tensors import digest
+from dance.distributed.groups.settings_check import wait_for_ranks
+from dance.distributed.groups.torch_internals import get_timeout, is_registered, set_timeout
 from dance.distributed.members import Members
-from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
-from dance.distributed.settings_check import wait_for_ranks
-from dance.distributed.torch_internals import get_timeout, is_registered, set_timeout
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import snapshot
 from dance.local_sgd.hand_count import HandCount

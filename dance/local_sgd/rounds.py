@@ -13,7 +13,7 @@ from typing import TypedDict
 
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
-from dance.distributed.model_tensors import digest
+from dance.distributed.groups.model_tensors import digest
 from dance.local_sgd.emergency import EmergencyDetector
 from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.realign import realign

@@ -19,12 +19,12 @@ from weakref import WeakKeyDictionary, ref
 import torch
 import torch.distributed as dist
 
-from dance.distributed.direct import torch_all_gather
-from dance.distributed.execution import Execution
-from dance.distributed.group import GroupState
-from dance.distributed.streams import Download, upload
-from dance.distributed.transport import Transport
-from dance.distributed.two_level import TwoLevel
+from dance.distributed.devices.streams import Download, upload
+from dance.distributed.engine.execution import Execution
+from dance.distributed.engine.group import GroupState
+from dance.distributed.transports.direct import torch_all_gather
+from dance.distributed.transports.transport import Transport
+from dance.distributed.transports.two_level import TwoLevel
 from dance.errors import DanceError
 from dance.local_sgd.message import NOT_FINITE, Note, compute_digest
 

@@ -19,8 +19,8 @@ from contextlib import contextmanager, suppress
 
 import torch.distributed as dist
 
-from dance.distributed import lifetime, torch_internals
-from dance.distributed.store_logging import without_store_logging
+from dance.distributed.groups import lifetime, torch_internals
+from dance.distributed.groups.store_logging import without_store_logging
 from dance.errors import DanceError
 
 _KEY = "dance/local_sgd/blocked"

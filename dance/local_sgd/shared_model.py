@@ -15,8 +15,8 @@ import torch
 from dance.codecs import Codec, Uncompressed
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.sparse import SPARSE
-from dance.distributed.buffers import EXACT, EncodeBuffer
-from dance.distributed.residuals import Residual
+from dance.distributed.engine.buffers import EXACT, EncodeBuffer
+from dance.distributed.engine.residuals import Residual
 from dance.errors import NonFiniteError
 from dance.local_sgd.low_rank import make_low_rank_buffers
 from dance.local_sgd.masks import find_newly_pruned, find_suspects

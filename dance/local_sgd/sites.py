@@ -15,11 +15,11 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from dance.distributed.device_packets import coding_device
-from dance.distributed.group import get_group_and_state
-from dance.distributed.hierarchy import GroupLike, Sites, process_group
-from dance.distributed.settings_check import GroupGather, check_same, gather_settings
-from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, count_groups, get_store
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.groups.settings_check import GroupGather, check_same, gather_settings
+from dance.distributed.groups.torch_internals import PrefixStore, all_ddp_modules, count_groups, get_store
+from dance.distributed.transports.hierarchy import GroupLike, Sites, process_group
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.shards import check_shards

@@ -16,8 +16,8 @@ from dance.base.snapshot import (
     wrap_snapshot,
 )
 from dance.codecs import feedback as error_feedback
-from dance.distributed.device_packets import coding_device
-from dance.distributed.model_tensors import digest, get_real_values
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.groups.model_tensors import digest, get_real_values
 from dance.local_sgd.message_state import MessageState, load_message, save_message
 from dance.local_sgd.migration import convert_message, convert_snapshot
 from dance.local_sgd.model import Tensors, TrackedModel, strip_wrappers

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from dance.codecs import Codec
-from dance.distributed.connections import estimate_path, link_stats
-from dance.distributed.settings_check import describe_codec
+from dance.distributed.groups.connections import estimate_path, link_stats
+from dance.distributed.groups.settings_check import describe_codec
 from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule

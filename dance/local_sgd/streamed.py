@@ -20,15 +20,15 @@ import torch.distributed as dist
 from dance.codecs import Codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed import Work
-from dance.distributed.buffers import EncodeBuffer, make_placeholder
-from dance.distributed.device_packets import coding_device
-from dance.distributed.execution import Execution
-from dance.distributed.group import get_group_and_state
-from dance.distributed.pieces import GPU_SPAN_NUMEL
-from dance.distributed.request import Bundle, CodecLike, Request
-from dance.distributed.sockets import NETWORK
-from dance.distributed.staging import synchronize_if_staged
-from dance.distributed.transport import Transport
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.devices.staging import synchronize_if_staged
+from dance.distributed.engine.buffers import EncodeBuffer, make_placeholder
+from dance.distributed.engine.execution import Execution
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.engine.pieces import GPU_SPAN_NUMEL
+from dance.distributed.engine.request import Bundle, CodecLike, Request
+from dance.distributed.groups.sockets import NETWORK
+from dance.distributed.transports.transport import Transport
 from dance.errors import NonFiniteError
 from dance.local_sgd import two_level
 from dance.local_sgd.message import NOT_FINITE, NOT_READY, Note, NotesDifferError

@@ -13,7 +13,7 @@ from typing import TypedDict
 
 import torch
 
-from dance.distributed.model_tensors import get_real_values
+from dance.distributed.groups.model_tensors import get_real_values
 from dance.local_sgd.model import Tensors, TrackedModel
 from dance.local_sgd.shards import check_optimizer
 from dance.step_hooks import observe_optimizers, stop_observing

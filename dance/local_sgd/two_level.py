@@ -15,10 +15,10 @@ from dataclasses import replace
 import torch
 import torch.distributed as dist
 
-from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.request import Request
-from dance.distributed.transport import Transport
-from dance.distributed.two_level import Share, TwoLevel, TwoLevelCall
+from dance.distributed.engine.buffers import EncodeBuffer
+from dance.distributed.engine.request import Request
+from dance.distributed.transports.transport import Transport
+from dance.distributed.transports.two_level import Share, TwoLevel, TwoLevelCall
 from dance.local_sgd.update import DerivedBuffer
 
 

@@ -24,10 +24,10 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
 from dance.codecs.sparse import SPARSE
-from dance.distributed.buffers import EncodeBuffer, make_placeholder
-from dance.distributed.pieces import GPU_SPAN_NUMEL, Pieces, span_numel_for, unflatten_like
-from dance.distributed.staging import lock_if_staged
-from dance.distributed.streams import use_stream
+from dance.distributed.devices.staging import lock_if_staged
+from dance.distributed.devices.streams import use_stream
+from dance.distributed.engine.buffers import EncodeBuffer, make_placeholder
+from dance.distributed.engine.pieces import GPU_SPAN_NUMEL, Pieces, span_numel_for, unflatten_like
 from dance.local_sgd.outer import compute_steps
 from dance.local_sgd.vectors import Spans, Vector, count_elements, split_spans, view_spans
 from dance.plan import Span

@@ -8,8 +8,8 @@ from itertools import compress
 import torch
 
 from dance.codecs.base import DTYPES
-from dance.distributed.pieces import Pieces, copy_each, slice_elements
-from dance.distributed.streams import Download
+from dance.distributed.devices.streams import Download
+from dance.distributed.engine.pieces import Pieces, copy_each, slice_elements
 from dance.plan import Span
 
 Spans = dict[str, Span]

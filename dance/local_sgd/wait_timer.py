@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import torch
 
-from dance.distributed.streams import record_event, wait_for_event
+from dance.distributed.devices.streams import record_event, wait_for_event
 
 
 class WaitTimer:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from dance.base.site_names import get_site_names
 from dance.base.tcp.monitor import describe_loss
 from dance.base.tcp.system import remedy_for_loss
-from dance.distributed.connections import estimate_path
+from dance.distributed.groups.connections import estimate_path
 from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from dance.distributed.call_stats import CallStats
-from dance.distributed.request import Request, make_bundle
-from dance.distributed.streams import use_stream
+from dance.distributed.devices.streams import use_stream
+from dance.distributed.engine.call_stats import CallStats
+from dance.distributed.engine.request import Request, make_bundle
 from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.algorithm import settle

@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from dance.distributed.hierarchy import Sites, SitesOver, open_communicators
-from dance.distributed.meters import GroupLink
-from dance.distributed.request import Request
-from dance.distributed.settings_check import uses_nccl
-from dance.distributed.twins import find_gloo_twin
+from dance.distributed.engine.request import Request
+from dance.distributed.groups.meters import GroupLink
+from dance.distributed.groups.settings_check import uses_nccl
+from dance.distributed.groups.twins import find_gloo_twin
+from dance.distributed.transports.hierarchy import Sites, SitesOver, open_communicators
 from dance.distributed.work import Work
 from dance.lowrank.settings import may_be_late
 

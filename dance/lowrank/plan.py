@@ -9,7 +9,7 @@ from functools import partial
 import torch
 
 from dance.codecs import _native
-from dance.distributed.streams import upload
+from dance.distributed.devices.streams import upload
 from dance.lowrank.products import BatchedProducts
 from dance.lowrank.tiles import TileState
 

@@ -9,7 +9,7 @@ import torch
 
 from dance.codecs import _native
 from dance.codecs.base import DTYPES
-from dance.distributed.request import format_dtype
+from dance.distributed.engine.request import format_dtype
 from dance.lowrank.budget import Budget
 from dance.lowrank.plan import Plan, Sources
 from dance.lowrank.tiles import TileState

@@ -12,10 +12,10 @@ import torch
 import torch.distributed as dist
 
 from dance.bandwidth.reading import Reading
-from dance.distributed.call_stats import CallStats
-from dance.distributed.meters import GroupLink
-from dance.distributed.request import NONE, Bundle, Request, make_bundle
-from dance.distributed.streams import Download, Stopwatch, record_event, upload, wait_for_event
+from dance.distributed.devices.streams import Download, Stopwatch, record_event, upload, wait_for_event
+from dance.distributed.engine.call_stats import CallStats
+from dance.distributed.engine.request import NONE, Bundle, Request, make_bundle
+from dance.distributed.groups.meters import GroupLink
 from dance.distributed.work import Work
 from dance.lowrank.outlook import Outlook
 from dance.lowrank.peers import Peers

@@ -17,10 +17,10 @@ from torch.futures import Future
 
 from dance.codecs import _native
 from dance.codecs.packet import derive_seed
-from dance.distributed.call_stats import CallStats
-from dance.distributed.request import NONE, Request, make_bundle
-from dance.distributed.staging import working_device
-from dance.distributed.streams import Download, SideStream, refuse_capture
+from dance.distributed.devices.staging import working_device
+from dance.distributed.devices.streams import Download, SideStream, refuse_capture
+from dance.distributed.engine.call_stats import CallStats
+from dance.distributed.engine.request import NONE, Request, make_bundle
 from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.algorithm import expand, project

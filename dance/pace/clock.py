@@ -9,7 +9,7 @@ from statistics import median
 
 import torch
 
-from dance.distributed.streams import Stopwatch
+from dance.distributed.devices.streams import Stopwatch
 
 _RECENT_STEPS = 9
 

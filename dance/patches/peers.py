@@ -19,7 +19,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.distributed.connections import watch_connections
+from dance.distributed.groups.connections import watch_connections
 from dance.errors import PeerError
 from dance.patches.index import INDEX_FILE, Index, Kind, Version
 from dance.patches.layout import Layout

@@ -39,15 +39,15 @@ from dance.base.tcp.connection import Address, tcp_sockets
 from dance.base.tcp.meter import PathEstimate
 from dance.base.tcp.stripes import CONNECT_S
 from dance.base.write_text import hash_text
-from dance.distributed.members import Members
-from dance.distributed.sockets import NETWORK
-from dance.distributed.torch_internals import (
+from dance.distributed.groups.sockets import NETWORK
+from dance.distributed.groups.torch_internals import (
     PrefixStore,
     Store,
     gloo_options,
     intercept_new_groups,
     intercept_new_stores,
 )
+from dance.distributed.members import Members
 from dance.errors import DanceError
 
 _LOCK = threading.Lock()

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from dance.codecs import Uncompressed
-from dance.distributed.request import FLOATS
+from dance.distributed.engine.request import FLOATS
 from dance.gradients.migration import convert_averager
 from dance.lowrank.discards import HABIT_PASSES
 from dance.lowrank.masks import is_masked

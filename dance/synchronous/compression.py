@@ -12,10 +12,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from dance.codecs import Codec, Like, Uncompressed, codec
-from dance.distributed.call_stats import CallStats
-from dance.distributed.device_packets import coding_device
-from dance.distributed.pieces import copy_each
-from dance.distributed.request import Request, is_policy, make_bundle
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.engine.call_stats import CallStats
+from dance.distributed.engine.pieces import copy_each
+from dance.distributed.engine.request import Request, is_policy, make_bundle
 from dance.distributed.work import Work
 from dance.gradients.mean import GradientMean, make_residuals
 from dance.lowrank.budget import Budget

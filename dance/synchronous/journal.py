@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from dance.distributed.optimizer_states import save_state
 from dance.lowrank.masks import take_sample
+from dance.state.optimizer_states import save_state
 from dance.synchronous.rounds import Outcome, RecordedRound
 from dance.synchronous.state_transfer import count_nbytes
 from dance.synchronous.training_state import Counters, TrainingState, list_device_paths, list_params

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from torch.optim import Optimizer
 
-from dance.distributed.connections import link_stats
+from dance.distributed.groups.connections import link_stats
 from dance.distributed.members import Members
 from dance.distributed.recovery import AbortError, Recovery
 from dance.lowrank.settings import LowRankCodec, may_be_late

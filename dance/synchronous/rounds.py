@@ -17,13 +17,13 @@ from torch import Tensor
 
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
-from dance.distributed.call_stats import CallStats
-from dance.distributed.device_packets import coding_device, upload_packet
-from dance.distributed.execution import submit
+from dance.distributed.devices.device_packets import coding_device, upload_packet
+from dance.distributed.engine.call_stats import CallStats
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.request import NONE, Bundle, Request, make_bundle
+from dance.distributed.groups.meters import GroupLink
+from dance.distributed.groups.timeouts import LostPeerError
 from dance.distributed.members import Group
-from dance.distributed.meters import GroupLink
-from dance.distributed.request import NONE, Bundle, Request, make_bundle
-from dance.distributed.timeouts import LostPeerError
 from dance.distributed.work import Work
 from dance.errors import FrameError, PeerError
 from dance.lowrank.settings import Setting

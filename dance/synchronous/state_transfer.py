@@ -11,8 +11,8 @@ from typing import Any, TypeVar, cast
 from torch import Tensor
 
 from dance.base.packing import pack
+from dance.distributed.groups.model_tensors import digest
 from dance.distributed.members import Group
-from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import receive_state, receive_states, send_state
 from dance.errors import PeerError
 from dance.synchronous.streaming import collect_tensors, iterate_messages

@@ -18,13 +18,13 @@ from typing import cast
 
 import torch
 
-from dance.distributed.connections import estimate_path
-from dance.distributed.group import get_state
+from dance.distributed.engine.group import get_state
+from dance.distributed.engine.request import Request
+from dance.distributed.groups.connections import estimate_path
+from dance.distributed.groups.settings_check import GroupGather, gather_settings
+from dance.distributed.groups.timeouts import LostPeerError
 from dance.distributed.members import DroppedError, Group, OutlierError
 from dance.distributed.recovery import AbortError, Recovery, Roster, transfer
-from dance.distributed.request import Request
-from dance.distributed.settings_check import GroupGather, gather_settings
-from dance.distributed.timeouts import LostPeerError
 from dance.errors import PeerError, RunEndedError
 from dance.synchronous.catch_up import Feeder, Rest, Tail, catch_up
 from dance.synchronous.compression import write_setting

@@ -12,11 +12,11 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim.optimizer import Optimizer, StateDict
 
-from dance.distributed.model_tensors import digest
-from dance.distributed.optimizer_states import load_state, save_state
+from dance.distributed.groups.model_tensors import digest
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
 from dance.lowrank.settings import Setting, may_be_late
 from dance.pace.report import Pace
+from dance.state.optimizer_states import load_state, save_state
 from dance.synchronous.averager import AveragerState, GradientAverager
 from dance.synchronous.compression import GradientCodec, RoundMean
 from dance.synchronous.riders import ChangingTensors, Rider

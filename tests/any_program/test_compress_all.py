@@ -546,7 +546,7 @@ def loses_its_peer(rank: int, sums: str) -> None:
         for _ in range(2):  # DDP rebuilds its buckets in the second step
             model(torch.ones(1, 256)).sum().backward()
         if rank == 1:
-            dance.distributed.lifetime.interrupt(group)
+            dance.distributed.groups.lifetime.interrupt(group)
             return
         with pytest.raises(RuntimeError, match="did not get through"):
             model(torch.ones(1, 256)).sum().backward()

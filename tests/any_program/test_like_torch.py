@@ -31,7 +31,7 @@ import torch.distributed._functional_collectives as functional
 from processes import HANGS_S, run_once, wait_for
 
 import dance.distributed as dd
-from dance.distributed.torch_internals import set_timeout
+from dance.distributed.groups.torch_internals import set_timeout
 from dance.integrations import compress_all
 from dance.integrations.any_program.operators import can_read_reduce_op
 

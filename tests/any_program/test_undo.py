@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from processes import run_ranks
 
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 from dance.integrations import compress_all
 from dance.integrations.any_program import agreement
 

@@ -14,8 +14,8 @@ from processes import HANGS_S, run_ranks
 
 import dance.distributed as dd
 from dance.base import slurm
-from dance.distributed.hierarchy import get_hierarchy
 from dance.distributed.members import Members
+from dance.distributed.transports.hierarchy import get_hierarchy
 from dance.gan.attached.base.role import Position
 from dance.gan.attached.launchers import connect_from_environment
 from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles

@@ -238,7 +238,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np, torch
 import dance
 from dance.codecs import _native
-from dance.distributed.threads import Worker
+from dance.distributed.engine.threads import Worker
 
 x = np.zeros(_native.PARALLEL_NUMEL, np.float32)
 def count():

@@ -22,7 +22,7 @@ import dance
 from dance.base.snapshot import unwrap_snapshot
 from dance.ddp import CompressionState, PowerSGD
 from dance.ddp.hook import compress_hook
-from dance.distributed.group import get_group_and_state
+from dance.distributed.engine.group import get_group_and_state
 from dance.policy import Fixed, PerLayer
 from dance.policy.log import CallLog
 

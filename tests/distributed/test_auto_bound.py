@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance.ddp
 import dance.distributed as dd
-from dance.distributed.group import get_group_and_state
+from dance.distributed.engine.group import get_group_and_state
 from dance.policy import Auto
 from dance.policy.candidates import MAX_GRADIENT_ERROR
 from dance.policy.normal import relative_error

@@ -21,8 +21,8 @@ from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
 
 import dance
 import dance.distributed as dd
-from dance.distributed import lifetime
 from dance.distributed.exchange import Expected, ProcessGroupExchange
+from dance.distributed.groups import lifetime
 
 pytestmark = pytest.mark.processes
 

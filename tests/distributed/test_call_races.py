@@ -10,7 +10,7 @@ import torch.distributed as dist
 from processes import run_once
 
 import dance.distributed as dd
-from dance.distributed.call_stats import CallStats
+from dance.distributed.engine.call_stats import CallStats
 from dance.distributed.work import Work
 
 NUMEL = 20_000

@@ -5,9 +5,9 @@ import torch
 import torch.distributed as dist
 from processes import HANGS_S, run_ranks
 
-from dance.distributed.execution import submit
-from dance.distributed.request import Request, make_bundle
-from dance.distributed.torch_internals import get_store
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.request import Request, make_bundle
+from dance.distributed.groups.torch_internals import get_store
 
 HALVES = {0: (0, 1), 1: (1, 2)}
 # The options of each collective, and the results at both ranks for the inputs [1, 2] and [3, 4].

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from processes import run_ranks
 
 from dance.distributed.exchange import Channels, Meters
-from dance.distributed.lifetime import interrupt
+from dance.distributed.groups.lifetime import interrupt
 from dance.distributed.members.watch import Watch
 from dance.errors import PeerError
 

@@ -21,9 +21,9 @@ from processes import dump_stacks, forkserver, prepare, run_ranks, wait_for
 import dance
 import dance.distributed as dd
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
-from dance.distributed.gloo.waking import wake
-from dance.distributed.gloo.watchdog import get_watchdog
-from dance.distributed.lifetime import interrupt
+from dance.distributed.groups.lifetime import interrupt
+from dance.distributed.transports.gloo.waking import wake
+from dance.distributed.transports.gloo.watchdog import get_watchdog
 from dance.distributed.work import Waitable
 from dance.integrations import compress_all
 from dance.local_sgd.receipts import Receipts

@@ -16,10 +16,10 @@ from torch.nn.utils import parameters_to_vector
 
 import dance
 import dance.distributed as dd
-from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
-from dance.distributed.gloo.distance import agree_on_distance
-from dance.distributed.group import get_group_and_state
-from dance.distributed.torch_internals import get_store
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.groups.torch_internals import get_store
+from dance.distributed.transports.direct import torch_all_gather, torch_reduce_scatter
+from dance.distributed.transports.gloo.distance import agree_on_distance
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import LocalSGD
 

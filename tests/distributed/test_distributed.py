@@ -18,8 +18,8 @@ import dance
 import dance.distributed as dd
 from dance import plan as plans
 from dance.codecs import CODECS
-from dance.distributed.call_stats import describe
-from dance.distributed.gloo.schedule import schedule
+from dance.distributed.engine.call_stats import describe
+from dance.distributed.transports.gloo.schedule import schedule
 
 pytestmark = pytest.mark.processes
 

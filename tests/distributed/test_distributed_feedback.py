@@ -19,7 +19,7 @@ from test_distributed import RULES, _input, _raw, _seeds, _small_rules, _tensor
 import dance
 import dance.distributed as dd
 from dance.codecs.feedback import reshard
-from dance.distributed.residuals import add_keeping_rounding_error
+from dance.distributed.engine.residuals import add_keeping_rounding_error
 from dance.gan.builtin.output.report import read_metrics
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.outer import averaging

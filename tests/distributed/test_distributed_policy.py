@@ -15,7 +15,7 @@ from processes import HANGS_S, run_ranks
 
 import dance
 import dance.distributed as dd
-from dance.distributed.call_stats import DirectCallTimer
+from dance.distributed.engine.call_stats import DirectCallTimer
 from dance.distributed.work import Work
 from dance.policy import Decision, Fixed, Outcome, Schedule, Send
 from dance.policy.consensus import ConsensusPolicy

@@ -10,10 +10,10 @@ from clocks import stopped_clock
 from processes import HANGS_S, run_once
 
 from dance.bandwidth import parse_links
-from dance.distributed import lifetime
-from dance.distributed.connections import estimate_path
 from dance.distributed.exchange import EmulatedLink, emulated
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups import lifetime
+from dance.distributed.groups.connections import estimate_path
+from dance.distributed.groups.torch_internals import get_store
 
 NBYTES = 50_000  # a tenth of a second at 4 Mbit/s
 # The links, the senders and their receivers, and the least seconds.

@@ -14,8 +14,8 @@ from processes import run_ranks
 
 import dance
 import dance.distributed as dd
-from dance.distributed import sliced
-from dance.distributed.group import get_state
+from dance.distributed.engine.group import get_state
+from dance.distributed.transports import sliced
 
 pytestmark = pytest.mark.processes
 FLOATS = [torch.float32, torch.float16, torch.bfloat16]

@@ -14,7 +14,7 @@ from processes import run_once
 import dance
 import dance.distributed as dd
 from dance.codecs import _native
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 from dance.errors import NonFiniteError
 from dance.plan import CHUNK_NUMEL
 

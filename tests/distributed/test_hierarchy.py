@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 import dance.distributed as dd
-from dance.distributed.hierarchy import get_hierarchy
+from dance.distributed.transports.hierarchy import get_hierarchy
 from dance.errors import NonFiniteError, PeerError
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -14,10 +14,11 @@ from processes import HANGS_S, forkserver, prepare, run_ranks
 
 import dance.distributed as dd
 from dance import plan
-from dance.distributed import execution, sliced
-from dance.distributed.gloo import gather, schedule
-from dance.distributed.gloo.call import WireCall
+from dance.distributed.engine import execution
 from dance.distributed.members import Members
+from dance.distributed.transports import sliced
+from dance.distributed.transports.gloo import gather, schedule
+from dance.distributed.transports.gloo.call import WireCall
 from dance.errors import NonFiniteError, PeerError
 
 pytestmark = pytest.mark.processes

@@ -18,11 +18,11 @@ import torch
 import torch.distributed as dist
 from processes import HANGS_S, run_ranks
 
-from dance.distributed import backends, lifetime
+from dance.distributed.groups import backends, lifetime
+from dance.distributed.groups.settings_check import GroupGather, gather_settings
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.mesh import Mesh, connect
 from dance.distributed.recovery.transfer import lacking, transfer
-from dance.distributed.settings_check import GroupGather, gather_settings
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

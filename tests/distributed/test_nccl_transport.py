@@ -15,8 +15,8 @@ from test_distributed import RULES, _input, _small_rules, _tensor
 
 import dance
 import dance.distributed as dd
-from dance.distributed.group import get_group_and_state
-from dance.distributed.nccl import Nccl
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.transports.nccl import Nccl
 from dance.errors import NonFiniteError
 from dance.policy import Fixed, Outcome, Send
 

@@ -15,7 +15,7 @@ from torch.distributed.fsdp import fully_shard
 
 import dance
 import dance.distributed as dd
-from dance.distributed.group import get_group_and_state
+from dance.distributed.engine.group import get_group_and_state
 from dance.errors import NonFiniteError
 
 pytestmark = pytest.mark.processes

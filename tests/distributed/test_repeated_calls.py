@@ -17,11 +17,11 @@ from processes import HANGS_S, run_ranks
 
 import dance
 import dance.distributed as dd
-from dance.distributed.execution import submit
-from dance.distributed.gloo.call import WireCall
-from dance.distributed.gloo.messages import Outgoing
-from dance.distributed.group import get_group_and_state
-from dance.distributed.pieces import copy_each
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.engine.pieces import copy_each
+from dance.distributed.transports.gloo.call import WireCall
+from dance.distributed.transports.gloo.messages import Outgoing
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto, Fixed
 
@@ -114,7 +114,7 @@ def _both_paths(
                 forgets = group is whole or (step, rank) == (5, world - 1)
                 if forgets:
                     _forget(group)
-                with patch("dance.distributed.repeats.submit", wraps=submit) as whole_path:
+                with patch("dance.distributed.engine.repeats.submit", wraps=submit) as whole_path:
                     call(**options)
                 assert whole_path.called == forgets or step < 2, name
                 outcome[name] = [result.clone() for result in results]
@@ -279,7 +279,7 @@ def _mixed_paths(rank: int, world: int) -> None:
             announces = rank == 1 and step == 4
             if rank == 1 and step % 3:
                 _forget()
-            with patch("dance.distributed.gloo.sender._ANNOUNCE_EVERY", 1 if announces else 17):
+            with patch("dance.distributed.transports.gloo.sender._ANNOUNCE_EVERY", 1 if announces else 17):
                 work = dd.all_reduce(inputs[rank], op, async_op=rank == 1, codec=codec, nonfinite="zero")
                 if work is not None:
                     work.wait()
@@ -333,7 +333,7 @@ def _auto_on_both_paths(rank: int, world: int) -> list[list[tuple[int, str]]]:
     policies = [Auto(), Auto(["none"]), Auto(["int8"])]
     for policy in policies:
         group = _group()
-        with patch("dance.distributed.repeats.submit", wraps=submit) as long_path:
+        with patch("dance.distributed.engine.repeats.submit", wraps=submit) as long_path:
             for step in range(100):
                 inputs = torch.randn(world, NUMEL << step % 2, generator=torch.Generator().manual_seed(step))
                 x = inputs[rank].clone()

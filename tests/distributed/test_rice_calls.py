@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance.ddp
 import dance.distributed as dd
-from dance.distributed.group import get_group_and_state
+from dance.distributed.engine.group import get_group_and_state
 
 pytestmark = pytest.mark.processes
 

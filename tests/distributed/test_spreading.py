@@ -28,10 +28,10 @@ from benchmarks.testbed.namespaces import why_unavailable
 from benchmarks.testbed.profiles import Profile
 from dance.base.tcp import monitor
 from dance.base.tcp.limits import Limit
-from dance.distributed import lifetime
 from dance.distributed.exchange import Channels, Expected, Message, Meters, ProcessGroupExchange
+from dance.distributed.groups import lifetime
+from dance.distributed.groups.torch_internals import get_store
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import get_store
 from dance.errors import PeerError
 
 pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]

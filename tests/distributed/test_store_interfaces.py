@@ -18,8 +18,8 @@ import torch.distributed as dist
 from processes import HANGS_S, run_ranks
 
 from dance.base.rendezvous import host_store
+from dance.distributed.groups.trainer_group import init_own_group
 from dance.distributed.members import Members
-from dance.distributed.trainer_group import init_own_group
 
 pytestmark = [
     pytest.mark.processes,

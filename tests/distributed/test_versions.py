@@ -9,7 +9,7 @@ from processes import run_ranks
 
 import dance
 import dance.distributed as dd
-from dance.distributed.lifetime import interrupt
+from dance.distributed.groups.lifetime import interrupt
 from dance.local_sgd import LocalSGD
 
 pytestmark = pytest.mark.processes

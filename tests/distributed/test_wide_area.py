@@ -32,9 +32,9 @@ from dance.base.tcp import monitor as monitor_module
 from dance.base.tcp.limits import Limit
 from dance.base.tcp.meter import PathEstimate
 from dance.base.tcp.monitor import Monitor
-from dance.distributed import connections
+from dance.distributed.groups import connections
+from dance.distributed.groups.torch_internals import get_store
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import get_store
 from dance.integrations import report
 from dance.local_sgd import LocalSGD, rounds
 

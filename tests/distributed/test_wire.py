@@ -21,8 +21,8 @@ from test_distributed import RULES, _small_rules
 
 import dance.distributed as dd
 from dance.codecs import Uncompressed, coding
-from dance.distributed.gloo.messages import Arena, Outgoing, PacketSpec, get_layout
-from dance.distributed.group import get_state
+from dance.distributed.engine.group import get_state
+from dance.distributed.transports.gloo.messages import Arena, Outgoing, PacketSpec, get_layout
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto
 

@@ -16,9 +16,14 @@ from test_distributed import _small_rules
 
 import dance.distributed as dd
 from dance import ErrorFeedback
-from dance.distributed.gloo.identity import FLAGS, describe_difference, encode_call_id, is_same_call
-from dance.distributed.group import get_group_and_state
-from dance.distributed.request import CallId
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.engine.request import CallId
+from dance.distributed.transports.gloo.identity import (
+    FLAGS,
+    describe_difference,
+    encode_call_id,
+    is_same_call,
+)
 from dance.errors import PeerError
 from dance.plan import CHUNK_NUMEL, COLLECTIVES
 

@@ -28,7 +28,7 @@ from torch import nn
 
 import dance
 import dance.fsdp
-from dance.distributed.group import _STATES
+from dance.distributed.engine.group import _STATES
 from dance.fsdp.message import GradientMessage, Parameter
 
 pytestmark = pytest.mark.processes

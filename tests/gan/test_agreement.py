@@ -14,7 +14,7 @@ from torch.distributed.fsdp import fully_shard
 
 import dance
 from dance.data import ImageData
-from dance.distributed.settings_check import GroupGather
+from dance.distributed.groups.settings_check import GroupGather
 from dance.errors import DanceError, VersionError
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.builtin.launch.agreement import check_data, follow_plan, list_shared_settings

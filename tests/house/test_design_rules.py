@@ -8,7 +8,7 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[2] / "dance"
 APPLICATIONS = ("gan/", "data/", "race/", "cli/", "sites/", "patches/")
-TORCH_INTERNALS = "distributed/torch_internals.py"
+TORCH_INTERNALS = "distributed/groups/torch_internals.py"
 
 
 def files_with(pattern: str) -> set[str]:

@@ -18,8 +18,8 @@ from processes import run_once
 from torch import nn
 
 import dance.distributed as dd
+from dance.distributed.groups.torch_internals import get_store
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import get_store
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD
 

@@ -16,8 +16,8 @@ from processes import run_once, run_ranks
 
 from benchmarks.gpu_counts import local_sgd as counts
 from dance.codecs import _native
+from dance.distributed.engine.pieces import GPU_SPAN_NUMEL
 from dance.distributed.members import Members
-from dance.distributed.pieces import GPU_SPAN_NUMEL
 from dance.local_sgd import LocalSGD, diloco
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

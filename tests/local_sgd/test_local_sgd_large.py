@@ -21,9 +21,9 @@ from torch import nn
 import dance
 import dance.distributed as dd
 from benchmarks.outside import peak_nbytes, tcp_bytes
-from dance.distributed.execution import submit
-from dance.distributed.pieces import Pieces
-from dance.distributed.request import Request, make_bundle
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.pieces import Pieces
+from dance.distributed.engine.request import Request, make_bundle
 from dance.local_sgd import LocalSGD
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -20,7 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, diloco, sites
 

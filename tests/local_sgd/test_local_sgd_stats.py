@@ -18,9 +18,9 @@ from torch import nn
 
 import dance
 from benchmarks.outside import tcp_bytes
-from dance.distributed import execution
-from dance.distributed.gloo import receiver
-from dance.distributed.gloo.wire import Wire
+from dance.distributed.engine import execution
+from dance.distributed.transports.gloo import receiver
+from dance.distributed.transports.gloo.wire import Wire
 from dance.local_sgd import LocalSGD, rounds, wait_timer, waiting
 from dance.local_sgd.message import Costs
 

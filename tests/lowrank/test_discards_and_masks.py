@@ -19,7 +19,7 @@ from torch.nn.utils import prune
 import dance
 import dance.ddp
 import dance.synchronous
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 
 pytestmark = pytest.mark.processes
 

@@ -16,9 +16,9 @@ from processes import run_ranks
 from simulated_ranks import GPU, on_gpu
 
 from dance.codecs import _native
-from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.group import get_state
-from dance.distributed.twins import find_gloo_twin
+from dance.distributed.engine.buffers import EncodeBuffer
+from dance.distributed.engine.group import get_state
+from dance.distributed.groups.twins import find_gloo_twin
 from dance.lowrank.rate_choice import RateChoice
 from dance.lowrank.wait_choice import LATE_SETTINGS, WaitChoice
 

@@ -9,7 +9,7 @@ from processes import run_once
 
 import dance.ddp
 from benchmarks.gpu_counts import llama
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 from dance.errors import UnavailableError
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

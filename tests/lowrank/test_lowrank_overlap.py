@@ -22,7 +22,7 @@ from simulated_ranks import on_gpu
 from tiers import slow_except
 
 import dance
-from dance.distributed.group import get_state
+from dance.distributed.engine.group import get_state
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import parse_gradient_codec
 

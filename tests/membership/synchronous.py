@@ -13,10 +13,10 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
-from dance.distributed.call_stats import CallStats
+from dance.distributed.engine.call_stats import CallStats
+from dance.distributed.groups.timeouts import LostPeerError
 from dance.distributed.members import Group, Members
 from dance.distributed.recovery import Recovery, Roster
-from dance.distributed.timeouts import LostPeerError
 from dance.errors import PeerError
 from dance.synchronous.catch_up import catch_up
 from dance.synchronous.team import Team

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 import dance
 import dance.distributed as dd
 from dance.bandwidth import LinkEstimate
-from dance.distributed.meters import observe_delivery
+from dance.distributed.groups.meters import observe_delivery
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto, CallLog, PerLayer, Policy, Schedule, Send
 from dance.policy.base import ask

@@ -15,8 +15,8 @@ import torch.distributed as dist
 
 import dance
 from dance.base.site_names import INVITATION_VARIABLE, NEW_GROUP_RANKS
-from dance.distributed.hierarchy import get_hierarchy
 from dance.distributed.members import Members
+from dance.distributed.transports.hierarchy import get_hierarchy
 from dance.patches import Follower, Publisher
 from dance.sites import invitation
 from dance.sites.inside import tunnel_gloo

@@ -15,7 +15,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from dance.distributed import torch_internals
+from dance.distributed.groups import torch_internals
 
 NAME = "simulated"
 

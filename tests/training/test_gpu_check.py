@@ -16,7 +16,7 @@ from test_gpu_streams import before_messages
 
 from benchmarks.collectives import hierarchy
 from benchmarks.gpu import overlap as gpu_overlap
-from dance.distributed.streams import SideStream
+from dance.distributed.devices.streams import SideStream
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.benchmarks]
 

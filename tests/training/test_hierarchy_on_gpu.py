@@ -55,7 +55,7 @@ def beside_the_host(rank: int, device: torch.device, group: Any) -> Found:
     import simulated_nccl
 
     import dance.distributed as dd
-    from dance.distributed.hierarchy import get_hierarchy
+    from dance.distributed.transports.hierarchy import get_hierarchy
 
     if device == GPU:
         group = simulated_nccl.new_group(with_gloo=True)

@@ -13,11 +13,11 @@ from torch import nn
 
 import dance.gan
 from dance.base.packing import pack, unpack
-from dance.distributed.optimizer_states import load_state, save_state
-from dance.distributed.pieces import Pieces
+from dance.distributed.engine.pieces import Pieces
 from dance.elastic import Checkpoints
 from dance.local_sgd import LocalSGD
 from dance.lowrank.look_ahead import LookAhead
+from dance.state.optimizer_states import load_state, save_state
 from dance.synchronous.state_transfer import map_tensors
 from dance.synchronous.training_state import TrainingState
 

@@ -17,8 +17,8 @@ from processes import wait_for
 from torch import nn
 
 import dance
+from dance.distributed.groups.torch_internals import get_timeout
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import get_timeout
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.message import Message
 

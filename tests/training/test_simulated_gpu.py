@@ -247,7 +247,7 @@ def work(rank: int, library: str) -> dict[str, Any]:
     """For each job: the results on the CPU and on a simulated GPU, and the faults."""
     import simulated_nccl
 
-    from dance.distributed.group import get_group_and_state
+    from dance.distributed.engine.group import get_group_and_state
 
     simulated_gpu.start(library)
     device, host = simulated_nccl.new_group(), dist.new_group(backend="gloo")

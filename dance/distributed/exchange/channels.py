@@ -17,17 +17,17 @@ from queue import SimpleQueue
 
 import torch.distributed as dist
 
-from dance.distributed import lifetime
-from dance.distributed.connections import watch_connections
 from dance.distributed.exchange.endpoint import Endpoint, Transfer
 from dance.distributed.exchange.frames import MAX_NBYTES, Inbox, Outbox
 from dance.distributed.exchange.probes import Prober, Stopwatch
 from dance.distributed.exchange.traffic import Meters
-from dance.distributed.gloo.spreader import get_spreader
-from dance.distributed.gloo.watchdog import get_watchdog
-from dance.distributed.meters import show_meter
-from dance.distributed.timeouts import describe_failure
-from dance.distributed.torch_internals import get_timeout
+from dance.distributed.groups import lifetime
+from dance.distributed.groups.connections import watch_connections
+from dance.distributed.groups.meters import show_meter
+from dance.distributed.groups.timeouts import describe_failure
+from dance.distributed.groups.torch_internals import get_timeout
+from dance.distributed.transports.gloo.spreader import get_spreader
+from dance.distributed.transports.gloo.watchdog import get_watchdog
 from dance.errors import PeerError
 
 _NUM_TIMING_THREADS = 4

@@ -21,8 +21,8 @@ import torch.distributed as dist
 from dance.bandwidth import Links
 from dance.base.tcp.connection import Address
 from dance.base.tcp.meter import PathEstimate
-from dance.distributed.sockets import NETWORK
-from dance.distributed.torch_internals import (
+from dance.distributed.groups.sockets import NETWORK
+from dance.distributed.groups.torch_internals import (
     Store,
     gloo_options,
     parse_listener,

@@ -11,10 +11,10 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.distributed.gloo.spreader import get_spreader
-from dance.distributed.gloo.waking import wake
-from dance.distributed.gloo.watchdog import get_watchdog
-from dance.distributed.profiling import is_profiling
+from dance.distributed.engine.profiling import is_profiling
+from dance.distributed.transports.gloo.spreader import get_spreader
+from dance.distributed.transports.gloo.waking import wake
+from dance.distributed.transports.gloo.watchdog import get_watchdog
 
 _FOREVER = timedelta(days=365)  # a timeout in gloo would close all connections
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from dance.distributed.exchange.endpoint import Endpoint, Slot, Transfer
-from dance.distributed.gloo.waking import wake
+from dance.distributed.transports.gloo.waking import wake
 from dance.errors import PeerError
 
 MAX_NBYTES = 1 << 30

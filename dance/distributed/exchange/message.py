@@ -12,10 +12,10 @@ import torch
 from dance.codecs import Codec
 from dance.codecs.header import Header
 from dance.codecs.packet import Packet
-from dance.distributed.device_packets import coding_device
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.devices.pcie import move_packet
 from dance.distributed.exchange.traffic import Meters, Traffic
-from dance.distributed.pcie import move_packet
-from dance.distributed.timeouts import should_drain
+from dance.distributed.groups.timeouts import should_drain
 from dance.errors import FrameError, PeerError
 
 CONTROL = "control"  # the kind of the bytes that `Exchange.any` sends

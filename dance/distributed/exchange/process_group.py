@@ -32,19 +32,19 @@ from dance.base.snapshot import check_default_group
 from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
-from dance.distributed import lifetime
-from dance.distributed.connections import watch_connections
+from dance.distributed.devices.pcie import Downloads
+from dance.distributed.engine.threads import Waiters
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes, make_received
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
-from dance.distributed.gloo.spreader import get_spreader
-from dance.distributed.gloo.watchdog import get_watchdog
+from dance.distributed.groups import lifetime
+from dance.distributed.groups.connections import watch_connections
+from dance.distributed.groups.meters import add_carrier, show_meter
+from dance.distributed.groups.settings_check import has_gloo
+from dance.distributed.groups.timeouts import describe_failure, describe_lost_peers
+from dance.distributed.groups.torch_internals import default_group, get_group_name, get_store, get_timeout
 from dance.distributed.members import Members
-from dance.distributed.meters import add_carrier, show_meter
-from dance.distributed.pcie import Downloads
-from dance.distributed.settings_check import has_gloo
-from dance.distributed.threads import Waiters
-from dance.distributed.timeouts import describe_failure, describe_lost_peers
-from dance.distributed.torch_internals import default_group, get_group_name, get_store, get_timeout
+from dance.distributed.transports.gloo.spreader import get_spreader
+from dance.distributed.transports.gloo.watchdog import get_watchdog
 from dance.errors import FrameError, PeerError
 
 _FIRST_TAG = 1 << 20  # above the small tags that other users of the group may use

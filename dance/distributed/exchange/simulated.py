@@ -16,9 +16,9 @@ from dance.bandwidth import Links
 from dance.codecs.base import HEADER_NBYTES
 from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet
+from dance.distributed.devices.pcie import Downloads
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes, make_received
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
-from dance.distributed.pcie import Downloads
 from dance.errors import FrameError, PeerError
 
 _BACKLOG = 64  # deliveries that a meter keeps until it is read; it fits the last 24

@@ -37,7 +37,8 @@ Terms:
 from dance.errors import needed_by
 
 with needed_by(__name__):
-    from dance.distributed.lifetime import interrupt as interrupt
+    from dance.distributed.groups.lifetime import interrupt as interrupt
+    from dance.distributed.groups.store_logging import without_store_logging as without_store_logging
     from dance.distributed.members.connection import Meeting as Meeting
     from dance.distributed.members.connection import Notes as Notes
     from dance.distributed.members.connection import NoteStore as NoteStore
@@ -54,6 +55,5 @@ with needed_by(__name__):
     from dance.distributed.members.spares import SpareStores as SpareStores
     from dance.distributed.members.world import World as World
     from dance.distributed.members.world import find_world as find_world
-    from dance.distributed.store_logging import without_store_logging as without_store_logging
 
 __all__ = ["Group", "Members", "OutlierError"]

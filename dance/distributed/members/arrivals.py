@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from dance.base.tcp.connection import tcp_sockets
+from dance.distributed.groups.torch_internals import Store, TCPStore
 from dance.distributed.members.interface import address_towards
-from dance.distributed.torch_internals import Store, TCPStore
 
 _INFO_NBYTES = 160
 # Offsets of the fields of Linux's struct tcp_info.

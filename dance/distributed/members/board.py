@@ -22,10 +22,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from dance.distributed.backends import read_appended
+from dance.distributed.groups.backends import read_appended
+from dance.distributed.groups.torch_internals import Store
 from dance.distributed.members.presence import Presence, Sign, Verdict, parse_signs
 from dance.distributed.members.progress import Position
-from dance.distributed.torch_internals import Store
 from dance.errors import PeerError
 
 BARRIER = "barrier"

@@ -9,11 +9,11 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Protocol, TypeVar
 
-from dance.distributed.backends import read_appended
+from dance.distributed.groups.backends import read_appended
+from dance.distributed.groups.sockets import keep_alive
+from dance.distributed.groups.store_logging import without_store_logging
+from dance.distributed.groups.torch_internals import PrefixStore, Store, TCPStore
 from dance.distributed.members.pulse import Target
-from dance.distributed.sockets import keep_alive
-from dance.distributed.store_logging import without_store_logging
-from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 
 _TOKEN = "dance/members"
 _OPEN = "open"  # a key that is missing in a restarted store

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from dance.base.records import convert
-from dance.distributed.torch_internals import Store
+from dance.distributed.groups.torch_internals import Store
 
 KEY = "generation"
 

@@ -25,14 +25,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from dance.distributed.groups.sockets import NETWORK
+from dance.distributed.groups.store_logging import without_store_logging
+from dance.distributed.groups.torch_internals import Store
 from dance.distributed.members import generation
 from dance.distributed.members.arrivals import Arrivals, find_local_address
 from dance.distributed.members.connection import Meeting, StoreEndedError
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.records import History, Ready, parse_history, parse_ready
-from dance.distributed.sockets import NETWORK
-from dance.distributed.store_logging import without_store_logging
-from dance.distributed.torch_internals import Store
 
 _HEARTBEATS_PER_TIMEOUT = 10
 _MAX_INTERVAL_S = 1.0  # heartbeats also announce nodes that return, so a long timeout must not make them rare

@@ -18,10 +18,10 @@ from datetime import timedelta
 
 from dance.base.launch import SHORT_DNS_TIMEOUT_ENV
 from dance.base.rendezvous import listen, serve_store
-from dance.distributed.backends import read_appended
+from dance.distributed.groups.backends import read_appended
+from dance.distributed.groups.torch_internals import Store, TCPStore
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.presence import BEATS_KEY
-from dance.distributed.torch_internals import Store, TCPStore
 
 _CONNECT_TIMEOUT = timedelta(minutes=5)  # machines may start one after the other
 _POLL_S = 5.0

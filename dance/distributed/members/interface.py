@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from dance.base.launch import loopback_interface
 from dance.base.tcp.connection import is_loopback
-from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
+from dance.distributed.groups.torch_internals import PrefixStore, Store, TCPStore
 
 NO_ROUTE = (
     ", or a firewall or NAT lies between them: open all TCP ports (GLOO_SOCKET_IFNAME names the interface), "

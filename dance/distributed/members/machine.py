@@ -22,12 +22,12 @@ from torch import Tensor
 from dance.base.packing import pack, unpack
 from dance.base.rendezvous import serve_store
 from dance.base.site_names import NEW_GROUP_RANKS, get_site_names, get_withdrawn_ranks
-from dance.distributed import lifetime
+from dance.distributed.engine.pieces import copy_each, unflatten_like
+from dance.distributed.groups import lifetime
+from dance.distributed.groups.model_tensors import group_by_size
+from dance.distributed.groups.torch_internals import Store, TCPStore
 from dance.distributed.members.seat import Group
 from dance.distributed.members.siblings import Siblings
-from dance.distributed.model_tensors import group_by_size
-from dance.distributed.pieces import copy_each, unflatten_like
-from dance.distributed.torch_internals import Store, TCPStore
 from dance.errors import PeerError
 
 _MEETING = timedelta(minutes=5)  # for all ranks of a machine to start

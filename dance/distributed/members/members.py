@@ -20,6 +20,9 @@ from dance.base import slurm
 from dance.base.launch import check_launcher_variables
 from dance.base.patching import PatchSet
 from dance.base.site_names import get_withdrawn_ranks
+from dance.distributed.groups.torch_internals import Store
+from dance.distributed.groups.tracebacks import unmark_tracebacks
+from dance.distributed.groups.trainer_group import expect_trainer
 from dance.distributed.members.board import Board
 from dance.distributed.members.connection import Notes
 from dance.distributed.members.machine import Machine, Placement
@@ -29,9 +32,6 @@ from dance.distributed.members.proposal import Expulsion, Proposer
 from dance.distributed.members.records import History
 from dance.distributed.members.seat import Group, Seat, pause_polling
 from dance.distributed.members.world import init_world
-from dance.distributed.torch_internals import Store
-from dance.distributed.tracebacks import unmark_tracebacks
-from dance.distributed.trainer_group import expect_trainer
 from dance.errors import PeerError
 
 _POLL_S = 0.01

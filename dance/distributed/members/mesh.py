@@ -10,14 +10,14 @@ from datetime import timedelta
 import torch.distributed as dist
 
 from dance.base.site_names import NEW_GROUP_RANKS
-from dance.distributed import lifetime
-from dance.distributed.backends import connect_backends
+from dance.distributed.groups import lifetime
+from dance.distributed.groups.backends import connect_backends
+from dance.distributed.groups.meters import add_carrier
+from dance.distributed.groups.sockets import keep_alive
+from dance.distributed.groups.torch_internals import PrefixStore, Store, default_group, list_gloo_groups
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.interface import choose_interface
 from dance.distributed.members.watch import Watch, announce_close
-from dance.distributed.meters import add_carrier
-from dance.distributed.sockets import keep_alive
-from dance.distributed.torch_internals import PrefixStore, Store, default_group, list_gloo_groups
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,13 +19,13 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple, TypeVar
 
+from dance.distributed.groups.store_logging import without_store_logging
+from dance.distributed.groups.torch_internals import Store
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.machine import Placement
 from dance.distributed.members.progress import Position, Progress
 from dance.distributed.members.pulse import Pulse
 from dance.distributed.members.siblings import Siblings
-from dance.distributed.store_logging import without_store_logging
-from dance.distributed.torch_internals import Store
 
 BEATS_KEY = "ranks/beats"
 _LAUNCH_KEY = "ranks/launch"

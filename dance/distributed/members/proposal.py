@@ -14,13 +14,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from dance.base.site_names import get_withdrawn_ranks
+from dance.distributed.groups.torch_internals import Store
 from dance.distributed.members import generation
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.heartbeats import Process
 from dance.distributed.members.liveness import Liveness
 from dance.distributed.members.quorum import Quorum
 from dance.distributed.members.records import History, Ready, parse_history, parse_ready
-from dance.distributed.torch_internals import Store
 from dance.errors import PeerError, RunEndedError
 
 _LOG = logging.getLogger("dance.members")

@@ -17,6 +17,9 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
+from dance.distributed.groups.sockets import NETWORK
+from dance.distributed.groups.store_logging import without_store_logging
+from dance.distributed.groups.torch_internals import Store
 from dance.distributed.members import generation, mesh
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.generation import Generation
@@ -25,9 +28,6 @@ from dance.distributed.members.interface import NO_ROUTE
 from dance.distributed.members.liveness import Liveness
 from dance.distributed.members.proposal import Expulsion, Proposer, read_ballot
 from dance.distributed.members.records import Ready
-from dance.distributed.sockets import NETWORK
-from dance.distributed.store_logging import without_store_logging
-from dance.distributed.torch_internals import Store
 from dance.errors import DanceError, PeerError
 
 _LOG = logging.getLogger("dance.members")

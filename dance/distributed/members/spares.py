@@ -7,8 +7,8 @@ from collections.abc import Collection
 from datetime import timedelta
 
 from dance.base.rendezvous import serve_store
+from dance.distributed.groups.torch_internals import PrefixStore, Store, TCPStore
 from dance.distributed.members.arrivals import find_local_address
-from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 from dance.errors import PeerError
 
 

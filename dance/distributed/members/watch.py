@@ -11,11 +11,11 @@ from functools import partial
 
 import torch.distributed as dist
 
-from dance.distributed.backends import read_appended
-from dance.distributed.gloo.waking import can_wake, wake
-from dance.distributed.lifetime import expect_nothing, interrupt, wait_for_nothing
-from dance.distributed.store_logging import without_store_logging
-from dance.distributed.torch_internals import Store
+from dance.distributed.groups.backends import read_appended
+from dance.distributed.groups.lifetime import expect_nothing, interrupt, wait_for_nothing
+from dance.distributed.groups.store_logging import without_store_logging
+from dance.distributed.groups.torch_internals import Store
+from dance.distributed.transports.gloo.waking import can_wake, wake
 
 _CLOSED_KEY = "closed"
 _MAX_THREADS = 3

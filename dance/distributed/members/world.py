@@ -16,11 +16,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.torch_version import TorchVersion
 
+from dance.distributed.groups.torch_internals import Store, is_registered, work_of_future
 from dance.distributed.members.board import Board
 from dance.distributed.members.checkpointing import CheckpointRanks
 from dance.distributed.members.objects import offer_own_objects
 from dance.distributed.members.operations import Operations, fill, is_called_by
-from dance.distributed.torch_internals import Store, is_registered, work_of_future
 
 _BACKEND = "dance"
 _DELEGATES_GROUPS = TorchVersion(torch.__version__) >= "2.13"  # torch then calls `World.new_group`

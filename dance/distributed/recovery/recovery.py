@@ -12,13 +12,13 @@ from typing import Any, Protocol, TypedDict, TypeVar, cast
 import torch
 
 import dance
-from dance.distributed.members import Group, Members, OutlierError
-from dance.distributed.members.spares import SpareStores
-from dance.distributed.settings_check import (
+from dance.distributed.groups.settings_check import (
     GroupGather,
     gather_across_versions,
     make_version_error,
 )
+from dance.distributed.members import Group, Members, OutlierError
+from dance.distributed.members.spares import SpareStores
 from dance.errors import PeerError, RunEndedError
 
 _LOG = logging.getLogger("dance.recovery")

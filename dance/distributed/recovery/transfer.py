@@ -17,8 +17,8 @@ from dance.base.packing import pack, unpack
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
-from dance.distributed.model_tensors import digest
-from dance.distributed.threads import Waiters
+from dance.distributed.engine.threads import Waiters
+from dance.distributed.groups.model_tensors import digest
 from dance.errors import PeerError
 
 _TAG = 1

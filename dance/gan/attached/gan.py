@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.base.patching import PatchSet
 from dance.batch_norm import SampleNorms
-from dance.distributed.connections import link_stats
+from dance.distributed.groups.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.base.arguments import check_one_of, unwrap_optimizer
 from dance.gan.attached.base.codecs import Tolerance

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.base.patching import PatchSet
-from dance.distributed.pcie import are_finite
+from dance.distributed.devices.pcie import are_finite
 from dance.gan.attached.base.role import LOG, USE_DATA_PARALLEL, Role
 from dance.gan.attached.diagnostics.habits import refuse_step_outside
 from dance.gan.attached.diagnostics.report import Report

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from dance.codecs.packet import derive_seed
-from dance.distributed.pcie import upload_tensor
+from dance.distributed.devices.pcie import upload_tensor
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.augment import augment_images, mirror_images
 from dance.gan.builtin.data.batches import Batches

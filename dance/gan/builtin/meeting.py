@@ -27,9 +27,9 @@ import dance
 from dance.base.launch import check_launcher_variables, is_orphaned
 from dance.base.records import convert
 from dance.base.site_names import get_withdrawn_ranks
+from dance.distributed.groups.settings_check import Gather, make_version_error
+from dance.distributed.groups.torch_internals import Store, TCPStore, get_store
 from dance.distributed.members import Members, listens, without_store_logging
-from dance.distributed.settings_check import Gather, make_version_error
-from dance.distributed.torch_internals import Store, TCPStore, get_store
 from dance.errors import DanceError, NonFiniteError, PeerError, RunEndedError
 from dance.gan.builtin.config import HUB
 from dance.gan.builtin.notices import Notices

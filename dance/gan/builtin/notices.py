@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
+from dance.distributed.groups.torch_internals import PrefixStore, Store
 from dance.distributed.members import Meeting, without_store_logging
-from dance.distributed.torch_internals import PrefixStore, Store
 
 _TIMEOUT_S = 30.0
 _T = TypeVar("_T")

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 import dance
 from dance.codecs.packet import derive_seed
-from dance.distributed.pcie import upload_tensor
+from dance.distributed.devices.pcie import upload_tensor
 from dance.gan.builtin.d_node import DNode, Inputs, Match
 from dance.gan.builtin.data.labels import draw_labels
 from dance.gan.builtin.models.build import net_shape

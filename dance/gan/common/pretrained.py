@@ -17,7 +17,7 @@ from torch import Tensor
 
 from dance.base.moved import offer_moved_classes
 from dance.base.transcript import say
-from dance.distributed.streams import upload
+from dance.distributed.devices.streams import upload
 from dance.errors import UnavailableError, remedy
 
 RESNET18 = "timm/resnet18.a1_in1k"

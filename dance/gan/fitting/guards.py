@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from dance.distributed.streams import upload
+from dance.distributed.devices.streams import upload
 from dance.gan.styled import Generator
 from dance.gan.styled.generator import FusedGenerator
 from dance.gan.styled.runs import RunInfo

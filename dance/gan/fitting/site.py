@@ -23,7 +23,7 @@ from dance.data.sites.folder_dataset import MaskReader
 from dance.data.sites.folder_index import IndexedImage
 from dance.data.sites.held_out import Split
 from dance.data.sites.mask_classes import IGNORED
-from dance.distributed.streams import upload
+from dance.distributed.devices.streams import upload
 from dance.errors import DanceError
 from dance.gan.fitting.folders import has_scans
 from dance.gan.fitting.order import Order, weigh_classes_evenly

@@ -20,8 +20,8 @@ from torch import nn
 
 from dance.base.threads import count_usable_cores
 from dance.base.transcript import say
+from dance.distributed.devices.streams import upload
 from dance.distributed.members import Members
-from dance.distributed.streams import upload
 from dance.gan.attached import attach
 from dance.gan.fitting.annotating import Annotator
 from dance.gan.fitting.config import FitConfig

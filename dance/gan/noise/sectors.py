@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from dance.codecs.packet import derive_seed
-from dance.distributed.pcie import upload_tensor
+from dance.distributed.devices.pcie import upload_tensor
 from dance.gan.noise.geometry import move_into_halves, move_towards_direction
 from dance.gan.noise.labels import LabelCounts
 from dance.gan.noise.shapes import NoiseShapes

@@ -15,8 +15,8 @@ from torch import Tensor
 import dance
 from dance.codecs import Codec, Lossless
 from dance.codecs.packet import Packet, derive_seed
-from dance.distributed.device_packets import coding_device
-from dance.distributed.pcie import move_packet
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.devices.pcie import move_packet
 from dance.gan.builtin.models.gaussians import CODECS, Layout
 
 NONE = dance.codec("none")

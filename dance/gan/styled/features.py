@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
-from dance.distributed.streams import upload
+from dance.distributed.devices.streams import upload
 from dance.gan.common.pretrained import FrozenResNet, normalize_for_imagenet, resnet18
 from dance.gan.styled.trunk import Trunk
 

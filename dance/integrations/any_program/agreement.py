@@ -17,14 +17,14 @@ from weakref import WeakSet
 import torch
 import torch.distributed as dist
 
-from dance.distributed.lifetime import interrupt
-from dance.distributed.settings_check import (
+from dance.distributed.groups.lifetime import interrupt
+from dance.distributed.groups.settings_check import (
     check_version_in_store,
     describe_differences,
     gather_settings,
     has_gloo,
 )
-from dance.distributed.torch_internals import count_collectives, get_store, get_timeout
+from dance.distributed.groups.torch_internals import count_collectives, get_store, get_timeout
 from dance.errors import VersionError
 from dance.integrations.any_program import tags
 from dance.integrations.any_program.rules import Rules

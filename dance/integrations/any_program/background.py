@@ -16,7 +16,7 @@ from functools import cache
 
 import torch.distributed as dist
 
-from dance.distributed.lifetime import interrupt
+from dance.distributed.groups.lifetime import interrupt
 from dance.distributed.work import copy_error
 
 _EXIT_GRACE_S = 1.0  # for the tasks that an exiting process need not complete

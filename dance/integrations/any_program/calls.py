@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dance.distributed.pieces import slice_elements
+from dance.distributed.engine.pieces import slice_elements
 from dance.plan import broadcast_sends, direct_nbytes
 
 Tensors = Sequence[torch.Tensor]

@@ -12,10 +12,10 @@ import torch.distributed as dist
 
 from dance.codecs import Codec, Uncompressed
 from dance.distributed import Work
-from dance.distributed.execution import submit
-from dance.distributed.pieces import Pieces, divide_exactly
-from dance.distributed.request import MIN_BYTES, Bundle, Request, make_bundle
-from dance.distributed.streams import record_event
+from dance.distributed.devices.streams import record_event
+from dance.distributed.engine.execution import submit
+from dance.distributed.engine.pieces import Pieces, divide_exactly
+from dance.distributed.engine.request import MIN_BYTES, Bundle, Request, make_bundle
 from dance.integrations.any_program.background import Task
 from dance.integrations.any_program.calls import Call, Tensors
 from dance.integrations.any_program.collective_work import CollectiveWork

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 
 from dance.codecs import Like
-from dance.distributed.connections import estimate_path
+from dance.distributed.groups.connections import estimate_path
 from dance.integrations.any_program import operators
 from dance.integrations.any_program.routes import PROBED_MBPS
 from dance.integrations.any_program.rules import Rules, make_rules

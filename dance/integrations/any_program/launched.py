@@ -11,7 +11,7 @@ from contextlib import suppress
 import torch.distributed as dist
 
 from dance.base import slurm
-from dance.distributed.torch_internals import after_new_group
+from dance.distributed.groups.torch_internals import after_new_group
 from dance.integrations.any_program.compression import Compression, compress_all
 
 

@@ -14,12 +14,12 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from dance.distributed.direct import torch_all_gather
-from dance.distributed.gloo.watchdog import get_watchdog
-from dance.distributed.meters import GroupLink, observe_delivery
-from dance.distributed.settings_check import GroupGather
-from dance.distributed.streams import Stopwatch, record_event
-from dance.distributed.torch_internals import get_timeout
+from dance.distributed.devices.streams import Stopwatch, record_event
+from dance.distributed.groups.meters import GroupLink, observe_delivery
+from dance.distributed.groups.settings_check import GroupGather
+from dance.distributed.groups.torch_internals import get_timeout
+from dance.distributed.transports.direct import torch_all_gather
+from dance.distributed.transports.gloo.watchdog import get_watchdog
 from dance.integrations.any_program import tags
 from dance.integrations.any_program.agreement import gather_by_messages
 from dance.integrations.any_program.background import Task

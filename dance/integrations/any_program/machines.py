@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch.distributed as dist
 
 from dance.base import slurm
-from dance.distributed.lifetime import is_interruptible
+from dance.distributed.groups.lifetime import is_interruptible
 
 
 def find_local_peers(group: dist.ProcessGroup) -> frozenset[int]:

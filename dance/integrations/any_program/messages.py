@@ -29,11 +29,11 @@ from dance.codecs.base import DTYPES, HEADER_NBYTES
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet, wrap_payload
-from dance.distributed.gloo.watchdog import get_watchdog
-from dance.distributed.lifetime import interrupt
-from dance.distributed.request import format_dtype
-from dance.distributed.temporaries import new_temporary
-from dance.distributed.torch_internals import get_timeout
+from dance.distributed.engine.request import format_dtype
+from dance.distributed.engine.temporaries import new_temporary
+from dance.distributed.groups.lifetime import interrupt
+from dance.distributed.groups.torch_internals import get_timeout
+from dance.distributed.transports.gloo.watchdog import get_watchdog
 from dance.errors import FrameError, NonFiniteError
 from dance.integrations.any_program import tags
 from dance.integrations.any_program.agreement import abort, make_mismatch_error

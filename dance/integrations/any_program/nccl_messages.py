@@ -15,7 +15,7 @@ import torch.distributed as dist
 from dance.codecs import Codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
-from dance.distributed.streams import record_event
+from dance.distributed.devices.streams import record_event
 from dance.integrations.any_program.messages import Message
 from dance.integrations.any_program.work import Pending, StreamWork, make_holder
 

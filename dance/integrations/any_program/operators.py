@@ -18,11 +18,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dance.distributed import torch_internals
-from dance.distributed.bypass import bypass, is_bypassed
-from dance.distributed.connections import watch_connections
-from dance.distributed.request import FLOATS, MIN_BYTES
-from dance.distributed.streams import is_capturing
+from dance.distributed.devices.streams import is_capturing
+from dance.distributed.engine.bypass import bypass, is_bypassed
+from dance.distributed.engine.request import FLOATS, MIN_BYTES
+from dance.distributed.groups import torch_internals
+from dance.distributed.groups.connections import watch_connections
 from dance.errors import UnavailableError
 from dance.integrations.any_program import messages, nccl_messages, tags
 from dance.integrations.any_program.agreement import note_new_group

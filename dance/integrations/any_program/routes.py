@@ -17,10 +17,10 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import Codec
-from dance.distributed.device_packets import coding_device
-from dance.distributed.group import get_group_and_state
-from dance.distributed.settings_check import check_same, has_gloo, has_nccl
-from dance.distributed.torch_internals import get_store, is_registered
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.engine.group import get_group_and_state
+from dance.distributed.groups.settings_check import check_same, has_gloo, has_nccl
+from dance.distributed.groups.torch_internals import get_store, is_registered
 from dance.integrations.any_program import agreement, tags
 from dance.integrations.any_program.background import Task
 from dance.integrations.any_program.calls import Call

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from dance.base.patching import FOR_PROCESS
-from dance.distributed.torch_internals import hide_from_compiler, work_of_future
+from dance.distributed.groups.torch_internals import hide_from_compiler, work_of_future
 from dance.errors import DanceError
 
 Future = torch.futures.Future[list[torch.Tensor]]

@@ -9,8 +9,8 @@ from fractions import Fraction
 import torch
 from transformers import Trainer, TrainingArguments
 
+from dance.distributed.groups.model_tensors import group_by_size
 from dance.distributed.members import Machine, Operations, World
-from dance.distributed.model_tensors import group_by_size
 from dance.errors import PeerError
 from dance.integrations.patching import warn
 

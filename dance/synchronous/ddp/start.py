@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dance.distributed.model_tensors import digest
+from dance.distributed.groups.model_tensors import digest
 from dance.synchronous.training_state import Snapshot, TrainingState
 
 

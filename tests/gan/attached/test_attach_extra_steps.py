@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 from processes import run_ranks, wait_for
 
+from dance.distributed.groups.torch_internals import get_store
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import get_store
 from dance.gan import attach
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -16,8 +16,8 @@ from own_gans import descend, mlp
 from processes import run_ranks, wait_for
 from torch import nn
 
+from dance.distributed.groups.torch_internals import get_store
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import get_store
 from dance.gan import attach
 from dance.gan.attached.base.loaders import ContinuedLoader
 

@@ -8,7 +8,7 @@ from processes import run_once
 from torch import nn
 from torch.nn.utils import clip_grad_norm_
 
-from dance.distributed.torch_internals import get_store
+from dance.distributed.groups.torch_internals import get_store
 from dance.gan import attach
 
 pytestmark = pytest.mark.processes

@@ -11,13 +11,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from dance.gan.builtin.launch.rank import _all_gather
 from PIL import Image
 from processes import run_ranks
 from torch import nn
 
 from dance.data import load
-from dance.distributed.settings_check import GroupGather
+from dance.distributed.groups.settings_check import GroupGather
 from dance.errors import DanceError
 from dance.gan import RunConfig, run
 from dance.gan.builtin.data.node_data import Folders, divide_into_parts, run_data

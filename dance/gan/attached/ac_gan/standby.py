@@ -15,7 +15,7 @@ from contextlib import contextmanager, nullcontext
 
 import torch
 
-from dance.distributed.streams import use_stream
+from dance.distributed.devices.streams import use_stream
 from dance.errors import PeerError
 from dance.gan.attached.base.role import LOG
 

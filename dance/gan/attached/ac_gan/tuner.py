@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from itertools import pairwise
 from typing import NamedTuple
 
-from dance.distributed.connections import estimate_path
+from dance.distributed.groups.connections import estimate_path
 from dance.gan.attached.ac_gan.flights import counts_as_slow
 from dance.gan.attached.ac_gan.protocol import StepReport, Tuning
 from dance.gan.attached.base.codecs import GOSSIP_CODEC, count_bits

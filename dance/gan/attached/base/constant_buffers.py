@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, StateDict
 
-from dance.distributed.model_tensors import digest
+from dance.distributed.groups.model_tensors import digest
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import Notices
 from dance.gan.attached.base.sector_marks import put_words, take_words

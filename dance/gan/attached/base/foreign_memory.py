@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from dance.distributed.model_tensors import digest
+from dance.distributed.groups.model_tensors import digest
 
 
 def are_same(first: Tensor, second: Tensor) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from dance.distributed.device_packets import coding_device
+from dance.distributed.devices.device_packets import coding_device
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG
 

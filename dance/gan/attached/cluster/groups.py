@@ -17,20 +17,20 @@ from torch.distributed.rendezvous import rendezvous
 
 from dance.base.rendezvous import host_store
 from dance.base.site_names import is_invited
-from dance.distributed import lifetime
-from dance.distributed.freeing import free_in_background
-from dance.distributed.members import Group, Members, NoteStore, agree_on_interface
-from dance.distributed.meters import add_carrier
-from dance.distributed.recovery import AbortError, Replica, Roster
-from dance.distributed.settings_check import check_same
-from dance.distributed.sockets import NETWORK
-from dance.distributed.torch_internals import (
+from dance.distributed.groups import lifetime
+from dance.distributed.groups.freeing import free_in_background
+from dance.distributed.groups.meters import add_carrier
+from dance.distributed.groups.settings_check import check_same
+from dance.distributed.groups.sockets import NETWORK
+from dance.distributed.groups.torch_internals import (
     PrefixStore,
     Store,
     batch_address_reads,
     default_group,
     get_store,
 )
+from dance.distributed.members import Group, Members, NoteStore, agree_on_interface
+from dance.distributed.recovery import AbortError, Replica, Roster
 from dance.errors import PeerError
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.rules import Options

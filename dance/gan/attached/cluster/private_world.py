@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from dance.distributed.torch_internals import is_registered
+from dance.distributed.groups.torch_internals import is_registered
 from dance.errors import PeerError
 
 BACKEND = "dance_gan"

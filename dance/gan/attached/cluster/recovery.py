@@ -15,9 +15,9 @@ from typing import TypeVar
 
 import torch
 
+from dance.distributed.groups.settings_check import gather_directly
 from dance.distributed.members import Group, Members
 from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
-from dance.distributed.settings_check import gather_directly
 from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.base.role import LOG, MAIN_RANK
 from dance.gan.attached.base.rules import Options

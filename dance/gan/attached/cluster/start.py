@@ -15,8 +15,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from dance.distributed.groups.settings_check import GroupGather, gather_settings
 from dance.distributed.members import Group
-from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.errors import PeerError
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.model_set import ModelSet

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from dance.codecs import _native
-from dance.distributed.device_packets import coding_device
-from dance.distributed.pcie import Downloads, upload_tensor
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.devices.pcie import Downloads, upload_tensor
 from dance.gan.attached.coding.headers import CORE_DTYPES, Arrival, Encoding, make_header
 from dance.gan.attached.coding.images import (
     Floats,

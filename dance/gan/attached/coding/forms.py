@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dance.distributed.pcie import upload_tensor
+from dance.distributed.devices.pcie import upload_tensor
 from dance.gan.attached.coding.columns import ColumnCodec
 from dance.gan.attached.coding.cosine import CosineCodec
 from dance.gan.attached.coding.headers import Arrival, Encoding, allocate

@@ -8,7 +8,7 @@ from typing import NamedTuple, TypedDict
 import torch
 from torch import Tensor
 
-from dance.distributed.device_packets import coding_device
+from dance.distributed.devices.device_packets import coding_device
 from dance.gan.common.trees import DTYPES
 
 CORE_DTYPES = (torch.float32, torch.float16, torch.bfloat16)  # by their numbers in the core

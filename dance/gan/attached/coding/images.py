@@ -11,7 +11,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from dance.distributed.pcie import Downloads
+from dance.distributed.devices.pcie import Downloads
 
 Floats: TypeAlias = Sequence[float]  # one for each channel
 Shape: TypeAlias = tuple[int, ...]  # of one image, without the batch

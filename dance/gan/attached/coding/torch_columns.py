@@ -19,8 +19,8 @@ from torch import Tensor
 from dance.codecs import Codec, Uncompressed
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
-from dance.distributed.device_packets import coding_device
-from dance.distributed.pcie import Downloads, move_packet, upload_tensor
+from dance.distributed.devices.device_packets import coding_device
+from dance.distributed.devices.pcie import Downloads, move_packet, upload_tensor
 from dance.gan.attached.coding.headers import Encoding, Header, make_header
 
 _MIN_NUMEL = 256  # smaller tensors travel exactly

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.packing import pack
-from dance.distributed.model_tensors import digest
+from dance.distributed.groups.model_tensors import digest
 from dance.gan.attached.base.model_set import State
 from dance.synchronous.training_state import Stateful
 

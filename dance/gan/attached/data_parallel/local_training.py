@@ -9,11 +9,11 @@ from typing import Any
 from torch import Tensor
 
 from dance.batch_norm import AllSitesNorm
-from dance.distributed.scaled_rates import restore_rates
 from dance.gan.attached.base.rules import Method
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.drift import DriftCorrection
 from dance.local_sgd.learning_rate import RateScale
+from dance.state.scaled_rates import restore_rates
 
 _MAX_LEARNERS = 9.0  # a site must stay stable by itself, so its learning rates are at most tripled
 

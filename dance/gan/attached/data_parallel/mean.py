@@ -19,7 +19,7 @@ from torch import Tensor
 from dance.base.snapshot import unwrap_snapshot
 from dance.codecs.coding import decode, encode, encode_feedback
 from dance.codecs.packet import Packet, derive_seed
-from dance.distributed.pcie import move_packet
+from dance.distributed.devices.pcie import move_packet
 from dance.errors import PeerError
 from dance.gan.attached.base.codecs import MODEL
 from dance.gan.attached.cluster.start import RankSetup

@@ -19,8 +19,8 @@ from torch import Tensor
 
 from dance.base.records import convert
 from dance.batch_norm import AllSitesNorm
+from dance.distributed.devices.streams import use_stream
 from dance.distributed.recovery import Roster, transfer
-from dance.distributed.streams import use_stream
 from dance.errors import PeerError, blame_sender
 from dance.gan.attached.base.foreign_memory import make_writable
 from dance.gan.attached.cluster.donation import donate_networks

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.codecs import Like
-from dance.distributed.meters import GroupLink
+from dance.distributed.groups.meters import GroupLink
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import Method, Options

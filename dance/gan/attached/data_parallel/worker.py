@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dance.distributed.pcie import are_finite
+from dance.distributed.devices.pcie import are_finite
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role

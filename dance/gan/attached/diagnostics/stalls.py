@@ -17,8 +17,8 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
+from dance.distributed.groups.torch_internals import count_collectives, get_store
 from dance.distributed.members import interrupt, without_store_logging
-from dance.distributed.torch_internals import count_collectives, get_store
 from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, Role
 from dance.gan.attached.cluster.private_world import find_script_group
 

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dance.codecs.packet import Packet
-from dance.distributed.pcie import Downloads
+from dance.distributed.devices.pcie import Downloads
 from dance.errors import FrameError, PeerError
 from dance.gan.attached.coding.forms import decode_to
 from dance.gan.attached.coding.headers import Encoding, count_elements

@@ -24,8 +24,6 @@ from torch import Tensor
 
 from dance.base.interrupts import defer_interrupt
 from dance.base.packing import pack
-from dance.distributed.optimizer_states import save_state
-from dance.distributed.scaled_rates import restore_rates
 from dance.errors import DanceError
 from dance.gan.attached.base.constant_buffers import ConstantBuffers
 from dance.gan.attached.base.loaders import BatchCounts
@@ -42,6 +40,8 @@ from dance.gan.attached.saving.schedule import Schedule
 from dance.gan.attached.saving.schedules import Schedules
 from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
 from dance.gan.common.trees import find_leaves
+from dance.state.optimizer_states import save_state
+from dance.state.scaled_rates import restore_rates
 
 INTERVAL_S = 300.0  # between two saves within an epoch
 

@@ -22,7 +22,7 @@ from dance.data.common.images import (
     suggest_image_size,
 )
 from dance.data.common.labels import index_classes
-from dance.distributed.settings_check import Gather, gather_settings
+from dance.distributed.groups.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 
 UNREADABLE = -1  # replaces the number of images of a node that could not read them

@@ -31,7 +31,7 @@ from dance.data.sets.in_memory import load_as_before, load_path
 from dance.data.sets.partitions import partition
 from dance.data.sets.sources import list_dataset_names
 from dance.data.surveys import find_test_folder
-from dance.distributed.settings_check import Gather, gather_settings
+from dance.distributed.groups.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig, under_torchrun
 from dance.gan.builtin.config.data_paths import check_revealed

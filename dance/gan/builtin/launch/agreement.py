@@ -12,7 +12,7 @@ import torch
 from dance.base.read_text import read_json
 from dance.data import ImageData
 from dance.data.sets.sources import list_dataset_names
-from dance.distributed.settings_check import Gather, describe_differences, gather_settings
+from dance.distributed.groups.settings_check import Gather, describe_differences, gather_settings
 from dance.gan.builtin.config import AUTO, HUB, RunConfig
 from dance.gan.builtin.config.data_paths import reveal_data
 from dance.gan.builtin.config.defaults import non_default_settings

@@ -12,7 +12,7 @@ import torch
 
 from dance.base.files import write_file
 from dance.base.store import hash_bytes
-from dance.distributed.settings_check import Gather
+from dance.distributed.groups.settings_check import Gather
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.data.description import describe_images

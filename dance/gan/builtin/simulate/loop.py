@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dance.codecs.packet import derive_seed
-from dance.distributed.pcie import are_finite
+from dance.distributed.devices.pcie import are_finite
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.saving.outside import Progress, load_rank, save_rank

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dance.distributed.pcie import are_finite
+from dance.distributed.devices.pcie import are_finite
 from dance.errors import PeerError
 from dance.gan.attached.ac_gan.failures import Failures
 from dance.gan.attached.ac_gan.passes.forward import CallTree, ForwardPasses

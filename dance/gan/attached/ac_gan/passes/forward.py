@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
-from dance.distributed.pcie import are_finite, read_scalars
+from dance.distributed.devices.pcie import are_finite, read_scalars
 from dance.gan.attached.ac_gan.failures import Failures
 from dance.gan.attached.ac_gan.passes.graphs import GeneratorParts, Graph, OutputPlace, Outputs, has_graph
 from dance.gan.attached.ac_gan.passes.joining import Joining

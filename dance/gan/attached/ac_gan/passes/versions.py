@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
-from dance.distributed.pcie import read_scalars
+from dance.distributed.devices.pcie import read_scalars
 from dance.gan.attached.base.foreign_memory import is_read_only, write_back
 
 

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec, Uncompressed
-from dance.distributed.pcie import are_finite
+from dance.distributed.devices.pcie import are_finite
 from dance.gan.attached.ac_gan.protocol import Tuning
 from dance.gan.attached.ac_gan.sharing.base import Sharing
 from dance.gan.attached.base import weights

@@ -22,7 +22,7 @@ from dance.batch_norm import AllSitesNorm
 from dance.codecs import Uncompressed
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import derive_seed
-from dance.distributed.pcie import are_finite
+from dance.distributed.devices.pcie import are_finite
 from dance.errors import PeerError
 from dance.gan.attached.ac_gan.protocol import Summary
 from dance.gan.attached.base import weights

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from dance.base.interrupts import defer_interrupt
-from dance.distributed.pcie import are_finite
+from dance.distributed.devices.pcie import are_finite
 from dance.errors import blame_sender
 from dance.gan.attached.ac_gan.protocol import Tuning
 from dance.gan.attached.ac_gan.sharing.base import Sharing

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from dance.distributed.pcie import are_finite
+from dance.distributed.devices.pcie import are_finite
 from dance.gan.attached.ac_gan import protocol
 from dance.gan.attached.ac_gan.stub.updates import UpdateQueue
 from dance.gan.attached.base.modes import read_hyperparameters
