@@ -71,7 +71,7 @@ def choose_codecs(
     joined = [join_bundles(bundles, codec) for codec, bundles in by_codec.items()]
     choices: list[Choice] = []
     if with_policy and not reason:
-        from dance.distributed import policies  # here, so that calls without a policy do not load them
+        from dance.distributed.engine import policies  # calls without a policy do not load them
 
         joined, reason, choices = policies.ask(request, state, joined, with_policy, num_shares)
     if request.is_coalesced and not reason:
@@ -114,7 +114,7 @@ def list_policies(request: Request, state: GroupState) -> list[CodecLike]:
 
 def plan_repeated_choice(policy: object, request: Request, state: GroupState) -> RepeatedChoice | None:
     """Returns what asks ``policy`` for repetitions of ``request``, if both allow that."""
-    from dance.distributed import policies  # here, so that calls without a policy do not load them
+    from dance.distributed.engine import policies  # calls without a policy do not load them
 
     is_simple = len(request.inputs) == 1 and request.feedback is None and not request.async_op
     is_fixed = request.inputs[0].codec is policy or not hasattr(request.inputs[0].codec, "choose")  # no rules
@@ -137,7 +137,7 @@ def _resolve_codec(bundle: Bundle, request: Request, state: GroupState) -> Codec
         codec = _DEFAULT_SUM_CODEC
     if not is_policy(codec):
         return codec
-    from dance.distributed import policies  # here, so that calls without a policy do not load them
+    from dance.distributed.engine import policies  # calls without a policy do not load them
 
     return policies.resolve(codec, bundle.keys[0] or "", state, feedback=feedback is not None)
 
