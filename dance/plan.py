@@ -3,9 +3,9 @@
 Policies predict costs with a plan, and `dance.distributed` splits tensors with the same functions. These
 depend only on arguments that every rank knows, so all ranks make the same plan.
 
-*One-shot*: every rank sends its packets to all others, which sum them in rank order.
+One-shot: every rank sends its packets to all others, which sum them in rank order.
 
-*Two-shot*: rank r owns shard r, sums all ranks' packets for it, and sends the encoded sum to all
+Two-shot: rank r owns shard r, sums all ranks' packets for it, and sends the encoded sum to all
 (reduce-scatter, then all-gather): 2 / N of the bytes of one-shot, but two phases and two roundings.
 
 Small packets and sparse ones go one-shot, except where bytes matter most (``two_hops``): in

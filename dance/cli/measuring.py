@@ -26,6 +26,13 @@ class InfoConfig:
     """Print JSON instead of a table."""
 
 
+def _explain(cuda_problem: str) -> str:
+    """CUDA calls a missing driver insufficient. For one that is too old, the core gives another remedy."""
+    if "cudaErrorInsufficientDriver" in cuda_problem and "check nvidia-smi" in cuda_problem:
+        return "there is no NVIDIA driver, so dance runs on the CPU; if you have a GPU, check nvidia-smi"
+    return cuda_problem
+
+
 def show_info(arguments: list[str]) -> int:
     description = (
         "Show the version, the CPU targets, threads, whether a CUDA kernel runs, and what TCP allows."
@@ -43,7 +50,7 @@ def show_info(arguments: list[str]) -> int:
         "threads": info["threads"],
         "CUDA built": f"yes, with {info['cuda_version']}" if info["cuda_built"] else "no",
         "CUDA driver needed": f"{min_driver} or newer" if min_driver else "-",
-        "CUDA available": "yes" if info["cuda_available"] else f"no: {info['cuda_problem']}",
+        "CUDA available": "yes" if info["cuda_available"] else f"no: {_explain(info['cuda_problem'])}",
         "CUDA architectures": ", ".join(map(str, info["cuda_architectures"])) or "none",
         **describe_tcp(),
     }

@@ -30,6 +30,8 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
     bytes_sent, bytes_received, raw_bytes, seconds, encode_s, decode_s, check_s, wire_s, agreements,
     under_min_bytes, by_reason, by_codec, by_collective.
 
+    ``direct`` counts the calls that torch's own collective ran, and ``by_reason`` says why (`CallStats`).
+    ``agreements`` counts the small all-reduces in which the ranks shared a policy's measurements.
     For hierarchical calls only the bytes that this rank exchanged with other sites are counted.
 
     The kernel's measurements of this rank's link are ``link_mbps``, ``link_is_lower_bound``, ``round_trip_s``

@@ -152,6 +152,23 @@ def test_info(capsys: pytest.CaptureFixture[str]) -> None:
     assert "CUDA available" in text
 
 
+@pytest.mark.parametrize(
+    ("remedy", "expected"),
+    [
+        ("check nvidia-smi and CUDA_VISIBLE_DEVICES", "no: there is no NVIDIA driver"),
+        ("the driver is made for CUDA 11.4", "the driver is made for CUDA 11.4"),
+    ],
+)
+def test_info_tells_a_missing_driver_from_an_old_one(
+    remedy: str, expected: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    problem = f"cudaGetDeviceCount: cudaErrorInsufficientDriver (insufficient); {remedy}"
+    info = {**dance.info(), "cuda_available": False, "cuda_problem": problem}
+    monkeypatch.setattr(dance, "info", lambda launch: info)
+    assert cli.main(["info"]) == 0
+    assert expected in capsys.readouterr().out
+
+
 @pytest.mark.processes
 def test_info_needs_only_numpy_and_rich() -> None:
     code = (
