@@ -3,8 +3,8 @@
 A message has the length of its description, the compressed description, and the bytes of its tensors. The
 description is JSON: the structure of the message without its tensors, and the header and size of each tensor.
 
-A *record* is a dataclass of dance or a `Tagged` one. It travels as a dictionary, which the receiver checks
-against the annotations of the type that it expects.
+Dataclasses of dance, and `Tagged` ones, are called records here. Each travels as a dictionary, which the
+receiver checks against the annotations of the type that it expects.
 """
 
 from __future__ import annotations
