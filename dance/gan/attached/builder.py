@@ -156,8 +156,6 @@ class RoleBuilder:
             exact_nodes=[] if self.checkpoints is None else self.checkpoints.exact_nodes,
             g_steps=self.generators.count_steps(),
             d_steps=d_steps,
-            # Autograd counts the in-place writes to a tensor in `_version`.
-            g_writes=sum(parameter._version for parameter in self.generators.trained_parameters()),
             sectors=self.options.sectors or self._marked_sectors,
             main_has_data=self._main_has_data,
         )

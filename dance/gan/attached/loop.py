@@ -123,7 +123,6 @@ class Loop:
                 LOG.error(f"dance.gan: the scripts of the sites may have ended. {COUNT_STEPS}")
             raise
         if until_step is None:
-            self._explain_skipping()
             self._end_epoch()
         else:
             self.in_epoch = True
@@ -131,15 +130,6 @@ class Loop:
                 self._first_step = min(self._first_step, until_step - length)
             self._watch.start()
         return until_step
-
-    def _explain_skipping(self) -> None:
-        """Tells a script that starts at epoch 0 in a more advanced run why its first loops yield nothing."""
-        if self.epoch == 0 and self._role.run_epoch > 0:
-            LOG.warning(
-                f"dance.gan: this rank has joined a run in epoch {self._role.run_epoch}, so as many "
-                "loops over gan.batches yield nothing. If the script skips finished epochs itself, they are "
-                "skipped twice; loop over range(gan.epoch, epochs) instead"
-            )
 
     def _run_epoch(
         self, reader: BatchSource[_T], length: int | None, until_step: int

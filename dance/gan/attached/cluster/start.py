@@ -63,7 +63,6 @@ class Status:
     # The steps of the generator's and the discriminator's optimizers reveal a checkpoint of the script's own.
     g_steps: int
     d_steps: int
-    g_writes: int  # to the generator's weights; `load_state_dict` adds to those of the initialization
     sectors: SectorKind | None  # if the script or the mark of its optimizers tells
     main_has_data: bool  # if the script or the checkpoint tells
 
@@ -118,7 +117,6 @@ def _compare_checkpoints(
     start = _choose_start(statuses)
     if not start.is_exact:
         _share_networks(setup, group, statuses)
-        _warn_about_loaded_weights(group.nodes[group.message_group.rank()], statuses)
     return start
 
 
@@ -197,21 +195,6 @@ def _share_networks(setup: RankSetup, group: Group, statuses: Mapping[int, Statu
                 group, discriminator_ages, sites[:1], setup.discriminators, "discriminator", statistics
             )
         setup.constants.note_withheld(withheld, donor=max(sites, key=lambda site: discriminator_ages[site]))
-
-
-def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:
-    """Warns if this ``rank`` seems to have loaded generator weights that those of rank 0 will replace.
-
-    Without an optimizer's state, the only hint is that they were written more often, which is too weak to act
-    on.
-    """
-    if MAIN_RANK not in statuses or any(status.generator_age != _UNTRAINED for status in statuses.values()):
-        return
-    if statuses[rank].g_writes > statuses[MAIN_RANK].g_writes:
-        LOG.warning(
-            f"dance.gan: rank {rank} seems to have loaded weights that rank 0 has not, but the run starts "
-            "from those of rank 0. To resume from them, stop now, and load them there too"
-        )
 
 
 def _check_generator_exists(statuses: Mapping[int, Status]) -> None:

@@ -253,10 +253,6 @@ class ForwardPasses:
             total = sum(read_scalars(tensors[index].detach().sum() for tensors in outputs))
             is_sum = abs(scalar.item() - total) < abs(scalar.item() - total / len(group))
             self._summed_outputs[index] = is_sum
-            rule = "a sum, and each site gets its share" if is_sum else "a mean, and each site gets it"
-            self._notices.log_once(
-                f"scalar {index}", f"the generator's scalar output {index} counts as {rule}"
-            )
         return self._summed_outputs.get(index, False)
 
     def _run_separately(self, calls: Mapping[int, Call]) -> dict[int, CallTree]:

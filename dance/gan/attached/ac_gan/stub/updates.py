@@ -12,7 +12,7 @@ from itertools import chain, count
 from typing import Protocol, TypeVar
 
 from dance.gan.attached.ac_gan import protocol
-from dance.gan.attached.base.role import MAIN_RANK, Notices
+from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.diagnostics.habits import refuse_step_outside
 
 _T = TypeVar("_T")
@@ -44,7 +44,6 @@ class UpdateQueue:
         self.overflow = 0.0
         """The `Delivery.overflow` that the script's GradScaler has not yet learned of."""
         self.site = site
-        self._notices = Notices()
         self.updates: list[protocol.Update] = []
         self._question_numbers = count()
         self._steps_after_loop = 0  # that the script may still take
@@ -78,11 +77,6 @@ class UpdateQueue:
             self._steps_after_loop -= 1
             if self._steps_after_loop < 0:
                 refuse_step_outside()
-            self._notices.log_once(
-                "outside",
-                "after an epoch's loop, rank 0 has the accumulated gradients of all sites, and only its own "
-                "g_optimizer.step() counts; make that call there too",
-            )
 
     def enqueue_scaled(self, gradients: protocol.Gradients) -> bool:
         """Behind a pipeline the GradScaler learns of an overflow some steps later, and need not wait."""
