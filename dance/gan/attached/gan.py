@@ -135,12 +135,9 @@ class AttachedGan:
     def _count_batches(self, length: int | None) -> int:
         if length is None:
             raise TypeError("attach: the epoch has no length, because the loader has none")
-        lengths = self._builder.lengths
-        return (
-            length
-            if lengths is None
-            else lengths.find_longest(self.epoch, length, self._role.stats()["nodes"])
-        )
+        if self._builder.lengths is None:
+            return length
+        return self._builder.lengths.find_longest(self.epoch, length, self._role.stats()["nodes"])
 
     def _compute_weight(self, loader: Iterable[object], length: int | None) -> float:
         """Returns this rank's share: 0 without data, and otherwise the ``weight`` of `attach`."""
@@ -488,7 +485,11 @@ class AttachedGan:
             cluster.check_min_nodes(len(cluster.group.nodes) - 1)
             self._has_served = True
         if self._has_peers_as_main and self._is_served:
-            self._guard_discriminator(is_trained=length != 0)
+            self._has_trained_here |= length != 0
+            if self._has_trained_here:
+                allow_saving(self._builder.discriminators)
+            else:
+                forbid_saving(self._builder.discriminators, self._rescue)
         if loader is None and self._builder.is_alone:
             raise ValueError(
                 "attach: the loader is None, and no other rank has data, since this process runs alone; "
@@ -511,14 +512,6 @@ class AttachedGan:
                 "attach: this loop over gan.batches has trained nothing, but counts in gan.epoch, so a "
                 "resumed run would end early; loop over a validation loader directly"
             )
-
-    def _guard_discriminator(self, *, is_trained: bool) -> None:
-        """At rank 0, refuses a save of the discriminator unless an epoch of this run has trained it here."""
-        self._has_trained_here |= is_trained
-        if self._has_trained_here:
-            allow_saving(self._builder.discriminators)
-        else:
-            forbid_saving(self._builder.discriminators, self._rescue)
 
     def add_generator_loss(self, function: LossFunction) -> None:
         """Adds a loss that needs the generator itself, such as StyleGAN2's path length penalty.

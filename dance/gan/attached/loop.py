@@ -64,9 +64,7 @@ class Loop:
     @property
     def epoch(self) -> int:
         """The number of loops that the script has ended or left."""
-        if self._must_report_exit:  # the epoch that it has left is not counted yet
-            return self._progress.epoch + 1
-        return self._progress.epoch
+        return self._progress.epoch + self._must_report_exit  # the epoch that it has left is not counted yet
 
     @property
     def next_epoch(self) -> int:

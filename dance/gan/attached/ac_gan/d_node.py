@@ -38,7 +38,7 @@ from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.cluster.donation import donate_networks
 from dance.gan.attached.cluster.groups import RunStatus, check_main_is_present, find_run_status
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.diagnostics.data_guard import DataGuard, make_guard
+from dance.gan.attached.diagnostics.data_guard import DataGuard
 from dance.gan.attached.diagnostics.habits import tell_seed
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.noise.sectors import Sectors
@@ -59,8 +59,7 @@ class DNode(Role):
         super().__init__(setup.discriminators, setup.options, setup.progress, sectors)
         options = setup.options
         self.skips_steps = options.extra_steps > 0
-        self.may_be_excused = options.patience_s is not None
-        self.guard: DataGuard | None = make_guard(options, links.node)
+        self.guard = None if links.node == MAIN_RANK or options.share_data else DataGuard()
         self.is_direct = options.pipeline is None
         self._constants = setup.constants
         self._discriminator = setup.discriminators
@@ -71,15 +70,7 @@ class DNode(Role):
         [g_optimizer] = setup.generators.optimizers
         self._container_watch = ContainerWatch(self._module)
         self._updates = UpdateQueue(self)
-        self._generator = self._generator_class(
-            self._module,
-            g_optimizer,
-            self._updates,
-            self.sectors,
-            options.noise_only,
-            links.matcher,
-            self.guard,
-        )
+        self._generator = self._generator_class(self._module, g_optimizer, self._updates, self, links.matcher)
         self._writer = OrderWriter(self, self._generator)
         self._sharing = sharing(setup, links)
         self._blended_norms = BlendedNorms(setup.discriminators, options, self.sectors)
@@ -243,19 +234,16 @@ class DNode(Role):
             self._run_step = reply.step
             return
         self._delivery = protocol.expect(protocol.Delivery, reply, MAIN_RANK)
-        if self._delivery.step > self._delivered_step + 1:
-            self._postpone(self._delivery.step - self._delivered_step - 1)
+        if (missed_steps := self._delivery.step - self._delivered_step - 1) > 0:
+            self._orders.postpone(self._delivered_step + 1, missed_steps)
+            self._next_order_step += missed_steps
+            self._skipped_steps += missed_steps
+            self.progress.step += missed_steps
         self._delivered_step = self._delivery.step
         self._updates.overflow = max(self._updates.overflow, self._delivery.overflow)
         self._adopt_settings(self._delivery)
         if self._orders.has_left:
             self.progress.step = max(self.progress.step, self._delivered_step)
-
-    def _postpone(self, steps: int) -> None:
-        self._orders.postpone(self._delivered_step + 1, steps)
-        self._next_order_step += steps
-        self._skipped_steps += steps
-        self.progress.step += steps
 
     def _adopt_settings(self, reply: protocol.EpochStart | protocol.Delivery) -> None:
         self._owes_report = True
@@ -463,11 +451,8 @@ class DNode(Role):
 
     def status(self) -> RunStatus:
         if self.is_behind_run:
-            return {
-                "round": max(self.progress.step, self._run_step),
-                "epoch": self.run_epoch,
-                "until_step": None,
-            }
+            step = max(self.progress.step, self._run_step)
+            return {"round": step, "epoch": self.run_epoch, "until_step": None}
         return {"round": self.progress.step, "epoch": self.progress.epoch, "until_step": self._until_step}
 
     def rebuild(self, roster: Roster) -> None:

@@ -24,10 +24,7 @@ class EpochPlanner:
         self._division = division
 
     def plan(
-        self,
-        hellos: Mapping[int, Hello],
-        num_sites: int,
-        late_sites: Collection[int] = (),
+        self, hellos: Mapping[int, Hello], num_sites: int, late_sites: Collection[int] = ()
     ) -> EpochPlan:
         """Returns the answer to the sites that begin an epoch. The longest loader sets the length."""
         progress = self._g_node.progress
@@ -65,13 +62,17 @@ class EpochPlanner:
             return None
         # An untrained generator must not take the place of a trained one.
         if not all_sites_begin or progress.step == 0:
-            raise ValueError(_describe_mismatch(points))
+            listing = ", ".join(f"rank {r} at epoch {e} and step {s}" for r, (e, s) in sorted(points.items()))
+            raise ValueError(
+                f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
+                "ranks, and load the newest state of each one, that of rank 0 too"
+            )
         log_catch_up(points)
         latest_point = max(points.values())
         self._g_node.run_epoch = latest_point.epoch  # this rank skips the epochs before it
         self.ended_epochs = latest_point.epoch
         progress.step = latest_point.step
-        return latest_point.epoch, latest_point.step
+        return latest_point
 
     def end(self) -> None:
         self.ended_epochs += 1
@@ -83,14 +84,3 @@ def _admit_main(hellos: Mapping[int, Hello]) -> list[int] | None:
     if MAIN_RANK not in hellos or all(hello.has_main_in_ring for hello in hellos.values()):
         return None
     return sorted(site for site, hello in hellos.items() if not hello.has_trained)
-
-
-def _describe_mismatch(points: Mapping[int, EpochAndStep]) -> str:
-    """Returns the error message for ranks that cannot continue together from these ``points``."""
-    listing = ", ".join(
-        f"rank {rank} at epoch {epoch} and step {step}" for rank, (epoch, step) in sorted(points.items())
-    )
-    return (
-        f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
-        "ranks, and load the newest state of each one, that of rank 0 too"
-    )

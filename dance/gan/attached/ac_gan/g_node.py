@@ -96,16 +96,8 @@ class GNode(Role):
             self._cluster.check_membership()
         self._stalls.record_round()
         with defer_interrupt():
-            if is_round and any(isinstance(message, protocol.Question) for message in messages.values()):
-                self._serve_questions(messages)
-            elif is_round:
-                self.mailboxes.pop(messages)
-                self._run_round(
-                    {
-                        site: protocol.expect(protocol.StepReport, message, site)
-                        for site, message in messages.items()
-                    }
-                )
+            if is_round:
+                self._serve_step(messages)
             elif all(isinstance(message, protocol.Close) for message in messages.values()):
                 return False
             else:
@@ -202,21 +194,20 @@ class GNode(Role):
         if site != MAIN_RANK or self._flights:
             self._stalls.check(site)
 
-    def _serve_questions(self, messages: Mapping[int, protocol.SiteMessage]) -> None:
-        """Takes the present step as far as the sites' questions need it."""
+    def _serve_step(self, messages: Mapping[int, protocol.SiteMessage]) -> None:
+        """Ends a round if all ``messages`` are reports, and otherwise goes as far as the questions need."""
+        questions = protocol.narrow(messages, protocol.Question)
+        others = (site for site in messages if site not in questions)
+        reports = {site: protocol.expect(protocol.StepReport, messages[site], site) for site in others}
+        if not questions:
+            self.mailboxes.pop(reports)
+            self._run_round(reports)
+            return
         start_s = time.monotonic()
         step = self._flights.step
-        steps: dict[int, protocol.Question | protocol.StepReport] = {}
-        for site, message in messages.items():
-            steps[site] = (
-                message
-                if isinstance(message, protocol.Question)
-                else protocol.expect(protocol.StepReport, message, site)
-            )
-            if isinstance(message, protocol.Question) and not isinstance(
-                message.query, protocol.Meeting | None
-            ):
-                self._last_query_step = step
+        if not all(isinstance(question.query, protocol.Meeting | None) for question in questions.values()):
+            self._last_query_step = step
+        steps = {site: questions.get(site) or reports[site] for site in messages}
         self.generator.count_batch(step)
         self._questions.serve(steps, self._list_attendees(step, steps, self._flights.find_due()))
         self._questions_s += time.monotonic() - start_s
@@ -345,11 +336,8 @@ class GNode(Role):
     def _answer_hellos(self, messages: Mapping[int, protocol.SiteMessage]) -> None:
         """Starts an epoch, unless the script of some rank has ended."""
         ended_sites = [site for site, message in messages.items() if isinstance(message, protocol.Close)]
-        hellos = {
-            site: protocol.expect(protocol.Hello, messages[site], site)
-            for site in messages
-            if site not in ended_sites
-        }
+        others = (site for site in messages if site not in ended_sites)
+        hellos = {site: protocol.expect(protocol.Hello, messages[site], site) for site in others}
         self.mailboxes.pop(hellos)
         if self._is_closing:
             self.mailboxes.send(dict.fromkeys(hellos, protocol.Farewell()))

@@ -26,11 +26,11 @@ from dance.gan.attached.ac_gan.failures import Failures
 from dance.gan.attached.ac_gan.memory import MemoryMeter
 from dance.gan.attached.ac_gan.passes.backward import BackwardPasses
 from dance.gan.attached.ac_gan.passes.forward import CallTree, ForwardPasses
-from dance.gan.attached.ac_gan.passes.private_rng import keep_script_rng, run_with_private_rng
+from dance.gan.attached.ac_gan.passes.private_rng import run_with_private_rng
 from dance.gan.attached.ac_gan.passes.versions import WeightVersions
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.modes import check_hyperparameters, set_hyperparameters
-from dance.gan.attached.base.rng import get_random_state
+from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.rules import Options
 from dance.gan.common import trees
@@ -110,7 +110,9 @@ class LookAheadGenerator:
         sites = list(calls)
         calls = {site: call for site, call in calls.items() if self._admits(site, call)}
         padding = self._pad(calls, other_sites)
-        with keep_script_rng(calls.values(), self._device), ExitStack() as stack:
+        with ExitStack() as stack:
+            if any(call.random_state is not None for call in calls.values()):  # it replaces the script's
+                stack.callback(set_random_state, get_random_state(self._device), self._device)
             if self._forward.has_versions:
                 stack.enter_context(self.memory.measure_flight(steps_ahead))
                 stack.enter_context(defer_interrupt(signal.SIGTERM))  # whose handler saves the weights
@@ -160,12 +162,10 @@ class LookAheadGenerator:
 
         A call runs on a copy, since the script of rank 0 may use the generator, or change its training mode.
         """
+        if isinstance(query, protocol.Norms):
+            return [0.0] * self.size.parameters
         if not isinstance(query, protocol.Call):
-            return (
-                [0.0] * self.size.parameters
-                if isinstance(query, protocol.Norms)
-                else isinstance(query, protocol.Finite)
-            )
+            return isinstance(query, protocol.Finite)
         passes = ForwardPasses(_copy_modules(self._generator), self.failures, self._options, Progress())
         call = structs.replace(query, modes=self._forward.parts.modes.drop_written_attributes(query.modes))
         with self.failures.catch(site, "forward pass"):

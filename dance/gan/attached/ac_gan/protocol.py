@@ -126,9 +126,9 @@ class GeneratorSize:
     parameters: int
 
 
-def narrow(requests: Mapping[int, Request], request_type: type[_T]) -> dict[int, _T]:
-    """Returns the requests of ``request_type``, by site."""
-    return {site: request for site, request in requests.items() if isinstance(request, request_type)}
+def narrow(messages: Mapping[int, object], wanted_type: type[_T]) -> dict[int, _T]:
+    """Returns the messages or requests of ``wanted_type``, by site."""
+    return {site: message for site, message in messages.items() if isinstance(message, wanted_type)}
 
 
 def _check_request(request: Request, size: GeneratorSize) -> None:

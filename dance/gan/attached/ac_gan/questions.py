@@ -39,9 +39,7 @@ class Questions:
         self, messages: Mapping[int, protocol.Question | protocol.StepReport], attendees: Attendees
     ) -> None:
         """Executes the earliest requests in the sites' ``messages`` until some question has none left."""
-        questions = {
-            site: message for site, message in messages.items() if isinstance(message, protocol.Question)
-        }
+        questions = protocol.narrow(messages, protocol.Question)
         queues: dict[int, list[Any]] = {
             site: each.requests if isinstance(each, protocol.Question) else each.updates
             for site, each in messages.items()
@@ -55,9 +53,8 @@ class Questions:
         while all(question.requests for question in questions.values()):
             heads = {site: queues[site][0] for site in active_sites if _has_request(queues[site])}
             requests = _select_earliest(heads)
-            if updates := {
-                site: each for site, each in requests.items() if isinstance(each, protocol.Update)
-            }:
+            updates = {site: each for site, each in requests.items() if isinstance(each, protocol.Update)}
+            if updates:
                 self._generator.execute_earliest(updates, attendees)
                 self._has_updated = True
                 self.held_sites.update(self._mailboxes.queues.keys() - messages.keys())
@@ -68,13 +65,11 @@ class Questions:
             for site in requests:
                 del queues[site][0]
         self._mailboxes.pop(site for site, question in questions.items() if not question.requests)
-        failures = self._generator.failures
-        self._mailboxes.send(
-            {
-                site: protocol.Answer(questions[site].number, results[site], failures.pop(site), False)
-                for site in results
-            }
-        )
+        answers = {
+            site: protocol.Answer(questions[site].number, result, self._generator.failures.pop(site), False)
+            for site, result in results.items()
+        }
+        self._mailboxes.send(answers)
 
     def _answer(self, queries: Mapping[int, protocol.Request]) -> Mapping[int, protocol.Result]:
         """Takes queries of one type."""

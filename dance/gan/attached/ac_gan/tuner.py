@@ -151,11 +151,8 @@ class Tuner:
     def _estimate_round_trip_s(self, site: int, report: StepReport) -> float:
         """The probes also see proxies and tunnels, but do not time links that carry only tiny messages."""
         offset_s = self._links.get_clock_offset_s(site)
-        if (
-            offset_s is not None
-            and report.clock_offset_s is not None
-            and math.isfinite(report.clock_offset_s)
-        ):
-            return max(0.0, offset_s + report.clock_offset_s)
+        site_offset_s = report.clock_offset_s
+        if offset_s is not None and site_offset_s is not None and math.isfinite(site_offset_s):
+            return max(0.0, offset_s + site_offset_s)
         path = estimate_path(group=None)
         return 0.0 if path is None else path.round_trip_s

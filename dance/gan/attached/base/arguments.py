@@ -77,20 +77,14 @@ def make_model_set(
     pairs = zip(plain_optimizers, _to_list(optimizers), strict=True)
     wrappers = {inner: outer for inner, outer in pairs if inner is not outer}
     models = ModelSet(_to_list(modules), plain_optimizers, wrappers)
-    _check_types(name, models.modules, nn.Module)
-    _check_types(name, models.optimizers, Optimizer)
+    for values, expected in ((models.modules, nn.Module), (models.optimizers, Optimizer)):
+        if not values or not all(isinstance(value, expected) for value in values):
+            names = ", ".join(type(value).__name__ for value in values) or "nothing"
+            raise ValueError(
+                f"attach: expected a torch {expected.__name__} for the {name}, got {names}; {_ARGUMENT_ORDER}"
+            )
     _check_models(name, models)
     return models
-
-
-def _check_types(name: str, values: Sequence[object], expected_type: type) -> None:
-    """Raises ValueError unless there is at least one value, and all are of ``expected_type``."""
-    if not values or not all(isinstance(value, expected_type) for value in values):
-        names = ", ".join(type(value).__name__ for value in values) or "nothing"
-        raise ValueError(
-            f"attach: expected a torch {expected_type.__name__} for the {name}, got {names}; "
-            f"{_ARGUMENT_ORDER}"
-        )
 
 
 def _check_models(name: str, models: ModelSet) -> None:
@@ -111,9 +105,7 @@ def _check_models(name: str, models: ModelSet) -> None:
 
 def _to_list(value: _T | Sequence[_T]) -> list[_T]:
     """Returns the items of a list or a tuple, and any other value as a list of one."""
-    if isinstance(value, (list, tuple)):
-        return list(value)
-    return [cast(_T, value)]
+    return list(value) if isinstance(value, (list, tuple)) else [cast(_T, value)]
 
 
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:

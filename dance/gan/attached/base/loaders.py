@@ -110,9 +110,7 @@ class EpochReader(Generic[_T]):
         if self._next_batches:
             return self._next_batches.popleft()
         batch = self._take_batch()
-        if batch is Marker.NO_BATCH:
-            return self._take_batch()
-        return batch
+        return self._take_batch() if batch is Marker.NO_BATCH else batch
 
     def _look_ahead(self, is_at_planned_end: bool) -> None:
         if self._planned_length is not None and self._num_read < self._planned_length:

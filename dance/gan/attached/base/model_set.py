@@ -101,11 +101,10 @@ class ModelSet:
         }
 
     def save_optimizers(self) -> list[StateDict]:
-        return [self._save_optimizer(optimizer) for optimizer in self.optimizers]
-
-    def _save_optimizer(self, optimizer: Optimizer) -> StateDict:
-        state = drop_mark(save_state(optimizer))
-        return state | save_wrapper(self.wrappers[optimizer]) if optimizer in self.wrappers else state
+        return [
+            drop_mark(save_state(each)) | (save_wrapper(self.wrappers[each]) if each in self.wrappers else {})
+            for each in self.optimizers
+        ]
 
     def load_state_dict(self, state: State, *, load_weights: bool = True) -> None:
         """Loads the optimizers, and with ``load_weights`` also the parameters and buffers."""

@@ -235,12 +235,7 @@ def _can_replace(old_value: object, new_value: object) -> bool:
 def set_hyperparameters(optimizer: Optimizer, new_groups: Hyperparameters) -> None:
     """Updates each group of ``optimizer`` from the matching one of ``new_groups``, except its parameters."""
     for group, new_group in zip(optimizer.param_groups, new_groups, strict=True):
-        group.update(drop_params(new_group))
-
-
-def drop_params(group: dict[str, object]) -> dict[str, object]:
-    """Returns a copy of an optimizer's group without its list of parameters."""
-    return {name: value for name, value in group.items() if name != "params"}
+        group.update({name: value for name, value in new_group.items() if name != "params"})
 
 
 def _is_hyperparameter(value: object) -> bool:

@@ -120,8 +120,6 @@ class Role:
     """Whether the current batch is an extra step, taken while this rank waits for slower ones."""
     skips_steps = False
     """Whether slow ranks get fewer batches than the others."""
-    may_be_excused = False
-    """Whether the others go on while a site is late."""
     trains_on_leaving = False
     """Whether `leave_epoch` applies outstanding updates to the networks."""
     guard: Guard | None = None
@@ -183,13 +181,6 @@ class Role:
         method = resolve_method(self.options, self.sectors, has_offsets=self.has_discriminator_offsets)
         if self.options.has_replicas:
             method = replace(method, batch_norm="local", blending=False)
-        return self.complete_method(method)
-
-    def complete_method(self, method: Method) -> Method:
-        """Returns ``method`` with what only this role knows, for the log, the statistics and the checkpoints.
-
-        It is called in every batch, and a changed result is logged again.
-        """
         return method
 
     def share_objects(self, objects: Mapping[str, object]) -> None:

@@ -137,7 +137,7 @@ class Method:
         drift: Whether each local step is corrected for the site's drift.
         scaled_rates: Whether adaptive optimizers step with a multiple of their rate.
         untrained: Whether local SGD averages the parameters that training changes without an optimizer.
-        details: Further phrases for the log, such as those of `Role.complete_method`.
+        details: Further phrases for the log, such as what only the role knows.
     """
 
     name: str

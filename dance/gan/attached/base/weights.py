@@ -27,7 +27,7 @@ def flatten(tensors: Sequence[Tensor], device: torch.device | None = None) -> Te
 
 def assign(tensors: Sequence[Tensor], vector: Tensor) -> None:
     """Copies ``vector`` into ``tensors``, unseen by autograd, so that a graph that uses them stays valid."""
-    for tensor, part in _pair_with_parts(tensors, vector):
+    for tensor, part in pair_with_parts(tensors, vector):
         tensor.data.copy_(part.view(tensor.shape))
 
 
@@ -41,7 +41,7 @@ def compute_change(tensors: Sequence[Tensor], vector: Tensor) -> Tensor:
             "attach: the networks or their optimizers have gained or lost tensors; create all layers before "
             "attach, and freeze those that start later"
         )
-    start_tensors = [part.to(tensor.dtype) for tensor, part in _pair_with_parts(tensors, vector)]
+    start_tensors = [part.to(tensor.dtype) for tensor, part in pair_with_parts(tensors, vector)]
     return flatten(tensors, vector.device) - flatten(start_tensors, vector.device)
 
 
@@ -50,14 +50,12 @@ def reset_after_nan(models: ModelSet, rank: int) -> None:
     LOG.warning("dance.gan: site %d has NaN or infinity in its weights; it returns to the shared ones", rank)
     for optimizer in models.optimizers:
         optimizer.state.clear()
-    for module in models.modules:
-        for buffer in module.buffers():
-            if buffer.is_floating_point() and buffer.isnan().any():
-                # Running statistics and power iterations recover from any finite value.
-                buffer.data.fill_(1.0)
+    for buffer in models.list_buffers():
+        if buffer.is_floating_point() and buffer.isnan().any():
+            buffer.data.fill_(1.0)  # running statistics and power iterations recover from any finite value
 
 
-def _pair_with_parts(tensors: Sequence[Tensor], vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+def pair_with_parts(tensors: Sequence[Tensor], vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
     """Pairs each tensor with the flat view of ``vector`` that corresponds to it."""
     sizes = [tensor.numel() for tensor in tensors]
     return zip(tensors, torch.split(vector, sizes), strict=False)

@@ -137,12 +137,13 @@ class Cluster:
         message_group = new_gloo_group()
         is_emulated = NETWORK.make_backend is not None
         check_same("attach", {**settings, "links": "emulated" if is_emulated else "None"}, message_group)
+        script_group = find_script_group() or default_group()
         if is_emulated:
             destroy_group(message_group)
-            message_group = _connect_group(get_store(_require_script_group()))
+            message_group = _connect_group(get_store(script_group))
         add_carrier(default_group(), message_group, nodes)
         self._fixed_group = Group(
-            generation=0, nodes=nodes, process_group=_require_script_group(), second_group=message_group
+            generation=0, nodes=nodes, process_group=script_group, second_group=message_group
         )
         self.attendance.record_group(0, self._fixed_group.nodes)
         return self._fixed_group
@@ -206,18 +207,12 @@ def _check_contact(members: Members) -> None:
 
 def runs_alone(members: Members | None) -> bool:
     """Returns whether this process is the only rank of the run."""
-    if members is not None:
-        return False
-    return not dist.is_initialized() or dist.get_world_size() == 1
+    return members is None and (not dist.is_initialized() or dist.get_world_size() == 1)
 
 
 def get_rank(members: Members | None) -> int:
     """Returns the rank that this process was started with, which stays the same when others are lost."""
     return dist.get_rank() if members is None else members.node
-
-
-def _require_script_group() -> dist.ProcessGroup:
-    return find_script_group() or default_group()
 
 
 def init_default_group() -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import NamedTuple
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -44,14 +44,8 @@ class RankSetup:
         return self.generators + self.discriminators
 
 
-class _Age(NamedTuple):
-    """How long a network has been trained. In comparisons the checkpoint counts first."""
-
-    checkpoint_step: int
-    optimizer_steps: int
-
-
-_UNTRAINED = _Age(checkpoint_step=0, optimizer_steps=0)
+_Age: TypeAlias = tuple[int, int]  # how long a network has trained: by its checkpoint, then by its optimizer
+_UNTRAINED = (0, 0)
 
 
 @dataclass(frozen=True)
@@ -68,11 +62,11 @@ class Status:
 
     @property
     def generator_age(self) -> _Age:
-        return _Age(self.position.step, self.g_steps)
+        return self.position.step, self.g_steps
 
     @property
     def discriminator_age(self) -> _Age:
-        return _Age(self.position.step, self.d_steps)
+        return self.position.step, self.d_steps
 
 
 @dataclass(frozen=True)
@@ -184,7 +178,11 @@ def _share_networks(setup: RankSetup, group: Group, statuses: Mapping[int, Statu
         _send_most_trained(group, generator_ages, receivers, setup.models, "networks")
         return
     if generator_ages.get(MAIN_RANK) == _UNTRAINED:
-        _check_generator_exists(statuses)
+        if step := max(status.position.step for status in statuses.values()):
+            raise ValueError(
+                f"attach: the sites have checkpoints of step {step}, but rank 0 has none, and only it "
+                "saves the generator; give rank 0 its folder, or give all ranks empty ones to start anew"
+            )
         _send_most_trained(group, generator_ages, [MAIN_RANK], setup.generators, "generator")
     main_has_data = any(status.main_has_data for status in statuses.values())
     sites = [rank for rank in statuses if rank != MAIN_RANK or main_has_data]
@@ -195,16 +193,6 @@ def _share_networks(setup: RankSetup, group: Group, statuses: Mapping[int, Statu
                 group, discriminator_ages, sites[:1], setup.discriminators, "discriminator", statistics
             )
         setup.constants.note_withheld(withheld, donor=max(sites, key=lambda site: discriminator_ages[site]))
-
-
-def _check_generator_exists(statuses: Mapping[int, Status]) -> None:
-    """Raises ValueError if a site has a checkpoint, given that the generator of rank 0 is untrained."""
-    step = max(status.position.step for status in statuses.values())
-    if step:
-        raise ValueError(
-            f"attach: the sites have checkpoints of step {step}, but rank 0 has none, and only it "
-            "saves the generator; give rank 0 its folder, or give all ranks empty ones to start anew"
-        )
 
 
 def _send_most_trained(

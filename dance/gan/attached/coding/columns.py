@@ -88,9 +88,11 @@ def _suits_core(codec: Codec | None) -> bool:
 
 def _encode_in_core(leaves: Sequence[Leaf]) -> list[Encoding]:
     headers = [make_header(leaf.tensor) for leaf in leaves]
-    arrays = [_to_floats(leaf) for leaf in leaves]
+    arrays = [_find_floats(leaf.tensor, may_interleave=leaf.kind != "input") for leaf in leaves]
     jobs = []
-    for (_, kind, codec, seed), array in zip(leaves, arrays, strict=True):
+    for (tensor, kind, codec, seed), array in zip(leaves, arrays, strict=True):
+        if array is not tensor:
+            array.copy_(tensor.detach())
         assert codec is not None
         spec, _, _ = codec.layout(array.numel())
         form_number = FORMS.index(torch_columns.choose_scaling(kind))
@@ -146,8 +148,3 @@ def _find_floats(tensor: Tensor, *, may_interleave: bool) -> Tensor:
     if tensor.is_contiguous() or (may_interleave and _is_interleaved(tensor)):
         return tensor if _has_floats(tensor) else torch.empty_like(tensor, dtype=torch.float32)
     return torch.empty(tensor.shape, dtype=torch.float32, device="cpu")
-
-
-def _to_floats(leaf: Leaf) -> Tensor:
-    array = _find_floats(leaf.tensor, may_interleave=leaf.kind != "input")
-    return array if array is leaf.tensor else array.copy_(leaf.tensor.detach())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 
 from torch import Tensor
 
@@ -85,19 +86,11 @@ def encode_messages(leaves_by_encoder: Mapping[Encoder, Sequence[Leaf]], step: i
     """Returns the tensors of each message, whose headers have their kinds."""
     messages = [encoder.encode_images(leaves, step) for encoder, leaves in leaves_by_encoder.items()]
     others = iter(encode_all([item for message in messages for item in message if isinstance(item, Leaf)]))
-    return [
-        [
-            _add_kind(next(others) if isinstance(item, Leaf) else item, leaf.kind)
-            for item, leaf in zip(message, leaves, strict=True)
-        ]
-        for message, leaves in zip(messages, leaves_by_encoder.values(), strict=True)
-    ]
-
-
-def _add_kind(encoding: Encoding, kind: str) -> Encoding:
-    if kind:
-        encoding.header["kind"] = kind
-    return encoding
+    results = [[next(others) if isinstance(item, Leaf) else item for item in message] for message in messages]
+    for encoding, leaf in zip(chain(*results), chain(*leaves_by_encoder.values()), strict=True):
+        if leaf.kind:
+            encoding.header["kind"] = leaf.kind
+    return results
 
 
 def _is_image(tensor: Tensor, kind: str, codec: Codec) -> bool:

@@ -103,7 +103,9 @@ class _RealImages:
             del self._recent[1 if self._recent[0] is self._last_content else 0]
         self._recent.append((spreads, unify_scales(list(map(mul, ranges.widths, varies))), ranges.centers))
         typical = self._list_typical(measure_samples)
-        self.spreads, self.widths, self.centers = map(_average_rows, zip(*typical, strict=True))
+        self.spreads, self.widths, self.centers = map(
+            partial(_reduce_columns, fmean), zip(*typical, strict=True)
+        )
 
     def _list_typical(
         self, measure_samples: Callable[[], Ranges | None]
@@ -112,7 +114,7 @@ class _RealImages:
 
         Where most images are empty, those values are the content. The samples then have such a range too.
         """
-        usual_widths = _find_medians([widths for _, widths, _ in self._recent])
+        usual_widths = _reduce_columns(median_low, [widths for _, widths, _ in self._recent])
         excesses = [max(map(truediv, widths, usual_widths)) for _, widths, _ in self._recent]
         _, _, usual_centers = self._recent[excesses.index(min(excesses))]
         limit = max(_OUTLIER_RATIO, min(excesses))
@@ -141,12 +143,8 @@ def _suits(samples: Ranges, widths: Floats, usual_widths: Floats, usual_centers:
     )
 
 
-def _find_medians(rows: Sequence[Floats]) -> Floats:
-    return [median_low(column) for column in zip(*rows, strict=True)]
-
-
-def _average_rows(rows: Sequence[Floats]) -> Floats:
-    return [fmean(column) for column in zip(*rows, strict=True)]
+def _reduce_columns(reduce: Callable[[Floats], float], rows: Sequence[Floats]) -> Floats:
+    return [reduce(column) for column in zip(*rows, strict=True)]
 
 
 def _make_allowance(reals: Sequence[_RealImages]) -> Allowance:

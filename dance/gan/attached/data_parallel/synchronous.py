@@ -136,7 +136,9 @@ class SynchronousSite(Role):
     def is_main_a_site(self) -> bool:
         return True
 
-    def complete_method(self, method: Method) -> Method:
+    @property
+    def method(self) -> Method:
+        method = super().method
         details = [f"gradients travel as {self._codec}"]
         if self._state.look_ahead.length != 0:
             details.append("an optimizer with momentum keeps the weights up to one update ahead")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import NoReturn
 from weakref import ReferenceType, ref
 
 import numpy as np
@@ -17,8 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import adaptive_avg_pool2d
 
-from dance.gan.attached.base.role import MAIN_RANK, USE_DATA_PARALLEL
-from dance.gan.attached.base.rules import Options
+from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.diagnostics import resemblance
 from dance.gan.attached.diagnostics.resemblance import Array
 from dance.gan.common.trees import find_leaves
@@ -39,7 +37,7 @@ _INDEPENDENT_PLANES = 4  # the rows of a preview may be interpolated between a f
 
 
 class DataGuard:
-    """The guard of one site."""
+    """The guard of a site that lacks the generator, and has not agreed to send its data there."""
 
     def __init__(self) -> None:
         self._data: list[Tensor] = []  # of the latest batch
@@ -66,7 +64,12 @@ class DataGuard:
             else:
                 shows_data = _has_rows(tensor, data)
             if shows_data:
-                _refuse_input(tensor)
+                raise ValueError(
+                    f"attach: the generator's input of shape {tuple(tensor.shape)} looks like this site's "
+                    "real data, not like noise or labels, and rank 0 would see these images or rows. If this "
+                    "site agrees to that, pass share_data=True to attach; to keep them here, "
+                    f"{USE_DATA_PARALLEL}"
+                )
 
     def _is_known_noise(self, tensor: Tensor) -> bool:
         return self._noise is not None and self._noise[0]() is tensor and self._noise[1] == tensor._version
@@ -84,19 +87,6 @@ class DataGuard:
         is_flat = has_colours and resemblance.is_flat(np.stack(varying))
         self._trains_on_flat_noise |= is_flat and is_training
         return is_flat and not self._trains_on_flat_noise
-
-
-def make_guard(options: Options, rank: int) -> DataGuard | None:
-    """Returns None if the site has the generator, or has agreed to send its data there."""
-    return None if rank == MAIN_RANK or options.share_data else DataGuard()
-
-
-def _refuse_input(tensor: Tensor) -> NoReturn:
-    raise ValueError(
-        f"attach: the generator's input of shape {tuple(tensor.shape)} looks like this site's real data, not "
-        "like noise or labels, and rank 0 would see these images or rows. If this site agrees to that, pass "
-        f"share_data=True to attach; to keep them here, {USE_DATA_PARALLEL}"
-    )
 
 
 def _list_tensors(value: object) -> Iterator[Tensor]:

@@ -107,7 +107,7 @@ class CollectiveWatch:
         # Earlier operations may have completed without rank 0, as send and recv do.
         if not self._role.is_main_a_site and not self._has_seen_collective:
             cause = f"rank 0 has no data and never runs it. Move it after the loop, or {GIVE_MAIN_DATA}"
-        elif self._role.skips_steps or self._role.may_be_excused:
+        elif self._role.skips_steps or self._role.options.patience_s is not None:
             cause = (
                 "with extra_steps or patience_s a slow site skips batches. Move it after the loop, or leave "
                 "out extra_steps and patience_s"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -93,7 +93,7 @@ class CheckpointFiles:
         for step, folder in reversed(folders.items()):
             checkpoint = self._read(folder)
             if checkpoint is not None:
-                self._kept_steps = _select_newest(saved_step for saved_step in folders if saved_step <= step)
+                self._kept_steps = [saved_step for saved_step in folders if saved_step <= step][-_NUM_KEPT:]
                 return checkpoint
             LOG.warning(f"dance.gan: the checkpoint {folder / self._file_name} is damaged, and is skipped")
         if folders:
@@ -123,7 +123,7 @@ class CheckpointFiles:
         data = pack(fields, "attach: checkpoint")
         manifest = json.dumps({"version": _VERSION, "sha256": hash_bytes(data)})
         _STORE.write(_STORE.folder_path(self.root, step), self._rank, {self._file_name: data}, manifest)
-        self._kept_steps = _select_newest({*self._kept_steps, step})
+        self._kept_steps = sorted({*self._kept_steps, step})[-_NUM_KEPT:]
         for old_step, folder in _STORE.list_folders(self.root).items():
             if old_step < step and old_step not in self._kept_steps:
                 _STORE.remove(folder, self._rank)
@@ -148,8 +148,3 @@ class CheckpointFiles:
         if fields.get("script") is not None:
             fields["script"] = ScriptSettings(**fields["script"])
         return Checkpoint(position, **fields)
-
-
-def _select_newest(steps: Iterable[int]) -> list[int]:
-    """Returns those of ``steps`` whose checkpoints stay on disk."""
-    return sorted(steps)[-_NUM_KEPT:]

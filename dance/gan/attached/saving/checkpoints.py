@@ -303,10 +303,13 @@ class Checkpoints:
         Launchers send that signal when another rank has failed.
         """
         # A rank 0 that becomes a site calls this again, and replaces its first handler.
-        if _is_main_thread() and signal.getsignal(signal.SIGTERM) is self._sigterm_handler:
-            handler = partial(_save_and_end, save_now, os.getpid())
-            self._sigterm_handler = handler
-            signal.signal(signal.SIGTERM, handler)
+        if self._owns_sigterm():
+            self._sigterm_handler = partial(_save_and_end, save_now, os.getpid())
+            signal.signal(signal.SIGTERM, self._sigterm_handler)
+
+    def _owns_sigterm(self) -> bool:
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        return is_main_thread and signal.getsignal(signal.SIGTERM) is self._sigterm_handler
 
     def close(self) -> None:
         """Removes the handler of `save_on_sigterm`, and explains a resumed run without an epoch."""
@@ -317,7 +320,7 @@ class Checkpoints:
                 f"dance.gan: this run has trained nothing; the checkpoints in {self._files.root} have "
                 f"{self.position.epoch} epochs already. Ask for more, or pass another folder to start anew"
             )
-        if _is_main_thread() and signal.getsignal(signal.SIGTERM) is self._sigterm_handler:
+        if self._owns_sigterm():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
@@ -331,7 +334,3 @@ def _save_and_end(save_now: Callable[[], None], pid: int, *_: object) -> None:
 
 def _has_weights(state: object) -> bool:
     return any(isinstance(leaf, Tensor) and leaf.dim() > 1 for leaf in find_leaves(state))
-
-
-def _is_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()

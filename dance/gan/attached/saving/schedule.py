@@ -77,9 +77,9 @@ class Schedule:
         self.before_batch: Snapshot | None = None
         self.is_copied = False  # from a peer, since the last batch
         self._offset = 0  # the steps that the script has subtracted from its schedule itself
-        self.pace = Pace(
-            position.epoch, position.step, self.count, landmarks=select_first(list_landmarks(scheduler))
-        )
+        # Of the variables, only those that could be the first epoch of a new run.
+        landmarks = {name: x for name, x in list_landmarks(scheduler).items() if name in _ENDS or x in (0, 1)}
+        self.pace = Pace(position.epoch, position.step, self.count, landmarks=landmarks)
 
     @property
     def count(self) -> int:
@@ -155,7 +155,9 @@ class Schedule:
     def adopt_shift(self, pace: Pace, position: Position) -> bool:
         """Returns whether the script has built only the rest of its schedule, and then counts from there."""
         shift = pace.predict_count(position.epoch, position.step) - self.count
-        if shift <= 0 or not is_shifted(pace.landmarks, list_landmarks(self.scheduler), shift):
+        # An end has then come so many steps nearer, or a first epoch has grown by so many.
+        shifted = {name: x + (-shift if name in _ENDS else shift) for name, x in pace.landmarks.items()}
+        if shift <= 0 or shifted.items().isdisjoint(list_landmarks(self.scheduler).items()):
             return False
         self._offset += shift
         return True
@@ -195,7 +197,8 @@ class Schedule:
         with suppress(ValueError):  # OneCycleLR has ended
             for count in range(position.started_steps + 1):
                 self._advance(count)
-                if _have_equal_factors(saved_groups, read_hyperparameters(self.scheduler.optimizer)):
+                pairs = zip(saved_groups, read_hyperparameters(self.scheduler.optimizer), strict=True)
+                if all(math.isclose(*map(_compute_factor, pair), rel_tol=1e-6) for pair in pairs):
                     counts.append(count)
         self.restore(start)
         if position.epoch in counts or position.epoch - 1 in counts:
@@ -206,14 +209,8 @@ class Schedule:
         return min(max(counts, default=position.epoch), position.step)
 
 
-def _have_equal_factors(first: Hyperparameters, second: Hyperparameters) -> bool:
-    """Returns whether the rates have fallen equally from their initial ones."""
-    return all(
-        math.isclose(*map(_compute_factor, pair), rel_tol=1e-6) for pair in zip(first, second, strict=True)
-    )
-
-
 def _compute_factor(group: Mapping[str, Any]) -> float:
+    """Returns how far a rate has fallen from its initial one."""
     return float(group["lr"]) / (float(group.get("initial_lr", 0.0)) or 1.0)
 
 
@@ -264,16 +261,6 @@ def _list_variables(function: Callable[..., float]) -> dict[str, Any]:
         attributes = getattr(value, "__dict__", {})
         variables |= {f"{name}.{key}": attribute for key, attribute in attributes.items()}
     return variables
-
-
-def select_first(landmarks: Mapping[str, int]) -> dict[str, int]:
-    """Returns the ends, and the variables that could be the first epoch of a new run."""
-    return {name: value for name, value in landmarks.items() if name in _ENDS or value in (0, 1)}
-
-
-def is_shifted(old: Mapping[str, int], new: Mapping[str, int], shift: int) -> bool:
-    """Returns whether an end has come ``shift`` steps nearer, or a first epoch has grown by so many."""
-    return any(new.get(name) == value + (-shift if name in _ENDS else shift) for name, value in old.items())
 
 
 def has_new_function(scheduler: LRScheduler, saved_state: Mapping[str, Any]) -> bool:

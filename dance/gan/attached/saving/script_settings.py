@@ -98,7 +98,5 @@ def _get_initial_rate(group: Mapping[str, object]) -> float:
 
 def needs_new_state(optimizer: Optimizer, saved_groups: Hyperparameters) -> bool:
     """Returns whether ``optimizer`` has an option that the state of ``saved_groups`` cannot serve."""
-    for group, saved_group in zip(optimizer.param_groups, saved_groups, strict=True):
-        if any(group.get(name) and not saved_group.get(name) for name in _OPTIONS_WITH_STATE):
-            return True
-    return False
+    pairs = zip(optimizer.param_groups, saved_groups, strict=True)
+    return any(new.get(name) and not old.get(name) for new, old in pairs for name in _OPTIONS_WITH_STATE)

@@ -105,7 +105,9 @@ class BackwardPasses:
                 may_repeat = False
                 feedbacks = usable_feedbacks
             else:
-                self._count_missed_steps(shares, late_sites)
+                for site in {*shares, *late_sites}:
+                    missed_steps = 0 if site in shares else self._missed_steps[site] + 1
+                    self._missed_steps[site] = min(missed_steps, self._max_missed_steps)
                 break
         return self._unscale(inverse_scale)
 
@@ -122,12 +124,6 @@ class BackwardPasses:
                 share = site_weights.get(site, 0.0) / total_weight
             shares[site] = share * (1 + self._missed_steps[site]) / count
         return shares
-
-    def _count_missed_steps(self, served_sites: Collection[int], late_sites: Collection[int]) -> None:
-        for site in late_sites:
-            self._missed_steps[site] = min(self._missed_steps[site] + 1, self._max_missed_steps)
-        for site in served_sites:
-            self._missed_steps[site] = 0
 
     def _accumulate(
         self, feedbacks: list[Feedback], shares: Mapping[int, float], inverse_scale: float

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -23,15 +22,6 @@ _FILLS: dict[object, Callable[..., Tensor]] = {
     _ATEN.randn_like.default: Tensor.normal_,
     _ATEN.rand_like.default: Tensor.uniform_,
 }
-
-
-@contextmanager
-def keep_script_rng(calls: Iterable[Call], device: torch.device) -> Iterator[None]:
-    """On the script's own thread, restores its random state after ``calls`` that bring that of a site."""
-    with ExitStack() as stack:
-        if any(call.random_state is not None for call in calls):
-            stack.callback(set_random_state, get_random_state(device), device)
-        yield
 
 
 def run_with_private_rng(

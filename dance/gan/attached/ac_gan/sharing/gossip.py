@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -51,8 +51,7 @@ class _Rows:
         return _view_rows(self.parameter)[self.start : self.stop]
 
 
-@dataclass
-class _Round:
+class _Round(NamedTuple):
     """Slices that are on their way."""
 
     indices: list[int]
@@ -204,9 +203,8 @@ class SlicedGossip(Sharing):
 
     def _pair_trained(self, index: int, vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Pairs a slice's weights with their parts of ``vector``. No codec's error may reach frozen ones."""
-        views = self._view(index)
-        parts = torch.split(vector, [view.numel() for view in views])
-        for rows, view, part in zip(self._slices[index], views, parts, strict=True):
+        pairs = weights.pair_with_parts(self._view(index), vector)
+        for rows, (view, part) in zip(self._slices[index], pairs, strict=True):
             if self._is_trained(rows):
                 yield view, part.view(view.shape).to(view.device)
 

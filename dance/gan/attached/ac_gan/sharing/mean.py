@@ -112,8 +112,7 @@ class Mean:
         """No codec's error may reach frozen weights."""
         moving = self._models.find_moving()
         parameters = self._models.trained_parameters()
-        parts = torch.split(vector, [parameter.numel() for parameter in parameters])
-        for parameter, part in zip(parameters, parts, strict=True):
+        for parameter, part in weights.pair_with_parts(parameters, vector):
             if parameter in moving:
                 weights.assign([parameter], part)
 

@@ -26,18 +26,16 @@ from dance.gan.attached.ac_gan.stub import stand_ins
 from dance.gan.attached.ac_gan.stub.remote_gradients import RemoteGradients, RemoteGraph
 from dance.gan.attached.ac_gan.stub.updates import UpdateQueue
 from dance.gan.attached.base.model_set import State
-from dance.gan.attached.base.modes import CallModes, Modes, drop_params, set_hyperparameters
+from dance.gan.attached.base.modes import CallModes, Modes, set_hyperparameters
 from dance.gan.attached.base.rng import (
     RandomState,
     find_advanced_generators,
     get_random_state,
     set_random_state,
 )
-from dance.gan.attached.base.role import USE_DATA_PARALLEL
+from dance.gan.attached.base.role import USE_DATA_PARALLEL, Role
 from dance.gan.attached.coding.matching import Matcher
-from dance.gan.attached.diagnostics.data_guard import DataGuard
 from dance.gan.common import trees
-from dance.gan.noise.sectors import Sectors
 
 
 class _Reply(NamedTuple):
@@ -89,21 +87,13 @@ class _Sample(torch.autograd.Function):
 class RemoteGenerator:
     """Turns ``generator`` and its ``optimizer`` into stubs that send ``requests``.
 
-    ``sectors`` draws the noise of `AttachedGan.randn`, and ``matcher`` learns which samples the script has
-    got. ``guard`` checks the inputs.
+    ``site`` has the noise and the guard of the inputs. ``matcher`` learns which samples the script has got.
     """
 
     def __init__(
-        self,
-        generator: nn.Module,
-        optimizer: Optimizer,
-        requests: UpdateQueue,
-        sectors: Sectors,
-        noise_only: bool,
-        matcher: Matcher,
-        guard: DataGuard | None,
+        self, generator: nn.Module, optimizer: Optimizer, requests: UpdateQueue, site: Role, matcher: Matcher
     ) -> None:
-        self._guard = guard
+        self._guard = site.guard
         self._matcher = matcher
         self._requests = requests
         self._optimizer = optimizer
@@ -115,8 +105,8 @@ class RemoteGenerator:
         self.device = self._parameters[0].device
         self.gradients = RemoteGradients(self._parameters, optimizer, requests)
 
-        self._noise_only = noise_only
-        self._sectors = sectors
+        self._noise_only = site.options.noise_only
+        self._sectors = site.sectors
         self._batch_specs: list[_NoiseSpec] = []  # of the calls in this batch
         self._last_batch_specs: list[_NoiseSpec] = []
         self._prefetched_replies: list[tuple[_NoiseSpec, _Reply]] = []
@@ -182,7 +172,9 @@ class RemoteGenerator:
 
     def state_dict(self) -> State:
         """Returns the part of the generator's optimizer that lives at a site."""
-        groups = [drop_params(group) for group in self._optimizer.param_groups]
+        groups = [
+            {key: group[key] for key in group if key != "params"} for group in self._optimizer.param_groups
+        ]
         return {"groups": trees.map_tensors(torch.clone, groups), "steps": self.gradients.steps}
 
     def load_state_dict(self, state: State) -> None:

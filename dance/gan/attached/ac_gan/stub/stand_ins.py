@@ -214,9 +214,8 @@ def _call_function(stand_in: _StandIn, name: str, call: _Call) -> object:
     is_template = name in ("to", "type_as") and call.args[0] is not stand_in
     if name in _METADATA_OPERATIONS or is_template:
         return call.run_locally()
-    if name in _CONVERSIONS and call.run_locally() is stand_in:  # it changes nothing
-        return stand_in
-    if name in _CONVERSIONS and isinstance(stand_in, _Gradient):  # rank 0 moves the generator to save it
+    # A conversion may change nothing. Gradients meet any, since rank 0 moves the generator to save it.
+    if name in _CONVERSIONS and (call.run_locally() is stand_in or isinstance(stand_in, _Gradient)):
         return stand_in
     refuse(f"{label} ({name})")
 
@@ -225,17 +224,14 @@ def _delegate(gradient: _Gradient, name: str, call: _Call) -> object:
     """Passes an operation on gradients to the G-Node; returns NotImplemented if that is not possible."""
     if name == "_amp_foreach_non_finite_check_and_unscale_":  # from `GradScaler.unscale_`
         _, overflow_flag, inverse_scale = call.args
-        is_finite = gradient._remote.gradients.unscale(float(inverse_scale))
-        if not is_finite:
+        if not gradient._remote.gradients.unscale(float(inverse_scale)):
             overflow_flag.fill_(1.0)
         return None
     if not name.startswith("_foreach_"):
         return _delegate_one(gradient, name, call)
     operation = name.removeprefix("_foreach_")
     results = [_delegate_one(tensor, operation, call) for tensor in call.args[0]]
-    if any(result is NotImplemented for result in results):
-        return NotImplemented
-    return results
+    return NotImplemented if any(result is NotImplemented for result in results) else results
 
 
 def _delegate_one(gradient: _Gradient, name: str, call: _Call) -> object:
@@ -257,11 +253,9 @@ def _delegate_one(gradient: _Gradient, name: str, call: _Call) -> object:
     if name == "zero_":
         gradients.zero(index)
     elif name == "clamp_min_":
-        minimum = float(operands[0])
-        gradients.change(index, "clamp_", [minimum, None])
+        gradients.change(index, "clamp_", [float(operands[0]), None])
     elif name == "clamp_max_":
-        maximum = float(operands[0])
-        gradients.change(index, "clamp_", [None, maximum])
+        gradients.change(index, "clamp_", [None, float(operands[0])])
     elif name in CHANGES:
         scalars = [None if operand is None else float(operand) for operand in operands]
         gradients.change(index, name, scalars)
