@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from dance.gan.attached.base.model_set import ModelSet
-from dance.gan.attached.data_parallel.drift import DriftCorrection
+from dance.gan.attached.data_parallel.local_training import DriftCorrection
 from dance.local_sgd.learning_rate import RateScale
 
 PLACES = ["pre", "post", "global pre", "global post", "closure", "keyword closure"]

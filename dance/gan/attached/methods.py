@@ -198,15 +198,14 @@ def _resolve_local_sgd(options: Options, method: Method, has_offsets: bool) -> M
     may_spare = options.has_batch_norm and options.batch_norm == "auto"
     spares = may_spare and not has_offsets
     corrects_steps = options.every is None
+    details = ("discriminators keep the offsets with which they were saved",)
     return replace(
         _resolve_plainly("local-sgd", AVERAGE_EVERY, "both networks are averaged {}", options, method, False),
         batch_norm="local" if spares and not options.has_generator_norms else _choose_batch_norm(options),
         spares_discriminators=spares,
         drift=corrects_steps and "drift" not in options.without,
         scaled_rates=corrects_steps and "scaled_rates" not in options.without,
-        details=("discriminators keep the offsets with which they were saved",)
-        if may_spare and has_offsets
-        else (),
+        details=details if may_spare and has_offsets else (),
     )
 
 

@@ -72,7 +72,7 @@ class EpochPlanner:
         self._g_node.run_epoch = latest_point.epoch  # this rank skips the epochs before it
         self.ended_epochs = latest_point.epoch
         progress.step = latest_point.step
-        return latest_point
+        return latest_point.epoch, latest_point.step
 
     def end(self) -> None:
         self.ended_epochs += 1

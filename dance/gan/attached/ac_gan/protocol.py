@@ -136,17 +136,15 @@ def _check_request(request: Request, size: GeneratorSize) -> None:
     match request:
         case Call():
             _check_modes(request.modes, size)
-        case Gradients():
+        case Gradients() if list(map(len, request.outputs)) != list(map(len, request.feedback)):
+            raise ValueError("expected one gradient per output")
+        case Gradients() | Step():
             _check_indices(request.parameters_with_grad, size.parameters)
-            if list(map(len, request.outputs)) != list(map(len, request.feedback)):
-                raise ValueError("expected one gradient per output")
         case Change():
             for index, method, _ in request.operations:
                 _check_indices([index], size.parameters)
                 if method not in CHANGES:
                     raise ValueError(f"an unknown change of a gradient, {method!r}")
-        case Step():
-            _check_indices(request.parameters_with_grad, size.parameters)
 
 
 def _check_modes(modes: CallModes, size: GeneratorSize) -> None:

@@ -15,6 +15,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
+from dance.base.records import convert
 from dance.distributed.groups.settings_check import GroupGather, gather_settings
 from dance.distributed.members import Group
 from dance.errors import PeerError
@@ -130,13 +131,8 @@ def _gather_statuses(group: Group, status: Status, settings: Mapping[str, object
                 f"attach: ranks differ in {name}: {first_settings.get(name)} at rank {group.nodes[0]}, "
                 f"{value} here; pass the same at all ranks"
             )
-    statuses = {}
-    for rank, peer_message in zip(group.nodes, messages, strict=True):
-        if peer_message["settings"] == first_settings:
-            fields = peer_message["status"]
-            position = Position(**fields.pop("position"))
-            statuses[rank] = Status(position, **fields)
-    return statuses
+    peers = zip(group.nodes, messages, strict=True)
+    return {rank: convert(row["status"], Status) for rank, row in peers if row["settings"] == first_settings}
 
 
 def _choose_start(statuses: Mapping[int, Status]) -> Start:

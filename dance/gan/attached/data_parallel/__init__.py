@@ -6,9 +6,8 @@ Under local SGD, FL-GAN and Gossip GAN the sites step alone, and meet in a round
     rounds, messages        one round and its repair after a lost rank, and what the ranks say in it
     mixer, mean, gossip     how they combine their trained weights
     unstepped               the tensors that change without an optimizer
-    local_training, drift   what corrects the steps between two rounds
-    conditions              whether the sites have labels
+    local_training          what corrects the steps between two rounds, and whether the sites have labels
 
 Under `synchronous` they average their gradients instead. It checks the script with `comparisons` and
-`unseen_steps`, and `copied_objects` gives the schedulers to a site that joins.
+`unseen_steps`.
 """

@@ -7,24 +7,27 @@ sites know its length, unless no loader has one; then they ask each other before
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from typing import Any, cast
+from typing import Any, TypeGuard, cast
 
 import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
+from dance.base.packing import pack
 from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.codecs import Like
 from dance.distributed.groups.meters import GroupLink
+from dance.distributed.groups.model_tensors import digest
 from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import MAIN_RANK, Role
 from dance.gan.attached.base.rules import Method, Options
 from dance.gan.attached.cluster.start import RankSetup
 from dance.gan.attached.data_parallel.comparisons import ComparisonCheck
-from dance.gan.attached.data_parallel.copied_objects import SharedModule, is_common_state
 from dance.gan.attached.data_parallel.unseen_steps import UnseenSteps
 from dance.gan.attached.diagnostics import habits
 from dance.lowrank.look_ahead import LookAhead, compute_lag
@@ -32,7 +35,7 @@ from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
 from dance.synchronous.compression import parse_gradient_codec
 from dance.synchronous.rounds import Round
-from dance.synchronous.training_state import Snapshot, TrainingState, list_params
+from dance.synchronous.training_state import Snapshot, Stateful, TrainingState, list_params
 from dance.synchronous.watched import WatchedLockstep
 
 _ADVICE = (
@@ -78,6 +81,52 @@ class _CheckedState(TrainingState):
                 "pass attach the networks inside of wrappers such as nn.DataParallel and torch.compile"
             )
         super().load(snapshot)
+
+
+def is_common_state(target: object) -> TypeGuard[Stateful]:
+    """Returns whether ``target`` is a GradScaler or a scheduler. Others, such as loaders, differ by site.
+
+    The schedulers of timm, Accelerate and scripts have no base class, but hold an optimizer or a scheduler.
+    """
+    if isinstance(target, (LRScheduler, GradScaler)):
+        return True
+    attributes = getattr(target, "__dict__", {}).values()
+    if isinstance(target, Optimizer) or not isinstance(target, Stateful):
+        return False
+    return any(isinstance(value, (Optimizer, LRScheduler)) for value in attributes) and _can_travel(target)
+
+
+def _can_travel(target: Stateful) -> bool:
+    try:
+        pack(target.state_dict())
+    except ValueError:
+        return False
+    return True
+
+
+class SharedModule:
+    """A module such as a moving average, which the script may update at one rank only.
+
+    While ``may_be_newer`` returns True, it does not take the state of a rank that never updates its own.
+    """
+
+    def __init__(self, module: nn.Module, may_be_newer: Callable[[], bool]) -> None:
+        self._module = module
+        self._may_be_newer = may_be_newer
+        self._is_updated = False
+        self._loaded_digests = self._compute_digests()
+
+    def _compute_digests(self) -> list[int]:
+        return [digest(value) for value in self._module.state_dict().values() if isinstance(value, Tensor)]
+
+    def state_dict(self) -> State:
+        self._is_updated = self._is_updated or self._compute_digests() != self._loaded_digests
+        return {"values": self._module.state_dict(), "is_updated": self._is_updated}
+
+    def load_state_dict(self, state: State) -> None:
+        if state["is_updated"] or not self._may_be_newer():
+            self._module.load_state_dict(state["values"])
+            self._loaded_digests = self._compute_digests()
 
 
 class SynchronousSite(Role):

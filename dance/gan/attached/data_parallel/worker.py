@@ -18,8 +18,7 @@ from dance.gan.attached.base.model_set import ModelSet, State
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.cluster.start import RankSetup
-from dance.gan.attached.data_parallel.conditions import ConditionWatch
-from dance.gan.attached.data_parallel.local_training import LocalTraining
+from dance.gan.attached.data_parallel.local_training import ConditionWatch, LocalTraining
 from dance.gan.attached.data_parallel.messages import Outcome, Report, Row
 from dance.gan.attached.data_parallel.mixer import Change, Mixer
 from dance.gan.attached.data_parallel.rounds import Rounds

@@ -46,8 +46,9 @@ class Report:
         stats = self._role.stats()
         rate = (step - self._last_line_step) / (now_s - self._last_line_s)
         parts = [f"step {step}", f"{rate:.2f} steps per second", f"{format_bytes(stats['bytes_sent'])} sent"]
-        parts += _describe_codecs(stats) + _describe_images(stats)
-        parts += self._role.describe_choices()
+        codecs = stats["codecs"].items()
+        parts += [f"{kind} in {codec}" for kind, codec in codecs if not _describe_kind(stats, kind)]
+        parts += _describe_images(stats) + self._role.describe_choices()
         LOG.warning("dance.gan: %s", ", ".join(parts))
         self._last_line_s = now_s
         self._last_line_step = step
@@ -64,13 +65,6 @@ class Report:
             format_bytes(stats["raw_bytes"]),
             "".join(f"; {phrase}" for phrase in self._role.describe_choices() + _describe_images(stats)),
         )
-
-
-def _describe_codecs(stats: dict[str, Any]) -> list[str]:
-    """Leaves out the kinds that `_describe_images` has."""
-    return [
-        f"{kind} in {codec}" for kind, codec in stats["codecs"].items() if not _describe_kind(stats, kind)
-    ]
 
 
 def _describe_images(stats: dict[str, Any]) -> list[str]:

@@ -16,11 +16,7 @@ _ATTACHED: WeakSet[nn.Module] = WeakSet()
 
 
 class NetworkCopies:
-    """A copy has the class of a network and, before training, equal parameters in other tensors.
-
-    Args:
-        models: The networks that this rank trains.
-    """
+    """A copy has the class of one of ``models`` and, before training, equal parameters in other tensors."""
 
     def __init__(self, models: ModelSet) -> None:
         self._networks = [getattr(module, "_orig_mod", module) for module in models.modules]  # if compiled

@@ -21,7 +21,6 @@ from dance.base.patching import PatchSet
 from dance.gan.attached.ac_gan.stub import stand_ins
 from dance.gan.attached.ac_gan.stub.remote_generator import RemoteGenerator
 from dance.gan.attached.base.forward_stub import ForwardStub
-from dance.gan.attached.base.modes import CallModes
 
 # By the id of a parameter. An attribute of the parameter would be pickled with it.
 _OWNERS: WeakValueDictionary[int, HostedGenerator] = WeakValueDictionary()
@@ -33,6 +32,9 @@ class HostedGenerator(RemoteGenerator):
     def _take_over(self, generator: nn.Module) -> None:
         """Prepares the stubs and the stand-ins of the gradients, without changing ``generator`` yet."""
         self._generator = generator
+        # Other sites also send changed attributes of the modules, such as a temperature. Here the script has
+        # set them on the real generator.
+        self._read_modes = self._modes.read_flags
         self._has_own_grads = False  # that have not come through samples, and that no step would take
         self._grad_marks: list[int] = []
         self._stubs: PatchSet | None = None  # while stubs are installed
@@ -104,12 +106,6 @@ class HostedGenerator(RemoteGenerator):
         if not self._generator.training and not torch.is_grad_enabled():  # validation involves no other site
             return self._local_forward(*args, **kwargs)
         return super()._forward(*args, **kwargs)
-
-    def _read_modes(self) -> CallModes:
-        """Returns the training, autocast and gradient flags that go with a request."""
-        # Other sites also send changed attributes of the modules, such as a temperature. Here the script has
-        # set them on the real generator.
-        return self._modes.read_flags()
 
     def get_grad(self, parameter: Tensor) -> Tensor | None:
         """Implements reading ``parameter.grad``: a stand-in if there is a gradient, and otherwise None."""

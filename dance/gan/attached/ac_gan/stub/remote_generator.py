@@ -98,6 +98,7 @@ class RemoteGenerator:
         self._requests = requests
         self._optimizer = optimizer
         self._modes = Modes(generator)
+        self._read_modes = self._modes.read
         self._parameters = list(generator.parameters())
         self._call_numbers = count()
         self._used_rngs: set[str] | None = None  # that the generator has drawn from, once it has been called
@@ -180,10 +181,6 @@ class RemoteGenerator:
     def load_state_dict(self, state: State) -> None:
         set_hyperparameters(self._optimizer, state["groups"])
         self.gradients.steps = state["steps"]
-
-    def _read_modes(self) -> CallModes:
-        """Returns the modes for the next call. The generator of rank 0 overrides this."""
-        return self._modes.read()
 
     def _forward(self, *args: object, **kwargs: object) -> object:
         """Runs a call of ``generator.forward`` at the G-Node, and returns a differentiable output."""
