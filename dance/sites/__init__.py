@@ -1,6 +1,7 @@
 """Runs over sites behind NAT and firewalls: gloo through SSH port forwarding to one open port.
 
 invitation   the files that authenticate the parties
+sealing      encrypts what a site leaves for the hub in the store
 plan         the ranks of each site, and the program that they run
 tunnel       connection forwarding, shared by all parties
 hub          the SSH server, which admits the other parties and relays between them

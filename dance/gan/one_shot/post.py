@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from dance.base.records import convert
+from dance.base.site_names import INVITATION_VARIABLE, get_site_names, is_invited
 from dance.distributed.exchange import Expected, Message, Meters, SimulatedExchange, Traffic, raw_nbytes
 from dance.errors import PeerError
 from dance.gan.builtin.config import HUB
@@ -182,13 +185,35 @@ class _SimulatedPost(Post):
             self._exchange.load_state_dict(clock)
 
 
+class _Seals:
+    """With invitations, keeps a site's files from the other sites, and lets none write those of another."""
+
+    def __init__(self, run_id: str) -> None:
+        from dance.sites import invitation, sealing  # They need the extra "sites".
+
+        self._sealing = sealing
+        self._read_invitation = partial(invitation.read, Path(os.environ[INVITATION_VARIABLE]))
+        self._invitation = self._read_invitation()
+        self._run_id = run_id
+
+    def seal(self, data: bytes, key: str) -> bytes:
+        return self._sealing.seal(self._invitation, data, f"{self._run_id}/{key}")
+
+    def unseal(self, source: int, data: bytes, key: str) -> bytes | None:
+        with suppress(ValueError, OSError):  # A site may have a new key, and the file may be half edited.
+            self._invitation = self._read_invitation()
+        (site,) = get_site_names([source])
+        return self._sealing.unseal(self._invitation, site, data, f"{self._run_id}/{key}")
+
+
 class _StorePost(Post):
     """Files wait in the run's store, so a process that returns finds them. Those of a node have its row."""
 
     def __init__(self, session: Session, meeting: Meeting) -> None:
         super().__init__(session, meeting.nodes, Traffic(), Meters())
         self._meeting = meeting
-        self._latest: dict[str, tuple[bytes, File]] = {}  # by key, with its head
+        self._latest: dict[str, tuple[bytes, File | None]] = {}  # by key, with its head
+        self._seals = _Seals(session.run_id) if is_invited() else None
         self._rows: dict[int, Row] = {}
         self._return_s = min(_RETURN_S, session.config.timeout / 2)
 
@@ -198,9 +223,11 @@ class _StorePost(Post):
         if source != HUB:
             metadata["row"] = self.make_row(source)
         data = encode_file(topic.partition("/")[0], metadata, packets.values())
+        key = f"{topic}/{source}/{target}"
+        if self._seals is not None and target == HUB:
+            data = self._seals.seal(data, key)
         other_nbytes = len(data) - sum(packet.nbytes for packet in packets.values())
         self.counts.sent(source, REPORT, other_nbytes, other_nbytes)
-        key = f"{topic}/{source}/{target}"
         starts = range(0, len(data), _CHUNK_NBYTES)
         for index, start in enumerate(starts):
             self._meeting.post(f"{key}/{index}", data[start : start + _CHUNK_NBYTES])
@@ -218,11 +245,16 @@ class _StorePost(Post):
             self._meeting.read(f"{key}/{index}") or b"" for index in range(min(num_chunks, _MAX_CHUNKS))
         ]
         data = b"".join(chunks)
-        if hashlib.sha256(data).hexdigest() == digest:
-            file = decode_file(data, _name_file(source, topic))
-            self._latest[key] = (head, file)
+        if hashlib.sha256(data).hexdigest() != digest:
+            return file
+        content = self._seals.unseal(source, data, key) if self._seals and target == HUB else data
+        if content is None:
+            say(f"{_name_file(source, topic)} is left out, since it was not sealed by that node's invitation")
+        else:
+            file = decode_file(content, _name_file(source, topic))
             nbytes = sum(map(len, file.packets))
             self.counts.received(target, "all", nbytes, nbytes)
+        self._latest[key] = (head, file)
         return file
 
     def collect(self, topic: str, accepts: Accepts = bool, *, awaits_lost: bool = True) -> dict[int, File]:
