@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from typing import NamedTuple
 
 import torch
@@ -26,13 +27,31 @@ from dance.gan.builtin.models.build import build_discriminator, is_custom
 from dance.gan.builtin.models.checks import couples_samples
 from dance.gan.builtin.models.copies import batch_norms
 from dance.gan.builtin.models.growing import grow
-from dance.gan.builtin.models.losses import choose_loss, gradient_penalty, r1_penalty
+from dance.gan.builtin.models.losses import choose_loss, gradient_penalty, r1_of_logits
 from dance.gan.builtin.optimizers import make_optimizer, set_rate
 from dance.gan.builtin.process import node_device
 from dance.gan.common.torch_defaults import rng, seeded
 
 Inputs = tuple[Tensor, ...]  # the arguments of a generator; in a conditional run the labels are the last
 Match = Callable[[Tensor], Tensor]  # `AttachedGan.match`
+
+
+def draw_inputs(
+    config: RunConfig, round_index: int, node: int, size: int, randn: Callable[..., Tensor] = torch.randn
+) -> Inputs:
+    """Returns noise and labels on the CPU. Under weighted feedback all nodes draw the same."""
+    node = node if config.acgan.feedback_weights == "mean" else 0
+    noise = randn(size, config.latent, generator=rng(config.seed, round_index, node, "noise", "image"))
+    noise = noise.half().float()  # it travels exactly in fp16
+    return (noise, draw_labels(config, round_index, size)) if config.drawn_shares else (noise,)
+
+
+def read_orders(config: RunConfig, orders: Tensor) -> Inputs:
+    """Returns the inputs for one `DNode.write_order`, or for several that a hub has joined."""
+    runs = groupby(orders.tolist())
+    batches = [draw_inputs(config, index, node, len(list(rows))) for (index, node), rows in runs]
+    device = node_device(config)
+    return tuple(upload_tensor(torch.cat(parts), device) for parts in zip(*batches, strict=True))
 
 
 class _Batch(NamedTuple):
@@ -71,20 +90,19 @@ class DNode:
         self._has_norms = self._is_custom and bool(batch_norms(self.discriminator))
         may_compare = self._is_custom and not self._has_norms
         self._compares = may_compare and couples_samples(self.discriminator, "discriminator", config, shape)
+        self._num_fakes = batches.size * config.g_nodes
         self._round = 0
         self._num_augmentations = 0  # in this round
         self._last_reals: _Batch | None = None
 
     def draw_inputs(self, round_index: int, randn: Callable[..., Tensor] = torch.randn) -> Inputs:
-        """Returns the noise and the labels of a round. Under weighted feedback all nodes draw the same."""
-        config = self.config
-        node = self.node if config.acgan.feedback_weights == "mean" else 0
-        size = self.batches.size * config.g_nodes
-        noise = randn(size, config.latent, generator=rng(config.seed, round_index, node, "noise", "image"))
-        inputs = [noise.half().float()]  # it travels exactly in fp16
-        if config.drawn_shares:
-            inputs.append(draw_labels(config, round_index, size))
+        """Returns the noise and the labels of a round."""
+        inputs = draw_inputs(self.config, round_index, self.node, self._num_fakes, randn)
         return tuple(upload_tensor(tensor, self.device) for tensor in inputs)
+
+    def write_order(self, round_index: int) -> Tensor:
+        """Returns the round and this node for each image, from which `read_orders` draws the same inputs."""
+        return torch.tensor([round_index, self.node], dtype=torch.int32).repeat(self._num_fakes, 1)
 
     def train(self, round_index: int, fakes: Tensor, inputs: Inputs, match: Match | None = None) -> None:
         """Takes the round's local steps, each with other real images and the same ``fakes``."""
@@ -116,6 +134,9 @@ class DNode:
         config = self.config
         fakes = _Batch(images, inputs[1:])
         reals = self._last_reals = self._load_reals(step, match)
+        takes_r1 = config.loss != "wgan-gp" and config.r1 > 0 and self._round % config.r1_every == 0
+        if takes_r1:
+            reals = reals._replace(images=reals.images.detach().requires_grad_())
         both = reals.join(fakes)
         if self._compares:
             logits = [self._compute_logits(reals), self._compute_logits(fakes)]
@@ -129,8 +150,8 @@ class DNode:
             discriminate = partial(self._discriminate, fakes.labels, both)
             penalty = gradient_penalty(discriminate, paired_reals, images, upload_tensor(mix, self.device))
             return loss + config.gradient_penalty * penalty
-        if config.loss != "wgan-gp" and config.r1 and self._round % config.r1_every == 0:
-            penalty = r1_penalty(partial(self._discriminate, reals.labels, fakes), reals.images)
+        if takes_r1:
+            penalty = r1_of_logits(self._select_penalized(logits[0]), reals.images)
             return loss + config.r1 * config.r1_every * penalty
         return loss
 
@@ -152,8 +173,10 @@ class DNode:
         return logits if joined is batch else logits[: len(batch.images)]
 
     def _discriminate(self, labels: Sequence[Tensor], context: _Batch, images: Tensor) -> Tensor:
-        """Returns the logits that are penalized, which those of a mixture's classifier are not."""
-        logits = self._compute_logits(_Batch(images, labels), context)
+        return self._select_penalized(self._compute_logits(_Batch(images, labels), context))
+
+    def _select_penalized(self, logits: Tensor) -> Tensor:
+        """Leaves out the logits of a mixture's classifier."""
         return logits[:, :-1] if self.config.mixture > 1 else logits
 
     def _augment(self, images: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""What the hub of AC-GAN may hold in place of one generator: several, or one that weights the feedback."""
+"""What the hub of AC-GAN may hold in place of one generator: several, or a wrapper of it."""
 
 from __future__ import annotations
 
@@ -24,6 +24,31 @@ class Generators(nn.ModuleList):
         ]
         owners = torch.arange(num_rows, device=images[0].device) % len(self)
         return torch.cat(images)[owners.argsort(stable=True).argsort()]
+
+
+class _Wrapper(nn.Module):
+    """Stands for ``generator`` in `attach`. A checkpoint has the names of the generator itself."""
+
+    def __init__(self, generator: nn.Module) -> None:
+        super().__init__()
+        self.generator = generator
+
+    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        return self.generator.state_dict(*args, **kwargs)
+
+    def load_state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        return self.generator.load_state_dict(*args, **kwargs)
+
+
+class OrderedGenerator(_Wrapper):
+    """Takes short orders, and draws their noise by ``read_orders``, so that the noise need not travel."""
+
+    def __init__(self, generator: nn.Module, read_orders: Callable[[Tensor], Sequence[Tensor]]) -> None:
+        super().__init__(generator)
+        self._read_orders = read_orders
+
+    def forward(self, orders: Tensor) -> Any:
+        return self.generator(*self._read_orders(orders))
 
 
 class Verdict(NamedTuple):
@@ -72,8 +97,8 @@ class Weighting:
         return torch.einsum("sn,sn...->n...", slopes, gradients)
 
 
-class WeightedGenerator(nn.Module):
-    """Stands for ``generator`` in `attach`, and combines the verdicts of sites that order the same batch.
+class WeightedGenerator(_Wrapper):
+    """Combines the verdicts of sites that order the same batch.
 
     The batch comes with an empty *form*. A site fills it in as the form's gradient, which travels with the
     feedback. The hub keeps both from the generator, and steps it on a loss of its own::
@@ -86,8 +111,7 @@ class WeightedGenerator(nn.Module):
     """
 
     def __init__(self, generator: nn.Module, weighting: Weighting) -> None:
-        super().__init__()
-        self.generator = generator
+        super().__init__(generator)
         self._weighting = weighting
         self._batches: list[_Batch] = []  # since the last update
 
@@ -110,13 +134,6 @@ class WeightedGenerator(nn.Module):
         ]
         self._batches.clear()
         return torch.stack(losses).mean() if losses else None
-
-    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        """A checkpoint has the names of the generator itself."""
-        return self.generator.state_dict(*args, **kwargs)
-
-    def load_state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        return self.generator.load_state_dict(*args, **kwargs)
 
 
 class _Batch(NamedTuple):

@@ -122,6 +122,11 @@ def matches_images(config: RunConfig) -> bool:
     return config.codec_of("image") not in ("none", "int8")
 
 
+def sends_orders(config: RunConfig) -> bool:
+    """Returns whether the hub of AC-GAN can draw a site's inputs, which sectors and a painter prevent."""
+    return config.algorithm == "ac-gan" and not (config.paints or config.sectors or config.acgan.sectors)
+
+
 def weigh_sites(config: RunConfig, parts: Sequence[NodeData]) -> list[float]:
     """Returns the ``weight`` of each D-Node.
 

@@ -15,6 +15,7 @@ from dance.gan.attached import AttachedGan, attach
 from dance.gan.builtin import hub
 from dance.gan.builtin.adaptive import SECOND_ROWS, Decision, find_switch_round
 from dance.gan.builtin.config import HUB
+from dance.gan.builtin.d_node import read_orders
 from dance.gan.builtin.flat_state import pack_generator
 from dance.gan.builtin.models.build import build_discriminator, net_shape
 from dance.gan.builtin.models.losses import choose_loss
@@ -23,7 +24,7 @@ from dance.gan.builtin.optimizers import make_optimizer
 from dance.gan.builtin.output.finished import FinishedGenerator
 from dance.gan.builtin.painting import PainterNode, decode_fit, encode_fit
 from dance.gan.builtin.pauses import Pauses
-from dance.gan.builtin.recipes import choose_codec, choose_recipe, matches_images, weigh_sites
+from dance.gan.builtin.recipes import choose_codec, choose_recipe, matches_images, sends_orders, weigh_sites
 from dance.gan.builtin.session import Session
 from dance.gan.builtin.step import GNode, build_d_node
 from dance.gan.common.torch_defaults import seeded
@@ -128,6 +129,8 @@ class _Rank:
             loss = choose_loss(config).generator
             weighting = hub.Weighting(config.acgan.feedback_weights, loss, config.acgan.weight_sharpness)
             generator = weighted = hub.WeightedGenerator(generator, weighting)
+        if is_served and sends_orders(config):
+            generator = hub.OrderedGenerator(generator, partial(read_orders, config))
         discriminator, d_optimizer = self._find_discriminator()
         gan = attach(
             generator,
@@ -184,23 +187,22 @@ class _Rank:
             return
         randn = gan.randn if config.sectors or config.acgan.sectors else torch.randn
         guard = _OutlierGuard(d_node.discriminator, config.outlier)
-        for _, output in gan.samples(pauses.loader(int), inputs=partial(d_node.draw_inputs, randn=randn)):
+        has_orders = is_served and sends_orders(config)
+        make_inputs = d_node.write_order if has_orders else partial(d_node.draw_inputs, randn=randn)
+        for _, output in gan.samples(pauses.loader(int), inputs=make_inputs):
+            inputs = read_orders(config, gan.inputs) if has_orders else gan.inputs
             round_index = first_round + gan.step
             fakes, form = (output, None) if isinstance(output, Tensor) else output
             with self.decision.watch(round_index, g_node.generator, d_node.discriminator):
-                d_node.train(
-                    round_index,
-                    fakes,
-                    gan.inputs,
-                    gan.match if is_served and matches_images(config) else None,
-                )
+                match = gan.match if is_served and matches_images(config) else None
+                d_node.train(round_index, fakes, inputs, match)
                 guard.check()
                 g_node.begin_round(round_index)
                 g_node.optimizer.zero_grad()
                 if form is None:
-                    torch.autograd.backward(fakes, d_node.compute_feedback(fakes, gan.inputs))
+                    torch.autograd.backward(fakes, d_node.compute_feedback(fakes, inputs))
                 else:
-                    logits = d_node.score(fakes, gan.inputs)
+                    logits = d_node.score(fakes, inputs)
                     torch.autograd.backward(hub.fill_in(form, logits, len(d_node.batches.images)))
                 g_node.optimizer.step()
             pauses.end_step(d_node.d_loss, d_node.g_loss)

@@ -64,7 +64,13 @@ def choose_loss(config: RunConfig) -> Loss:
 
 def r1_penalty(discriminate: Discriminate, images: Tensor) -> Tensor:
     """Returns the mean of |gradient of D at a real image|^2 / 2 (Mescheder et al. 2018, eq. 9)."""
-    return _compute_squared_slopes(discriminate, images).mean() / 2
+    points = images.detach().requires_grad_(True)
+    return r1_of_logits(discriminate(points), points)
+
+
+def r1_of_logits(logits: Tensor, images: Tensor) -> Tensor:
+    """Returns `r1_penalty` from the graph of a pass that has already been made."""
+    return _compute_squared_slopes(logits, images).mean() / 2
 
 
 def gradient_penalty(discriminate: Discriminate, reals: Tensor, fakes: Tensor, mix: Tensor) -> Tensor:
@@ -72,13 +78,13 @@ def gradient_penalty(discriminate: Discriminate, reals: Tensor, fakes: Tensor, m
 
     ``mix``, (n, 1, 1, 1), is the weight of the real image in each pair.
     """
-    squared_slopes = _compute_squared_slopes(discriminate, torch.lerp(fakes, reals, mix))
+    points = torch.lerp(fakes, reals, mix).detach().requires_grad_(True)
+    squared_slopes = _compute_squared_slopes(discriminate(points), points)
     slopes = (squared_slopes + 1e-12).sqrt()  # sqrt has no derivative at 0, where a dead D would be
     return (slopes - 1).square().mean()
 
 
-def _compute_squared_slopes(discriminate: Discriminate, images: Tensor) -> Tensor:
-    points = images.detach().requires_grad_(True)
-    columns = discriminate(points).unbind(1)
+def _compute_squared_slopes(logits: Tensor, points: Tensor) -> Tensor:
+    columns = logits.unbind(1)
     gradients = [torch.autograd.grad(column.sum(), points, create_graph=True)[0] for column in columns]
     return torch.cat([gradient.flatten(1) for gradient in gradients], 1).square().sum(1)

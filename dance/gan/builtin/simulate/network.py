@@ -111,13 +111,11 @@ class Network:
         return received
 
     def post_order(self, site: int, inputs: Sequence[Tensor], logits: Tensor) -> None:
-        """Posts what goes with a site's feedback. No codec changes it, since the noise is exact in fp16."""
-        noise, *others = inputs
-        raw_nbytes = sum(tensor.nbytes for tensor in (noise, *others, logits))
+        """Posts what goes with a site's feedback. No codec changes it, since noise is exact in fp16."""
+        raw_nbytes = sum(tensor.nbytes for tensor in (*inputs, logits))
         is_exact = isinstance(self.codecs.fixed_codecs.get("input"), Uncompressed)
-        self.post_bytes(
-            "feedback", (site, HUB), raw_nbytes - (0 if is_exact else noise.nbytes // 2), raw_nbytes
-        )
+        saved_nbytes = 0 if is_exact else sum(x.nbytes // 2 for x in inputs if x.is_floating_point())
+        self.post_bytes("feedback", (site, HUB), raw_nbytes - saved_nbytes, raw_nbytes)
 
     def post_packet(self, kind: str, source: int, targets: Sequence[int], packet: Packet) -> None:
         """Posts weights that the caller has encoded, and decodes itself."""

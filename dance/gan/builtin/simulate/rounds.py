@@ -18,7 +18,7 @@ from dance.gan.builtin.hub import Verdict, Weighting
 from dance.gan.builtin.models.build import is_custom
 from dance.gan.builtin.models.copies import batch_norms
 from dance.gan.builtin.models.losses import choose_loss
-from dance.gan.builtin.recipes import NEVER, Recipe, matches_images
+from dance.gan.builtin.recipes import NEVER, Recipe, matches_images, sends_orders
 from dance.gan.builtin.simulate.network import Network
 from dance.gan.builtin.simulate.nodes import Node, Site
 from dance.gan.builtin.simulate.sharing import (
@@ -123,8 +123,9 @@ class ModelParallel(Layout):
 
         # 4. Each site returns its feedback, and orders its next batch. A mean or a swap travels alongside.
         feedback = network.post("feedback", {(node, HUB): verdicts[node].gradient for node in self.sites})
-        for node, verdict in verdicts.items():
-            network.post_order(node, inputs[node], verdict.logits)
+        for node, site in self.sites.items():
+            order = [site.d_node.write_order(round_index)] if sends_orders(self.config) else inputs[node]
+            network.post_order(node, order, verdicts[node].logits)
         if not gossips and (step + 1) % self.sharing.every == 0:
             self.sharing.exchange(step)
         else:
